@@ -16,12 +16,14 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
     sends_models = step is AdaptThenCombine.step and rule.custom_gossip is None
     sends_gradients = step is Parallel.step and has_plain_mean
     optimizers = [each.name for each in config.optimizer.each.values() if sends_models]
+    clips_mean = sends_gradients and rule.averages_gradients
+    clips_own = config.gradient.clip_before_average or not clips_mean
     obstacles = {
         "ray.send_early is false": not ray.send_early,
         "algorithm.overlap sends during the next step": algorithm.overlap,
         "the codec encodes whole messages": algorithm.quantized_bits or algorithm.wire,
         f"{algorithm.name} has its own step rule": not (sends_models or sends_gradients),
-        "gradient.clip_norm needs the whole gradient": config.gradient.clip_norm,
+        "gradient.clip_norm needs the whole gradient": config.gradient.clip_norm and clips_own,
         "loss scaling needs the whole gradient": config.gradient.autocast == "float16",
         "norm_test needs the whole gradient": config.norm_test,
         "consensus control needs the whole gradient": algorithm.schedule.needs_plain_average,

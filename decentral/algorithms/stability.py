@@ -14,6 +14,7 @@ from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
 from decentral.topology import Topology
 from decentral.training.flat_model import Layout
+from decentral.training.gradients import Reduction
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
@@ -96,6 +97,7 @@ class NoGradient:
         self.batches = Batches(1)
         self.measures = False
         self.variance: Tensor | None = None
+        self.reduction = Reduction()
 
     def __call__(self, step: int) -> Tensor:
         """Return a zero loss for each worker. The gradient stays zero."""

@@ -205,7 +205,11 @@ class GradientConfig(Keys):
     """How a worker computes its gradient."""
 
     clip_norm: Positive | None = None
-    """A gradient with a larger norm is scaled down to this norm."""
+    """A gradient with a larger norm is scaled down to this norm. `parallel_sgd` clips the mean of
+    the workers' gradients, as DDP does. With other methods, each worker clips its own gradient."""
+    clip_before_average: bool | None = None
+    """With `parallel_sgd`, each worker clips its own gradient before the average. Nothing is then
+    sent during the backward pass."""
     accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)] = 1
     """The number of batches that are averaged into the gradient of one step. All batches have
     the same weight, so with variable lengths this differs from one large batch's mean over tokens.

@@ -27,7 +27,7 @@ from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.generators import seed_torch
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
-from decentral.training.gradients import average_and_clip, gradient_variance
+from decentral.training.gradients import Reduction, gradient_variance
 from decentral.training.loss_scaling import LossScaling
 from decentral.training.measurements import squared_norm
 from decentral.training.segment import Batches
@@ -61,6 +61,7 @@ class StackedGradient:
         autocast: The autocast dtype, or None.
         cuda_graph: Whether to launch all passes of a micro-batch as one CUDA graph, if possible.
         modules: The per-worker modules of an earlier gradient of the same model, if it had any.
+        clip_before_average: See `Reduction`.
     """
 
     def __init__(
@@ -74,11 +75,12 @@ class StackedGradient:
         autocast: str | None = None,
         cuda_graph: bool = False,
         modules: WorkerModules | None = None,
+        clip_before_average: bool | None = None,
     ):
         self._model = model
         self._task = task
         self.sampler = sampler
-        self._clip_norm = clip_norm
+        self.reduction = Reduction(clip_norm, clip_before_average)
         self._autocast = autocast
         self._sizes: list[int] | None = None  # the batch size of each worker, if they differ
         if isinstance(sampler, FullSampler) and len(set(sampler.sizes)) > 1:
@@ -263,7 +265,7 @@ class StackedGradient:
             self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
             self.variance = gradient_variance(self._squared_norms, self.value, len(losses))
-        return average_and_clip(losses, self.value, self._clip_norm)
+        return self.reduction.finish_(self.value, losses)
 
     def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
         """Compute the gradients of the workers in `rows` only, each at its step in `steps`.
@@ -275,7 +277,7 @@ class StackedGradient:
             self._pass([micro for micro, _ in micros], micros[0][1], rows) for micros in per_micro
         ]
         gradient = self.value[rows]
-        loss = average_and_clip(losses, gradient, self._clip_norm)
+        loss = self.reduction.finish_(gradient, losses)
         self.value[rows] = gradient
         return loss
 

@@ -4,19 +4,20 @@ Both classes (module_gradient.py, simulator/stacked_gradient.py) take these opti
 
 - `accumulate`: micro-batches per step. Loss and gradient are means over them. Micro-batch m of
   step k is the sampler's batch k * accumulate + m.
-- `clip_norm`: the maximum norm of a gradient, see `clip_`.
+- `clip_norm` and `clip_before_average`: see `Reduction`.
 - `autocast`: a lower precision for the forward pass and the loss. Parameters, gradients and the
   optimizer's state keep the precision of the run.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
-from decentral.network.comm import accumulation_dtype
 from decentral.training.measurements import squared_norm
+from decentral.training.norms import norm
 
 
 def lower_precision(autocast: str | None, device: str) -> torch.autocast:
@@ -55,11 +56,10 @@ def clip_(
         max_norm: The maximum Euclidean norm.
         sum_shards: Sums a value over all processes, if each holds a shard of the gradient.
     """
-    dtype = accumulation_dtype(gradient.dtype)
-    norm = torch.linalg.vector_norm(gradient, dim=-1, keepdim=True, dtype=dtype)
+    length = norm(gradient).unsqueeze(-1)
     if sum_shards is not None:
-        norm = sum_shards(norm.square()).sqrt()
-    gradient.mul_((max_norm / (norm + 1e-6)).clamp_(max=1.0))
+        length = sum_shards(length.square()).sqrt()
+    gradient.mul_((max_norm / (length + 1e-6)).clamp_(max=1.0))
 
 
 def gradient_variance(square: Tensor | float, total: Tensor, batches: int) -> Tensor:
@@ -73,19 +73,54 @@ def gradient_variance(square: Tensor | float, total: Tensor, batches: int) -> Te
     return (square - squared_norm(total) / batches) / (batches - 1)
 
 
-def average_and_clip(
-    losses: list[Tensor],
-    gradient: Tensor,
-    clip_norm: float | None,
-    sum_shards: Callable[[Tensor], Tensor] | None = None,
-) -> Tensor:
-    """Average and clip an accumulated `gradient` in place, and return the mean of `losses`.
+class Reduction:
+    """Turns the accumulated gradients of a step's micro-batches into the gradient of the step.
 
-    `losses` has one entry per micro-batch. `clip_norm` is the maximum norm, or None. `sum_shards`
-    sums a value over all processes, if the gradient is sharded.
+    Args:
+        clip_norm: The maximum norm of the gradient, or None.
+        clip_before_average: Whether each worker clips its own gradient even if all workers then
+            average their gradients.
+        sum_shards: Sums a value over the worker's processes, if each holds a shard of the gradient.
     """
-    if len(losses) > 1:
-        gradient.div_(len(losses))
-    if clip_norm is not None:
-        clip_(gradient, clip_norm, sum_shards)
-    return losses[0] if len(losses) == 1 else torch.stack(losses).mean(0)
+
+    def __init__(
+        self,
+        clip_norm: float | None = None,
+        clip_before_average: bool | None = None,
+        sum_shards: Callable[[Tensor], Tensor] | None = None,
+    ):
+        self._clip_norm = clip_norm
+        self._clip_before_average = clip_before_average
+        self._sum_shards = sum_shards
+        self._awaits_mean = False
+
+    @property
+    def clips_own(self) -> bool:
+        """Whether `finish_` clips the gradient, and therefore needs all of it."""
+        clips_mean = self._awaits_mean and not self._clip_before_average
+        return self._clip_norm is not None and not clips_mean
+
+    @contextmanager
+    def awaiting_mean(self) -> Iterator[None]:
+        """Leave clipping to `finish_mean_`, for gradients that all workers are going to average."""
+        self._awaits_mean = True
+        try:
+            yield
+        finally:
+            self._awaits_mean = False
+
+    def finish_(self, gradient: Tensor, losses: list[Tensor]) -> Tensor:
+        """Average and clip an accumulated `gradient` in place, and return the mean of `losses`.
+
+        `losses` has one entry per micro-batch.
+        """
+        if len(losses) > 1:
+            gradient.div_(len(losses))
+        if self._clip_norm is not None and self.clips_own:
+            clip_(gradient, self._clip_norm, self._sum_shards)
+        return losses[0] if len(losses) == 1 else torch.stack(losses).mean(0)
+
+    def finish_mean_(self, mean: Tensor) -> None:
+        """Clip the `mean` of the gradients that were computed within `awaiting_mean`, in place."""
+        if self._clip_norm is not None and not self._clip_before_average:
+            clip_(mean, self._clip_norm, self._sum_shards)

@@ -8,6 +8,7 @@ from torch import Tensor, nn
 
 from decentral.compat.programs import moved_names
 from decentral.training.flat_model import Layout
+from decentral.training.gradients import Reduction
 from decentral.training.host_threads import host_threads
 from decentral.training.segment import Batches
 
@@ -23,6 +24,7 @@ class Gradient(Protocol):
     buffers: Tensor  # [..., B], float buffers such as BatchNorm statistics; B may be 0
     counters: dict[str, Tensor]  # integer buffers, [..., *shape]
     batches: Batches  # which batches a step takes
+    reduction: Reduction  # how their gradients become the gradient of the step
     measures: bool  # whether a call also computes `variance`
     variance: Tensor | None  # [...], of the gradients of the step's batches
 

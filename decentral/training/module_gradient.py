@@ -14,7 +14,7 @@ from decentral.tasks import Reader, Sampler, Task
 from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors
 from decentral.training.gradient_buckets import GradientBuckets
-from decentral.training.gradients import average_and_clip, gradient_variance
+from decentral.training.gradients import Reduction, gradient_variance
 from decentral.training.loss_scaling import LossScaling
 from decentral.training.measurements import squared_norm
 from decentral.training.module_pass import ModulePass
@@ -41,6 +41,7 @@ class ModuleGradient:
         picklable: Returns the training data in the form that is sent to these processes.
         releases_early: Whether gradient buckets may be used before the backward pass has ended.
         bucket_bytes: The size of a gradient bucket. By default it follows the model's size.
+        clip_before_average: See `Reduction`.
 
     Attributes:
         ranges: The ranges of `parameters` that `releasing` reports, in that order.
@@ -59,6 +60,7 @@ class ModuleGradient:
         picklable: Callable[[], Any] | None = None,
         releases_early: bool = True,
         bucket_bytes: float | None = None,
+        clip_before_average: bool | None = None,
     ):
         self._model = model
         self._task = task
@@ -71,7 +73,7 @@ class ModuleGradient:
             forward = torch.compile(module)
             forward = forward if loss is None else WithLoss(forward, loss)
         self._module = ModulePass(model, task, autocast, forward)
-        self._clip_norm = clip_norm
+        self.reduction = Reduction(clip_norm, clip_before_average, model.sum_shards)
         self.batches = Batches(accumulate)
         self.measures = False
         self.slowdown: Callable[[int], float] | None = None
@@ -118,7 +120,6 @@ class ModuleGradient:
 
         That happens during the last backward pass of a call, and `on_range` may modify the range.
         """
-        assert self._clip_norm is None, "clipping needs the whole gradient"
         self._on_range = on_range
         try:
             yield
@@ -147,13 +148,14 @@ class ModuleGradient:
                 square += squared_norm(self.value - before)
         self._store_buffers()
         if self._on_range is not None:
+            assert not self.reduction.clips_own, "clipping needs the whole gradient"
             return torch.stack(losses).mean(0)
         self._store_parameters(self._all)
         if self.scaling is not None:
             self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
             self.variance = gradient_variance(square, self.value, len(losses))
-        return average_and_clip(losses, self.value, self._clip_norm, self._model.sum_shards)
+        return self.reduction.finish_(self.value, losses)
 
     def _load(self) -> None:
         """Copy `parameters` and `buffers` into the module, and clear its gradients."""

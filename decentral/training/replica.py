@@ -180,7 +180,8 @@ class Replica:
     def mean_gradient(self, with_buffers: bool = False) -> Tensor:
         """Compute the mean gradient (1/n) sum_j g_j(x_j), [..., D]. The next call overwrites it.
 
-        `with_buffers` averages the float buffers at the same time.
+        `with_buffers` averages the float buffers at the same time. If the rule declares
+        `averages_gradients`, `gradient.clip_norm` applies to the mean, as under DDP.
         """
         gradient = self.gradient()
         with self.averaging_buffers(Averaging.EVERYONE if with_buffers else Averaging.NOBODY):

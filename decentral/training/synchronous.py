@@ -157,6 +157,16 @@ class SynchronousReplica(Replica):
             self._set_anchor()
         self._local_optimizer.step_schedule()
 
+    def mean_gradient(self, with_buffers: bool = False) -> Tensor:
+        """Compute the mean gradient, and clip it if the rule averages gradients in every step."""
+        if not self.rule.averages_gradients:
+            return super().mean_gradient(with_buffers)
+        reduction = self.passes.gradient.reduction
+        with reduction.awaiting_mean():
+            mean = super().mean_gradient(with_buffers)
+        reduction.finish_mean_(mean)
+        return mean
+
     def start_average_early(self, segment: Segment) -> None:
         """Start averaging a copy of the parameters, before the step's gradient is computed.
 

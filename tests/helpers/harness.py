@@ -14,6 +14,7 @@ from decentral.network.stacked import StackedComm
 from decentral.optim.optimizers import optimizer
 from decentral.training.clipping import Clipping
 from decentral.training.flat_model import Layout
+from decentral.training.gradients import Reduction
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
@@ -37,6 +38,7 @@ class Quadratic:
         self.counters = {}
         self.value = torch.zeros_like(self.parameters)
         self.batches, self.measures, self.variance = Batches(1), False, None
+        self.reduction = Reduction()
 
     def __call__(self, step):
         torch.mul(self.a, self.parameters - self.c, out=self.value)

@@ -22,6 +22,7 @@ from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import BLOCK_BYTES
 from decentral.training.flat_model import Layout, local
+from decentral.training.gradients import Reduction
 from decentral.training.segment import Batches
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 
@@ -63,6 +64,7 @@ class UserModel:
         # Attributes that Replica requires.
         self.counters: dict[str, Tensor] = {}
         self.batches = Batches(1)
+        self.reduction = Reduction()
         self.measures = False
         self.variance: Tensor | None = None
         self.average_only(parameters)
