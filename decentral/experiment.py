@@ -29,7 +29,7 @@ from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
 from decentral.optim.lr_schedules import MakeScheduler, lr_schedule
-from decentral.optim.optimizers import MakeOptimizer, optimizer
+from decentral.optim.optimizers import MakeOptimizer, factories, needs_shapes
 from decentral.optim.parameter_groups import for_model, places_of_matrices
 from decentral.sites import Bucket
 from decentral.sites.plan import Plan, plan_of
@@ -47,6 +47,7 @@ from decentral.tasks import (
     narrowed,
 )
 from decentral.tasks.build import build_task, split_data
+from decentral.tasks.compiled import uncompiled
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.images import Augmented
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
@@ -134,11 +135,11 @@ class Experiment:
         )
 
     def module_with(self, state: Mapping[str, Any]) -> torch.nn.Module:
-        """Return a copy of the task's model for the user, with the values of `state`."""
+        """Return an uncompiled copy of the task's model for the user, with the values `state`."""
         model = copy_module(self.task.model)
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
         cast_module(model, self.dtype, base).load_state_dict(state)
-        return model
+        return uncompiled(model)
 
     @property
     def plan(self) -> Plan:
@@ -275,7 +276,7 @@ class Experiment:
 
     def shard_optimizer(self, size_of: Callable[[Tensor], int]) -> None:
         """Let `make_optimizer` take a shard that has `size_of(p)` elements of each parameter p."""
-        makes, chosen = _optimizers_of(self.config), self.config.optimizer
+        makes, chosen = factories(self.config.optimizer), self.config.optimizer
         self.make_optimizer = for_model(makes, chosen, self.task.model, size_of)
 
     def replica(
@@ -401,11 +402,6 @@ class Experiment:
         )
 
 
-def _optimizers_of(config: Config) -> list[MakeOptimizer]:
-    """Return a factory for each of the config's one or two optimizers."""
-    return [optimizer(each.name, each.options, key) for key, each in config.optimizer.each.items()]
-
-
 def split_task(config: Config) -> tuple[Task, list[Tensor], Tensor | None]:
     """Build the task, and return it with the workers' shards and the validation samples."""
     task = build_task(config.task, config.workers, config.seed)
@@ -436,7 +432,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         algorithm = through_bucket(algorithm)
     topology = topology or choose_topology(config, algorithm)
     faults = Faults(config.faults, config.seed, config.workers)
-    optimizers = _optimizers_of(config)
+    optimizers = factories(config.optimizer)
     split = None  # it may take long, so all checks that can come first do
     if lacks_epoch(config):
         split = split_task(config)
@@ -454,14 +450,15 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     clock = {}
     if check:
         refuse(config_errors(config, algorithm, topology))
-        for make in optimizers:
+        shared = [] if needs_shapes(config.optimizer) else optimizers  # by all simulated workers
+        for make in shared:
             if config.participation < 1:
                 check_may_skip(make, "workers that may be idle", from_first_step=True)
             elif config.gradient.autocast == "float16":
                 check_may_skip(make, "workers that may overflow in float16", from_first_step=True)
             elif config.pace == "by_speed":
                 check_may_skip(make, "workers of unequal pace", from_first_step=False)
-        if algorithm.rule.asynchronous and any(map(counts_in_groups, optimizers)):
+        if algorithm.rule.asynchronous and any(map(counts_in_groups, shared)):
             message = "asynchronous workers need an optimizer that keeps its counters in `state`"
             raise UserError(f"{message}; use another, such as adamw", "optimizer.name")
         clock = clock_options(config, topology, algorithm)

@@ -31,7 +31,7 @@ from decentral.config.faults import (
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.optim.lr_schedules import MakeScheduler, check_schedule
-from decentral.optim.optimizers import MakeOptimizer, excluded
+from decentral.optim.optimizers import MakeOptimizer, excluded, needs_whole_parameters
 from decentral.tasks import Stream, Task
 from decentral.tasks.task import WithLoss
 from decentral.topology import Topology
@@ -364,11 +364,6 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
             "algorithm.clip_changes: needs whole parameters, and each process has a shard of them;"
             " remove it"
         )
-    if config.optimizer.name is None:
-        yield (
-            "optimizer.matrices: needs whole matrices, and each process has a shard of them;"
-            " use one optimizer, such as adamw"
-        )
     if batch_size % processes:
         yield (
             f"task.batch_size: {processes} processes cannot share a batch of {batch_size} evenly;"
@@ -383,6 +378,10 @@ def _processes_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
 
 def _fsdp_errors(config: Config) -> Iterator[str]:
     """Yield an error for each setting that needs a whole module in each process."""
+    if config.optimizer.name is None:
+        yield "optimizer.matrices: needs whole matrices, which FSDP shards"
+    for key, name in needs_whole_parameters(config.optimizer).items():
+        yield f"{key}.name: {name} needs whole parameters, which FSDP shards"
     for key, optimizer in config.optimizer.each.items():
         if excluded(optimizer.options) != "none":
             yield f"{key}.weight_decay_exclude: needs whole parameters, which FSDP shards"

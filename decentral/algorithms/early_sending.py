@@ -4,6 +4,7 @@ from decentral.algorithms.algorithm import Algorithm
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import Parallel
 from decentral.config.schema import Config
+from decentral.optim.optimizers import needs_whole_parameters
 from decentral.training.rule import StepRule
 
 
@@ -18,6 +19,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
     optimizers = [each.name for each in config.optimizer.each.values() if sends_models]
     clips_mean = sends_gradients and rule.averages_gradients
     clips_own = config.gradient.clip_before_average or not clips_mean
+    whole = sends_models and " and ".join(needs_whole_parameters(config.optimizer).values())
     obstacles = {
         "ray.send_early is false": not ray.send_early,
         "algorithm.overlap sends during the next step": algorithm.overlap,
@@ -28,8 +30,8 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
         "norm_test needs the whole gradient": config.norm_test,
         "consensus control needs the whole gradient": algorithm.schedule.needs_plain_average,
         "algorithm.clip_changes compares whole models": algorithm.clip_changes,
-        "muon needs whole matrices": "muon" in optimizers,
         "a custom optimizer takes its step in one call": any(":" in name for name in optimizers),
+        f"{whole} needs whole parameters": whole,
         "weighting=samples scales whole models": config.weighting == "samples",
         "workers may skip steps": config.participation < 1 or config.pace == "by_speed",
         "FSDP reduces the gradient (see ray.fsdp)": ray.uses_fsdp,

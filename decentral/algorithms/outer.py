@@ -22,6 +22,8 @@ from torch import Tensor, nn
 
 from decentral.config.options import call, choose, split_name
 from decentral.config.types import Fraction, Positive
+from decentral.errors import UserError
+from decentral.optim.needs_shapes import NeedsShapes
 from decentral.optim.optimizers import OPTIMIZERS, optimizer
 from decentral.optim.parameter_groups import places_of_matrices
 from decentral.training.interfaces import Outer
@@ -62,6 +64,12 @@ class TorchOptimizer(Outer):
 
     def __init__(self, name: str, options: dict[str, Any], key: str = "algorithm.outer"):
         self._make = optimizer(name, options, key)
+        if isinstance(self._make, NeedsShapes):
+            raise UserError(
+                f"an outer optimizer must be element-wise, but {name} needs the shapes of the"
+                " parameters; use sgd or adamw, for example",
+                f"{key}.name",
+            )
         self.equation = f"x <- {name} step from x_old with the gradient x_old - xbar"
         # Trial steps reveal which tensors and scalars the optimizer's state has.
         first, torch_state = self._step(torch.zeros(1), torch.ones(1), {})

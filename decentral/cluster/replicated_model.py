@@ -2,8 +2,9 @@
 
 Each parameter is split along its first dimension, as under FSDP, so the step rule, the optimizer
 and checkpoints see only a shard. A step gathers the shards into the module, and reduces each
-gradient bucket to its owners. The processes form torch's default process group, and must call all
-methods in the same order.
+gradient bucket to its owners. An optimizer that needs whole parameters is the exception: see
+`stepping_whole_model`. The processes form torch's default process group, and must call all methods
+in the same order.
 """
 
 from collections import deque
@@ -18,7 +19,8 @@ from decentral.averaging.buffers import BufferAverages
 from decentral.errors import UserError
 from decentral.network.checksums import checksum
 from decentral.network.comm import accumulation_dtype
-from decentral.training.flat_model import FlatModel, Layout, copy_tensors
+from decentral.optim.optimizers import MakeOptimizer
+from decentral.training.flat_model import FlatModel, Layout, copy_tensors, trained_parts
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.gradient_buckets import MAX_BUCKET_BYTES, split_buckets
 from decentral.training.module_gradient import ModuleGradient
@@ -132,6 +134,38 @@ class ReplicatedGradient(ModuleGradient):
                     f" {name} depending on the batch; make it a buffer, or set"
                     " ray.processes_per_worker=1"
                 )
+
+
+def stepping_whole_model(make: MakeOptimizer, model: ReplicatedModel) -> MakeOptimizer:
+    """Adapt the factory of an optimizer that needs whole parameters to this process's shard.
+
+    As under DDP, each process steps the whole model with the whole gradient, and keeps the whole
+    state of the optimizer. It then copies its shard of the result, which is all that it sends.
+    """
+
+    def make_for_shard(parameters: list[Tensor]) -> torch.optim.Optimizer:
+        (x,) = parameters
+        whole = model.parameters.flatten(trained_parts(model.module), x.dtype).to(x.device)
+        gradient = torch.zeros_like(whole)
+        views, gradients = ([*model.parameters.views(t).values()] for t in (whole, gradient))
+        shards = [*map(own_shard, views)]
+
+        def gather(*_: object) -> None:
+            if x.grad is not None:
+                _gather_into(x, views)
+                _gather_into(x.grad, gradients)
+
+        def keep_shard(*_: object) -> None:
+            if x.grad is not None:
+                copy_tensors(shards, [*model.shard.views(x).values()])
+
+        whole.grad = gradient
+        optimizer = make([whole])
+        optimizer.register_step_pre_hook(gather)
+        optimizer.register_step_post_hook(keep_shard)
+        return optimizer
+
+    return make_for_shard
 
 
 def own_shard(tensor: Tensor) -> Tensor:

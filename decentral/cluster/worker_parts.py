@@ -11,11 +11,17 @@ import torch.distributed as dist
 from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.reader_data import picklable_data
-from decentral.cluster.replicated_model import ReplicatedGradient, ReplicatedModel, own_shard
+from decentral.cluster.replicated_model import (
+    ReplicatedGradient,
+    ReplicatedModel,
+    own_shard,
+    stepping_whole_model,
+)
 from decentral.codecs.compilation import GET_COMPILER, has_compiler
 from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.network.peer import PeerComm
+from decentral.optim.optimizers import needs_whole_parameters
 from decentral.runs.timing import step_seconds
 from decentral.tasks import Sampler
 from decentral.tasks.snapshot import restoring
@@ -39,8 +45,11 @@ def build_model(
         kind = ShardedModel
     elif processes > 1:
         kind = ReplicatedModel
-        experiment.shard_optimizer(lambda parameter: own_shard(parameter).numel())
     model = kind(module, experiment.dtype, device, config.gradient.autocast)
+    if isinstance(model, ReplicatedModel) and needs_whole_parameters(config.optimizer):
+        experiment.make_optimizer = stepping_whole_model(experiment.make_optimizer, model)
+    elif isinstance(model, ReplicatedModel):
+        experiment.shard_optimizer(lambda parameter: own_shard(parameter).numel())
     if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
         experiment.task.loss.to(device)
     return model

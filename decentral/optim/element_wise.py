@@ -12,10 +12,6 @@ SHAPES = ((130, 130), (3, 2, 2, 2), (5,))  # some optimizers treat only large ma
 SIZES = [math.prod(shape) for shape in SHAPES]
 STEPS = 12  # some change their rule after a few steps
 LR = MIN_DECAY = 0.01  # rounding would hide the effect of tiny values
-NOT_ELEMENT_WISE = (
-    "is not element-wise (an element's update depends on other elements, or on the parameter's"
-    " shape), but all parameters of a worker are one flat vector"
-)
 
 
 class OptimizerProbe:

@@ -25,8 +25,8 @@ class Muon(torch.optim.Optimizer):
     torch.optim.Muon, without the constants of the iteration.
 
     Args:
-        params: parameter groups, each with a `shape` (rows, columns). The parameters and the state
-            are flat: [..., D] holds one or more matrices of this shape.
+        params: matrices, or groups of them. In a group with a `shape` (rows, columns), the
+            parameters and the state are flat: [..., D] holds one or more matrices of this shape.
         lr: the learning rate.
         weight_decay: the decoupled weight decay.
         momentum: beta, in [0, 1).
@@ -55,7 +55,7 @@ class Muon(torch.optim.Optimizer):
             for x in group["params"]:
                 if x.grad is None:
                     continue
-                rows, columns = group["shape"]
+                rows, columns = group.get("shape", x.shape)
                 if group["adjust_lr_fn"] == "original":
                     scale = math.sqrt(max(1, rows / columns))
                 else:
@@ -65,8 +65,13 @@ class Muon(torch.optim.Optimizer):
                 m = self.state[x]["momentum_buffer"]
                 m.lerp_(x.grad, 1 - beta)
                 u = x.grad.lerp(m, beta) if group["nesterov"] else m
-                direction = orthogonalized(u.unflatten(-1, (-1, rows, columns))).flatten(-3)
+                direction = orthogonalized(_as_matrices(u, group)).reshape(x.shape)
                 x.mul_(1 - lr * group["weight_decay"]).sub_(direction, alpha=lr * scale)
+
+
+def _as_matrices(u: Tensor, group: dict[str, Any]) -> Tensor:
+    """Return a view of `u` as [..., rows, columns]."""
+    return u.unflatten(-1, (-1, *group["shape"])) if "shape" in group else u
 
 
 def orthogonalized(matrices: Tensor) -> Tensor:

@@ -1,8 +1,8 @@
-"""Local optimizers by name: those of torch, Lion, and Muon for matrices.
+"""Local optimizers by name: those of torch, LAMB, Lion, and Muon for matrices.
 
-A replica's optimizer gets one flat tensor, [D] or [n, D], so it must be element-wise: the update of
-an element may depend only on that element's history. Muon is the exception, and parameter_groups.py
-passes it the shapes of the matrices.
+A replica's optimizer gets one flat tensor, [D] or [n, D]. An element-wise optimizer, whose update
+of an element depends only on that element's history, steps this tensor directly. So does Muon, to
+which parameter_groups.py passes the shapes of the matrices. Any other optimizer is `NeedsShapes`.
 """
 
 import inspect
@@ -13,10 +13,13 @@ import torch
 from torch import Tensor
 
 from decentral.config.options import bind, choose, keep_results
+from decentral.config.schema import OptimizerConfig
 from decentral.errors import UserError
-from decentral.optim.element_wise import NOT_ELEMENT_WISE, OptimizerProbe
+from decentral.optim.element_wise import OptimizerProbe
+from decentral.optim.lamb import Lamb
 from decentral.optim.lion import Lion
 from decentral.optim.muon import Muon
+from decentral.optim.needs_shapes import NeedsShapes
 from decentral.optim.own_optimizer import own_class, own_factory
 from decentral.optim.without_compiler import without_compiler
 
@@ -25,7 +28,7 @@ OPTIMIZERS: dict[str, type[torch.optim.Optimizer]] = {
     for name, kind in vars(torch.optim).items()
     if isinstance(kind, type) and issubclass(kind, torch.optim.Optimizer)
     if kind is not torch.optim.Optimizer
-} | {"lion": Lion, "muon": Muon}
+} | {"lamb": Lamb, "lion": Lion, "muon": Muon}
 
 FUSED = (torch.optim.SGD, torch.optim.Adam, torch.optim.AdamW)  # these have a fused form in torch
 
@@ -44,7 +47,7 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
         key: the config key of the optimizer. Muon is allowed only at "optimizer.matrices".
 
     Raises:
-        UserError: if torch rejects an option, or the optimizer is not element-wise.
+        UserError: if torch rejects an option, or a run cannot use the optimizer.
     """
     if is_own := ":" in name:
         kind = own_class(name, f"{key}.name")
@@ -75,20 +78,33 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
     # Lists, such as betas from YAML, are unhashable and would prevent caching of the check.
     hashable = tuple((o, tuple(v) if isinstance(v, list) else v) for o, v in bound.items())
     try:
-        element_wise = kind is Muon or _is_element_wise(kind, hashable)
+        is_flat = kind is Muon or (kind is not Lamb and _is_element_wise(kind, hashable))
     except Exception as error:  # torch validates only some options; others fail in any way
         raise UserError(
-            f"{name} refuses its options, or to step on one flat vector of parameters: {error}."
-            " Your own training loop, with decentral launch, keeps the parameters apart",
+            f"{name} refuses its options, or to step with dense gradients and no closure: {error}."
+            " Correct the options, or use your own training loop with decentral launch",
             key,
         ) from None
-    if not element_wise:
-        raise UserError(
-            f"{name} {NOT_ELEMENT_WISE}; use sgd or adamw, for example, or your own training loop"
-            " with decentral launch",
-            f"{key}.name",
-        )
-    return _factory(kind, bound)
+    return _factory(kind, bound) if is_flat else NeedsShapes(_factory(kind, bound))
+
+
+def needs_shapes(chosen: OptimizerConfig) -> bool:
+    """Return whether each worker needs its own instance of the `chosen` optimizers."""
+    return any(isinstance(make, NeedsShapes) for make in factories(chosen))
+
+
+def needs_whole_parameters(chosen: OptimizerConfig) -> dict[str, str]:
+    """Return the names of the `chosen` optimizers that cannot step a shard, by config key."""
+    return {
+        key: part.name
+        for (key, part), make in zip(chosen.each.items(), factories(chosen), strict=True)
+        if part.name == "muon" or isinstance(make, NeedsShapes)
+    }
+
+
+def factories(chosen: OptimizerConfig) -> list[MakeOptimizer]:
+    """Return a factory for each of the one or two `chosen` optimizers."""
+    return [optimizer(part.name, part.options, key) for key, part in chosen.each.items()]
 
 
 def _factory(kind: type[torch.optim.Optimizer], options: dict[str, Any]) -> MakeOptimizer:

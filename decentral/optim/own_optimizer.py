@@ -1,11 +1,13 @@
-"""Runs a user's optimizer class on flat parameters, after verifying that this is equivalent.
+"""Runs a user's optimizer class: on flat parameters if that is equivalent, or else with shapes.
 
-A plain loop gives the optimizer each parameter in its own shape. Here it gets one flat tensor that
-holds a model, or the models of all simulated workers, and averages change that between two steps.
+A plain loop gives the optimizer each parameter in its own shape. It is faster to give it one flat
+tensor that holds a model, or the models of all simulated workers. In both cases, averages change
+the parameters between two steps.
 """
 
 import io
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import torch
@@ -16,11 +18,10 @@ from decentral.config.objects import ObjectName
 from decentral.config.options import keep_results
 from decentral.config.user_code import error_with_line, import_function
 from decentral.errors import UserError
-from decentral.optim.element_wise import NOT_ELEMENT_WISE, OptimizerProbe, take_steps
+from decentral.optim.element_wise import OptimizerProbe, take_steps
+from decentral.optim.needs_shapes import SHIFT, NeedsShapes, keeps_copy, obstacle_with_shapes
 from decentral.states import load_safely
 from decentral.tasks.generators import forked_generators
-
-SHIFT = 1000.0
 
 
 def own_class(name: str, key: str) -> type[Optimizer]:
@@ -51,56 +52,68 @@ class OwnOptimizer(Optimizer):
             p.data = p.data.contiguous()
         # Set at each step, because load_state_dict replaces the groups and the state.
         self._inner.param_groups, self._inner.state = self.param_groups, self.state
-        self._inner.step()
-        for p, data, gradient in held:
-            p.data, p.grad = data.copy_(p.data), gradient
+        try:
+            self._inner.step()
+        finally:
+            for p, data, gradient in held:
+                p.data, p.grad = data.copy_(p.data), gradient
 
 
 def own_factory(
     kind: type[Optimizer], options: dict[str, Any], key: str
 ) -> Callable[[list[Any]], Optimizer]:
-    """Return a function that creates `kind`. Raise UserError unless it works on flat tensors."""
+    """Return a function that creates `kind`. Raise UserError if a run cannot use it."""
     options = {
         o: tuple(value) if isinstance(value, list) else value for o, value in options.items()
     }
-    try:
-        kind([nn.Parameter(torch.zeros(2, 2))], **options)
-    except Exception as error:
-        raise UserError(f"{kind.__name__} refuses its options: {error}", key) from None
-    try:
-        with forked_generators():
-            obstacle = _obstacle(kind, tuple(options.items()))
-    except Exception as error:
-        obstacle = f"fails on one flat vector of parameters: {error_with_line(error)}"
-    if obstacle is not None:
-        raise UserError(
-            f"{kind.__name__} {obstacle}. Use it in your own training loop, with decentral launch",
-            f"{key}.name",
-        )
-    return lambda parameters: OwnOptimizer(kind(parameters, **options))
+
+    def make(parameters: list[Any]) -> Optimizer:
+        return OwnOptimizer(kind(parameters, **options))
+
+    with forked_generators():
+        try:
+            kind([nn.Parameter(torch.zeros(2, 2))], **options)
+        except Exception as error:
+            raise UserError(f"{kind.__name__} refuses its options: {error}", key) from None
+        if _works_on_flat_tensors(kind, tuple(options.items())):
+            return make
+        obstacle = _obstacle(kind, tuple(options.items()), key == "optimizer.matrices")
+        if obstacle is None:
+            return NeedsShapes(make)
+        remedy = "Use it in your own training loop, with decentral launch"
+        if key == "optimizer" and _obstacle(kind, tuple(options.items()), True) is None:
+            remedy = "It works for matrices: set it as optimizer.matrices, and add optimizer.others"
+    raise UserError(f"{kind.__name__} {obstacle}. {remedy}", f"{key}.name")
 
 
 @keep_results
-def _obstacle(kind: Any, options: tuple[tuple[str, Any], ...]) -> str | None:
-    """Return why `kind` cannot be used, from a few steps in each of the ways that a run takes."""
-    probe = OptimizerProbe(lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options))
-    if not probe.is_element_wise():
-        return NOT_ELEMENT_WISE
-    first, gradients = probe.make(probe.start[0]), probe.gradients[:, 0]
-    x = take_steps(first, gradients[:2])
-    torch.save(first.state_dict(), file := io.BytesIO())
-    resumed = probe.make(x)
-    resumed.load_state_dict(load_safely(io.BytesIO(file.getvalue())))
-    is_usual = all(
-        isinstance(p, Tensor) and all(_is_usual(value, p) for value in state.values())
-        for p, state in first.state.items()
+def _obstacle(kind: Any, options: tuple[tuple[str, Any], ...], only_matrices: bool) -> str | None:
+    """Return why `kind` cannot be used even if each parameter has its own shape, or None."""
+    return obstacle_with_shapes(
+        lambda x, **given: OwnOptimizer(kind(x, **dict(options) | given)), only_matrices
     )
-    if not (is_usual and probe.is_plain(take_steps(resumed, gradients[2:]))):
-        return "has other state than numbers and tensors like the parameter in `self.state`"
-    x += SHIFT
-    if (take_steps(first, gradients[2:]) - probe.plain).mean() < 0.6 * SHIFT:
-        return "keeps its own copy of the parameters, which would undo the workers' averages"
-    return None
+
+
+@keep_results
+def _works_on_flat_tensors(kind: Any, options: tuple[tuple[str, Any], ...]) -> bool:
+    """Return whether `kind` takes a plain loop's steps in each of the ways that a run takes."""
+    with suppress(Exception):  # for example, because it needs two dimensions
+        probe = OptimizerProbe(lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options))
+        if not probe.is_element_wise():
+            return False
+        first, gradients = probe.make(probe.start[0]), probe.gradients[:, 0]
+        x = take_steps(first, gradients[:2])
+        torch.save(first.state_dict(), file := io.BytesIO())
+        resumed = probe.make(x)
+        resumed.load_state_dict(load_safely(io.BytesIO(file.getvalue())))
+        is_usual = all(
+            isinstance(p, Tensor) and all(_is_usual(value, p) for value in state.values())
+            for p, state in first.state.items()
+        )
+        if is_usual and probe.is_plain(take_steps(resumed, gradients[2:])):
+            x += SHIFT
+            return not keeps_copy(take_steps(first, gradients[2:]), probe.plain)
+    return False
 
 
 def _is_usual(value: Any, parameter: Tensor) -> bool:

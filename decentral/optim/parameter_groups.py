@@ -1,7 +1,8 @@
 """Applies different optimizers or options to different parameters of a model.
 
 A replica's optimizer gets one flat tensor, [D] or [n, D]. This module splits it into groups of
-views [..., d]: by name, by their weight decay, or into hidden matrices and the rest.
+views [..., d]: by name, by their weight decay, or into hidden matrices and the rest. For an
+optimizer that needs shapes, the groups hold one view for each parameter.
 """
 
 import difflib
@@ -14,9 +15,12 @@ from torch import Tensor, nn
 
 from decentral.config.schema import OptimizerConfig
 from decentral.errors import UserError
+from decentral.optim.needs_shapes import NeedsShapes
 from decentral.optim.optimizers import MakeOptimizer, excluded
 from decentral.optim.without_compiler import without_compiler
+from decentral.tasks.compiled import plain_name
 from decentral.tasks.task import WithLoss, model_and_loss
+from decentral.training.shaped_optimizer import ShapedOptimizer
 
 Group = tuple[int, tuple[tuple[str, Any], ...]]
 """The index of an optimizer, and the options of one of its parameter groups."""
@@ -41,7 +45,9 @@ def for_model(
             or if its `param_groups` do not fit the model.
     """
     parts = list(chosen.each.values())
-    if len(parts) == 1 and excluded(parts[0].options) == "none" and not chosen.param_groups:
+    with_shapes = any(isinstance(make, NeedsShapes) for make in makes)
+    has_groups = len(parts) == 2 or excluded(parts[0].options) != "none" or chosen.param_groups
+    if not (has_groups or with_shapes):
         return makes[0]
     named = _options_by_name(chosen, model)
     hidden = hidden_matrices(model)
@@ -56,7 +62,7 @@ def for_model(
         number = 1 if len(parts) == 2 and id(parameter) not in hidden else 0
         options = named.get(parameter, {})
         if parts[number].name == "muon":
-            options["shape"] = tuple(parameter.shape)
+            options |= {} if with_shapes else {"shape": tuple(parameter.shape)}
         elif excluded(parts[number].options) != "none" and parameter.dim() <= 1:
             options["weight_decay"] = 0.0
         return number, tuple(sorted(options.items()))
@@ -75,6 +81,12 @@ def for_model(
             raise UserError(message, "optimizer.param_groups")
     # Records and methods read the rate of the first group, which should be `optimizer.lr`.
     order = sorted(places, key=lambda group: -dict(group[1]).get("lr", float("inf")))
+    if with_shapes:
+        trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+        names: dict[Group, list[str]] = {group: [] for group in order}
+        for name, parameter in trained.items():
+            names[group_of(parameter)].append(name)
+        return _with_shapes(makes, names, {name: p.shape for name, p in trained.items()})
     return _on_views(makes, {group: places[group] for group in order})
 
 
@@ -82,7 +94,7 @@ def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, 
     """Return the options that `param_groups` gives to each parameter that it names."""
     prefix = "model." if isinstance(model, WithLoss) else ""
     trained = {
-        name.removeprefix(prefix): parameter
+        plain_name(name).removeprefix(prefix): parameter
         for name, parameter in model.named_parameters(remove_duplicate=False)
         if parameter.requires_grad
     }
@@ -90,7 +102,7 @@ def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, 
     for label, group in (chosen.param_groups or {}).items():
         key = f"optimizer.param_groups.{label}"
         options = group.model_dump(exclude={"params"}, exclude_none=True)
-        for pattern in group.params:
+        for pattern in map(plain_name, group.params):
             names = [
                 n for n in trained if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")
             ]
@@ -146,18 +158,14 @@ def _on_views(makes: Sequence[MakeOptimizer], places: Mapping[Group, list[slice]
     `makes` holds the factories of the underlying optimizers. `places` maps each group, given as
     (index into `makes`, group options), to its slices. Gradients are read from the flat tensor.
     """
-    combined: Any = without_compiler(Combined)
 
     def make(parameters: list[Tensor]) -> torch.optim.Optimizer:
         (flat,) = parameters
         views: list[tuple[Tensor, slice]] = []
-        groups: list[list[Any]] = [[] for _ in makes]
-        for (number, options), slices in places.items():
-            group_views = [flat[..., place] for place in slices]
-            groups[number].append({"params": group_views, **dict(options)})
-            views += zip(group_views, slices, strict=True)
-        optimizers = [make(group) for make, group in zip(makes, groups, strict=True)]
-        optimizer = optimizers[0] if len(optimizers) == 1 else combined(optimizers)
+        groups = {group: [flat[..., place] for place in slices] for group, slices in places.items()}
+        for group, slices in places.items():
+            views += zip(groups[group], slices, strict=True)
+        optimizer = _for_groups(makes, groups)
 
         def set_view_gradients(*_: Any) -> None:
             for view, place in views:
@@ -167,6 +175,34 @@ def _on_views(makes: Sequence[MakeOptimizer], places: Mapping[Group, list[slice]
         return optimizer
 
     return make
+
+
+def _with_shapes(
+    makes: Sequence[MakeOptimizer],
+    names: Mapping[Group, list[str]],
+    shapes: Mapping[str, torch.Size],
+) -> MakeOptimizer:
+    """Return a factory for a `ShapedOptimizer` whose groups hold the parameters with `names`."""
+    makes = [make.create if isinstance(make, NeedsShapes) else make for make in makes]
+    shaped: Any = without_compiler(ShapedOptimizer)
+
+    def create(parameters: Mapping[str, Tensor]) -> torch.optim.Optimizer:
+        return _for_groups(makes, {g: [parameters[n] for n in each] for g, each in names.items()})
+
+    return lambda parameters: shaped(*parameters, shapes, create)
+
+
+def _for_groups(
+    makes: Sequence[MakeOptimizer], groups: Mapping[Group, list[Tensor]]
+) -> torch.optim.Optimizer:
+    """Create each optimizer of `makes` with its parameter groups, and combine them into one."""
+    optimizers = []
+    for number, make in enumerate(makes):
+        own = [{"params": p, **dict(options)} for (n, options), p in groups.items() if n == number]
+        is_plain = len(own) == 1 and len(own[0]) == 1  # some classes do not accept groups
+        optimizers.append(make(own[0]["params"] if is_plain else own))
+    combined: Any = without_compiler(Combined)
+    return optimizers[0] if len(optimizers) == 1 else combined(optimizers)
 
 
 class Combined(torch.optim.Optimizer):

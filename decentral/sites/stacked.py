@@ -22,6 +22,7 @@ from decentral.sites.site import COUNTING_BEATS, Site, Work
 from decentral.sites.transfers import Copying, Merging, Sending
 from decentral.training.asynchronous import AsynchronousRule, OwnModel, StackedReplicas
 from decentral.training.segment import AsyncEvent
+from decentral.training.shaped_optimizer import ShapedOptimizer
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +125,10 @@ class SiteReplicas(StackedReplicas):
         site = self.sites[event.worker]
         before = site.bytes_sent
         if not site.exchange():
-            for state in self._local_models[event.worker].optimizer.state.values():
+            optimizer = self._local_models[event.worker].optimizer
+            if isinstance(optimizer, ShapedOptimizer):
+                optimizer.restart_not_finite()
+            for state in optimizer.state.values():
                 for value in filter(torch.is_tensor, state.values()):
                     value.nan_to_num_(0.0, 0.0, 0.0)
         self.comm.count_sent(site.bytes_sent - before)

@@ -3,6 +3,7 @@
 They do so with `participation` or `pace`, and when their gradient overflows in float16.
 Each worker must step as its own optimizer would. Adam's bias correction depends on the number of
 steps that this worker has taken, but the optimizer of stacked workers has one counter for all.
+A `ShapedOptimizer` has an instance for each worker, so it simply leaves out those that skip.
 """
 
 import warnings
@@ -18,6 +19,7 @@ from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
 from decentral.training.loss_scaling import LossScaling
 from decentral.training.passes import Passes
+from decentral.training.shaped_optimizer import ShapedOptimizer
 
 
 class LocalOptimizer:
@@ -57,7 +59,9 @@ class LocalOptimizer:
             self._step(direction)
             return
         skips, taken, x = self.scaling.overflowed, self._step_counts(), self._x
-        if not any(self.optimizer.state.values()) and skips.any():
+        if isinstance(self.optimizer, ShapedOptimizer):
+            self._step_without(skips, direction)
+        elif not any(self.optimizer.state.values()) and skips.any():
             self._create_state(skips, direction)
         elif x.dim() > 1 and any(self.optimizer.state.values()):
             _step_each(self.optimizer, self._make_optimizer, x, direction, taken, ~skips)
@@ -71,6 +75,11 @@ class LocalOptimizer:
     def _step(self, direction: Tensor) -> None:
         self._x.grad = direction.contiguous()
         self.optimizer.step()
+
+    def _step_without(self, skips: Tensor, direction: Tensor) -> None:
+        assert isinstance(self.optimizer, ShapedOptimizer), "others step all workers at once"
+        self._x.grad = direction.contiguous()
+        self.optimizer.step_without(skips)
 
     def _create_state(self, skips: Tensor, direction: Tensor) -> None:
         """Take the first step, after which all workers need a state, and undo it for `skips`."""
@@ -139,7 +148,8 @@ class LocalOptimizer:
         """
         taken = self._step_counts()
         trains = ~skips
-        if _can_step_together(self.optimizer, taken, trains):
+        is_shaped = isinstance(self.optimizer, ShapedOptimizer)
+        if not is_shaped and _can_step_together(self.optimizer, taken, trains):
             undo = _prepare_undo(skips, [self._x, *self._buffers], self.optimizer.state)
             apply = self._start_plain_step(step, comm, correction)
         else:
@@ -147,9 +157,11 @@ class LocalOptimizer:
             self.passes.compute_gradient(step, comm)
             gradient = self.passes.gradient.value
             direction = gradient if correction is None else gradient + correction
-            apply = partial(
-                _step_each, self.optimizer, self._make_optimizer, self._x, direction, taken, trains
-            )
+            if is_shaped:
+                apply = partial(self._step_without, skips, direction)
+            else:
+                parts = self.optimizer, self._make_optimizer, self._x
+                apply = partial(_step_each, *parts, direction, taken, trains)
 
         def finish() -> None:
             apply()
@@ -164,7 +176,7 @@ class LocalOptimizer:
         The returned function does nothing, except that it creates the optimizer's state in step 0.
         """
         self.passes.count(torch.zeros_like(skips, dtype=self._x.dtype), step, comm)
-        if step > 0:
+        if step > 0 or isinstance(self.optimizer, ShapedOptimizer):
             return lambda: None
         return partial(self._create_state, skips, torch.zeros_like(self._x))
 
@@ -179,6 +191,8 @@ class LocalOptimizer:
 def load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Load a state dict, without casting scalars such as NAdam's to the parameters' dtype."""
     optimizer.load_state_dict(saved)
+    if isinstance(optimizer, ShapedOptimizer):
+        return
     parameters = [each for group in optimizer.param_groups for each in group["params"]]
     for index, values in saved["state"].items():
         state = optimizer.state[parameters[index]]

@@ -1,6 +1,7 @@
 """Provides a state for a worker that joins a run, or whose model is no longer finite.
 
-In both cases the worker takes the mean of the other workers.
+In both cases the worker takes the mean of the other workers. The state of an optimizer that needs
+shapes is copied from one of them instead, because a mean of preconditioners need not be one.
 """
 
 import logging
@@ -10,11 +11,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
-from torch.utils._pytree import tree_map_only
+from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
 from decentral.network.checksums import checksum_bits, is_unanimous
 from decentral.network.comm import Comm
+from decentral.network.peer import PeerComm
 from decentral.training.flat_model import local
+from decentral.training.shaped_optimizer import WORKERS, ShapedOptimizer, with_workers
 from decentral.training.synchronous import SynchronousReplica
 
 log = logging.getLogger(__name__)
@@ -125,6 +128,36 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
     for tensor, flat in zip(tensors, flats, strict=True):
         if not tensor.is_contiguous():
             tensor.copy_(flat.view_as(tensor).clone())
+    if isinstance(replica.optimizer, ShapedOptimizer):
+        _copy_first_state(replica.optimizer, comm, new, to_all=one_model)
+
+
+def _copy_first_state(optimizer: ShapedOptimizer, comm: Comm, new: Tensor, to_all: bool) -> None:
+    """Give the `new` workers, or all, the optimizer state of the first worker that is not new."""
+    state = optimizer.state_dict()
+    if not isinstance(comm, PeerComm):
+        is_new = new.flatten().tolist()
+        if not all(is_new):
+            first = is_new.index(False)
+            rows = [first if takes or to_all else row for row, takes in enumerate(is_new)]
+            optimizer.load_state_dict(with_workers(state, rows))
+        return
+    rank = torch.tensor([comm.n if new else comm.rank], dtype=torch.float32, device=new.device)
+    root = int(comm.minimum(rank, 0, counted=False))
+    if comm.failure is not None or root == comm.n:
+        return
+    takes = comm.rank != root and (to_all or bool(new))
+    own = tree_flatten(state[WORKERS])[0]
+    # The structure comes first, because a new worker's instance has not created its state yet.
+    leaves, structure = tree_flatten(comm.share(_without_values(state[WORKERS]), root, 0))
+    for index, leaf in enumerate(leaves):
+        if isinstance(leaf, Tensor) and leaf.is_meta and comm.failure is None:
+            sent = own[index] if comm.rank == root else torch.empty_like(leaf, device="cpu")
+            with comm.transport.timeout.one_transfer(leaf.nbytes):
+                received = comm.copy_of(sent.detach(), root, 0)
+            leaves[index] = received if takes else None
+    if takes and comm.failure is None:
+        optimizer.load_state_dict(state | {WORKERS: tree_unflatten(leaves, structure)})
 
 
 def _make_others_equal_(v: Tensor, comm: Comm, new: Tensor) -> bool:
@@ -139,6 +172,8 @@ def _make_others_equal_(v: Tensor, comm: Comm, new: Tensor) -> bool:
 
 def forget_not_finite(replica: SynchronousReplica) -> None:
     """Reset the non-finite values in the state of the optimizer and the step rule to 0."""
+    if isinstance(replica.optimizer, ShapedOptimizer):
+        replica.optimizer.restart_not_finite()
     for tensor in _state_tensors(replica):
         tensor.nan_to_num_(0.0, 0.0, 0.0)
 
@@ -164,8 +199,12 @@ def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
     not reproduce constants exactly.
     """
     state = replica.state_dict() | {"bytes_sent": 0, "overlap": {}}
-    blank = tree_map_only(Tensor, lambda t: t.to("meta") if t.dim() else t, state)
-    return blank | {name: state[name] for name in ("buffers", "counters")}
+    return _without_values(state) | {name: state[name] for name in ("buffers", "counters")}
+
+
+def _without_values(state: Any) -> Any:
+    """Return `state` with all tensors except scalars on the "meta" device."""
+    return tree_map_only(Tensor, lambda t: t.to("meta") if t.dim() else t, state)
 
 
 def with_zeros(blank: dict[str, Any]) -> dict[str, Any]:
@@ -177,4 +216,10 @@ def with_zeros(blank: dict[str, Any]) -> dict[str, Any]:
 
 def rows_of(state: dict[str, Any], rows: Tensor, n: int) -> dict[str, Any]:
     """Return the state_dict of the workers `rows`, int64 [m], out of `n` simulated workers."""
-    return tree_map_only(Tensor, lambda t: t[rows] if t.dim() and len(t) == n else t, state)
+    shaped = {}
+    if WORKERS in state.get("optimizer", {}):  # its tensors have no axis for the workers
+        shaped = {"optimizer": with_workers(state["optimizer"], rows.tolist())}
+    stacked = {name: value for name, value in state.items() if name not in shaped}
+    return shaped | tree_map_only(
+        Tensor, lambda t: t[rows] if t.dim() and len(t) == n else t, stacked
+    )
