@@ -43,6 +43,7 @@ from decentral.config import own_code
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
+from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
 from decentral.version import VERSION
 
@@ -150,7 +151,7 @@ def read_config(path: Path) -> Config:
     """Read the config of the run in `path`. Raise UserError if it is missing or damaged."""
     if data.is_launched(path):
         return load(data.launched_config(as_name(path.name), read(path / "metrics.jsonl")))
-    return load(path / "config.yaml")
+    return load_stored(path / "config.yaml")
 
 
 def has_ended(path: Path) -> bool:

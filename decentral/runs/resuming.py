@@ -15,7 +15,7 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
 from decentral.optim.lr_schedules import check_schedule, length_option, warmup_length
-from decentral.records import data_files, run_directory
+from decentral.records import clipping_rule, data_files, run_directory
 from decentral.runs import run_archive, task_file
 from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints
 from decentral.tasks.task import WithLoss
@@ -149,7 +149,7 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
     files = run_directory.check_format(directory)
     stored = newest.config
-    before = load(stored or directory / "config.yaml")
+    before = clipping_rule.load_stored(stored or directory / "config.yaml")
     config = _with_stored_keys(before, config)
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
@@ -179,8 +179,10 @@ def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
         return resumed_run(directory, config)
     if not os.path.isfile(directory / "config.yaml"):
         return None
-    before, summary = load(directory / "config.yaml"), run_directory.read_summary(directory)
-    _check_unchanged(before, config, {})
+    before = clipping_rule.load_stored(directory / "config.yaml")
+    summary = run_directory.read_summary(directory)
+    rule = clipping_rule.inherited(config, before.gradient.clip_before_average)
+    _check_unchanged(before, load(config, rule) if rule else config, {})
     could_not_save = "checkpoint_error" in summary
     if could_not_save and summary.get("status") == "done":
         missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})
@@ -204,7 +206,8 @@ def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
 
 def _with_stored_keys(before: Config, config: Config) -> Config:
     """Add the keys that decentral has set in `before`, which a restarted script does not have."""
-    stored = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
+    stored: dict[str, Any] = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
+    stored |= clipping_rule.inherited(config, before.gradient.clip_before_average)
     if config.optimizer.train_loss_module is None:
         stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
     if config.record.exact_consensus is None:

@@ -75,7 +75,7 @@ class StackedGradient:
         autocast: str | None = None,
         cuda_graph: bool = False,
         modules: WorkerModules | None = None,
-        clip_before_average: bool | None = None,
+        clip_before_average: bool = False,
     ):
         self._model = model
         self._task = task

@@ -86,7 +86,7 @@ class Reduction:
     def __init__(
         self,
         clip_norm: float | None = None,
-        clip_before_average: bool | None = None,
+        clip_before_average: bool = False,
         sum_shards: Callable[[Tensor], Tensor] | None = None,
     ):
         self._clip_norm = clip_norm

@@ -60,7 +60,7 @@ class ModuleGradient:
         picklable: Callable[[], Any] | None = None,
         releases_early: bool = True,
         bucket_bytes: float | None = None,
-        clip_before_average: bool | None = None,
+        clip_before_average: bool = False,
     ):
         self._model = model
         self._task = task

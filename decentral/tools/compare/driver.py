@@ -57,7 +57,7 @@ from decentral.tools.compare.places import (
 from decentral.tools.compare.processes import Processes
 from decentral.tools.compare.schema import VALIDATION, PickConfig
 from decentral.tools.compare.show_sweep import Notebook
-from decentral.tools.compare.spec import Point, Sweep, read_sweep
+from decentral.tools.compare.spec import OLD_CLIPPING, Point, Sweep, read_sweep
 from decentral.tools.compare.warnings import (
     budget_warnings,
     config_warnings,
@@ -135,6 +135,8 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
 
     with locked(directory):
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
+        if sweep.keeps_clipping:
+            write_atomically(directory / OLD_CLIPPING, b"")
         for line in (*sweep.notes, *(f"warning: {each}" for each in config_warnings(sweep))):
             notify(line)
         kept = {job.point.identity for job in earlier}

@@ -22,6 +22,7 @@ from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget
+from decentral.records.clipping_rule import load_stored
 from decentral.records.run_directory import (
     OUTDATED,
     open_file,
@@ -262,7 +263,7 @@ def _read_stored_point(
         `(config, (budget, length))`. `length` is the relative training length of a one-machine
         reference run, and None for other runs.
     """
-    config = load(path / "config.yaml")
+    config = load_stored(path / "config.yaml")
     record = read_budget(path)
     # Without `compare.one_machine`, a user-defined method may have a name like One-machine.
     has_one_machine = any(point.length is not None for point in points)
@@ -300,7 +301,7 @@ def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[s
         if is_missing or not (is_new or paths) or not (place / "config.yaml").is_file():
             continue
         if is_new:
-            renamed += place.name.endswith(identify(load(place / "config.yaml"), str))
+            renamed += place.name.endswith(identify(load_stored(place / "config.yaml"), str))
             place = places[point.identity] = place.rename(place.with_name(point.name))
         with open_file(place / "config.yaml") as file:
             text = file.read().decode(errors="replace")

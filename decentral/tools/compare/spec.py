@@ -28,8 +28,8 @@ from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS
-from decentral.records import data_files
+from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS, has_own_length
+from decentral.records import clipping_rule, data_files
 from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tasks.build import build_task
 from decentral.tools.compare import one_machine
@@ -41,6 +41,7 @@ EVALUATIONS = 10  # the default of `record.evaluations` in a new sweep
 COMPUTE = "network.compute_ms"
 PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
+OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
 MAX_NAME_CHARS = 120  # in the name of a point's directory, not counting the identity
 DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
 
@@ -116,6 +117,7 @@ class Sweep:
         points: The runs, including those that only a finalist needs.
         directory: The directory to which the sweep writes.
         notes: Messages for the user about how the config was expanded.
+        keeps_clipping: Whether runs clip before the average because the sweep began that way.
     """
 
     name: str
@@ -124,6 +126,7 @@ class Sweep:
     points: Sequence[Point]
     directory: Path
     notes: Sequence[str] = ()
+    keeps_clipping: bool = False
 
     def dump(self) -> str:
         """Serialize the sweep as YAML that `read_sweep` can read back."""
@@ -173,10 +176,28 @@ def read_sweep(
     directory = Path("runs", name) if out is None else expand_home(out)
     raw = _with_evaluations(raw, directory)
     shared = SharedOptions(raw)
-    points = _expand(raw, compare, shared)
+    old_clipping = cache(lambda: _began_with_old_clipping(directory))
+    points = _expand(raw, compare, shared, old_clipping)
     shared.check()
     _check_points(points, compare)
-    return Sweep(name, raw, compare, points, directory, [*shared.messages()])
+    notes = [*shared.messages()]
+    if keeps := any(clipping_rule.KEY in point.keys for point in points) and old_clipping():
+        notes.append(
+            f"this sweep began with the rule {clipping_rule.KEY}=true, and keeps it; to clip the"
+            " mean gradient as DDP does, run the sweep in a new directory"
+        )
+    return Sweep(name, raw, compare, points, directory, notes, keeps)
+
+
+def _began_with_old_clipping(directory: Path) -> bool:
+    """Return whether a release that always clipped before the average began this sweep."""
+    if (directory / OLD_CLIPPING).exists():  # the configs of its runs may have been rewritten
+        return True
+    for path in directory.glob("points/*/config.yaml"):
+        with suppress(UserError):
+            if clipping_rule.lacks_key(configs.read(path)):
+                return True
+    return False
 
 
 def _with_evaluations(raw: dict[str, Any], directory: Path) -> dict[str, Any]:
@@ -303,10 +324,16 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
     return compare.model_copy(update={"grid": grid, "methods": methods})
 
 
-def _expand(raw: Mapping[str, Any], compare: CompareConfig, shared: SharedOptions) -> list[Point]:
+def _expand(
+    raw: Mapping[str, Any],
+    compare: CompareConfig,
+    shared: SharedOptions,
+    old_clipping: Callable[[], bool],
+) -> list[Point]:
     """List the sweep's distinct runs by method, grid values and seed, in that order.
 
     `raw` is the config that all runs start from. One-machine reference runs come last.
+    `old_clipping` returns whether the default is to clip gradients before their average.
     """
     points: dict[str, Point] = {}
     references: dict[str, Point] = {}  # the one-machine runs
@@ -324,6 +351,11 @@ def _expand(raw: Mapping[str, Any], compare: CompareConfig, shared: SharedOption
             config = _load(raw, keys, compare)
             if lacking := shared.lacking(config, method or config.algorithm.name, method_keys):
                 keys = _changes(keys, dict.fromkeys(lacking))
+                config = _load(raw, keys, compare)
+            if clipping_rule.may_matter(config) and (
+                kept := clipping_rule.inherited(config, old_clipping())
+            ):
+                keys = _changes(keys, kept)
                 config = _load(raw, keys, compare)
             point = replace(_point(config, method, compare, *of_file), cell=changes, keys=keys)
             _check_point_budget(point)
@@ -405,13 +437,14 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
             configs.load(config, {"epochs": None}) if compare.budget and config.epochs else config
         )
     config = counted_in_steps(configs.load(raw, {**changes, "steps": PLACEHOLDER_STEPS}))
-    options = config.lr_schedule.options if config.lr_schedule else {}
+    options = schedule.options if (schedule := config.lr_schedule) else {}
     counting = [
         f"lr_schedule.{name}" for name in options if name in STEP_OPTIONS and options[name] != AUTO
     ]
     counting += [
         k for k in length_keys(config, 1) if k not in ("steps", "lr_schedule.stretched_from")
     ]
+    counting += ["lr_schedule.name"] if schedule and has_own_length(schedule.name) else []
     counting += ["lr_schedule.interval"] if schedules_epochs(config) else []
     if counting:
         raise UserError(
@@ -531,7 +564,7 @@ def _point(
             "each run of a sweep has its checkpoints in its own run directory; remove it",
             "checkpoint.path",
         )
-    sections = {key: getattr(config, key) for key in ("task", "algorithm", "topology")}
+    sections = {key: getattr(config, key) for key in ("task", "algorithm", "topology", "lr_schedule")}
     for key, section in (sections | config.optimizer.each).items():
         chosen = getattr(section, "name", None)
         if isinstance(chosen, ObjectName):
@@ -587,7 +620,12 @@ def identify(
         repeat: Distinguishes the runs of methods that have the same settings.
     """
     # Defaults are left out, so that a new option in a later version changes no identity.
-    kept = config.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
+    # Runs that clip before the average keep the identity that they had before that was a key.
+    gradient = config.gradient.model_copy(update={"clip_before_average": False})
+    plain = config.model_copy(update={"gradient": gradient})
+    kept = plain.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
+    if clipping_rule.may_matter(config) and not config.gradient.clip_before_average:
+        kept["clips_mean"] = True
     if budget is not None:
         kept["budget"] = budget.model_dump(exclude_none=True)
     if length is not None:

@@ -8,12 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import yaml
 
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.types import EPOCH
 from decentral.errors import UserError
+from decentral.records import clipping_rule
 from decentral.records.budget import applies_to_one_machine
 from decentral.tools.report import sweeps
 from decentral.tools.report.labels import shortened
@@ -148,6 +150,7 @@ def group(
     configs = [*map(_shared_keys, runs, sweeps.lengths(runs))]
     _restore_epochs(runs, configs, keeps_steps)
     _shorten_custom_graph_names(configs)
+    _drop_clipping_rule(runs, configs)
     codes: dict[str, set[str | None]] = defaultdict(set)
     for run, config in zip(runs, configs, strict=True):
         codes[_key(config)].add(run.code)
@@ -248,6 +251,24 @@ def _restore_epochs(
         for config in configs:
             if "epochs" in config:
                 config.pop("steps", None)
+
+
+def _drop_clipping_rule(runs: Sequence[Run], configs: Sequence[dict[str, Any]]) -> None:
+    """Remove `gradient.clip_before_average` from the flat `configs`, in place.
+
+    The key stays in the runs that it affects, if these do not all have the same rule.
+    """
+
+    def is_affected(run: Run) -> bool:
+        distance = run.columns.get("consensus_distance", np.empty(0))
+        has_one_model = not distance[np.isfinite(distance)].any()  # as with averaged gradients
+        is_built_in = run.config.algorithm.name == "parallel_sgd"
+        return clipping_rule.may_matter(run.config) and (is_built_in or has_one_model)
+
+    rules = {run.config.gradient.clip_before_average for run in runs if is_affected(run)}
+    for run, config in zip(runs, configs, strict=True):
+        if len(rules) < 2 or not is_affected(run):
+            config.pop(clipping_rule.KEY, None)
 
 
 def _shorten_custom_graph_names(configs: Sequence[dict[str, Any]]) -> None:
