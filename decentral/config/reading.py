@@ -292,7 +292,7 @@ class _Loader(yaml.SafeLoader):
             before = repr(text) if {*digits} & {*"89"} else int(digits, 8)
             if before != number:
                 message = (
-                    "warning: %s is read as %s, but decentral 0.6 read it as %s; write %s or %s"
+                    "warning: %s is read as %s, but earlier releases read it as %s; write %s or %s"
                 )
                 log.warning(message, text, number, before, number, before)
             return number
