@@ -64,7 +64,7 @@ from decentral.training.loss_scaling import LossScaling
 from decentral.training.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.recovery import Repair
 from decentral.training.synchronous import Periods, SynchronousReplica
-from decentral.training.weighting import Weighting
+from decentral.training.weighting import Participation, Weighting
 from decentral.validation import (
     check_learning_rates,
     check_may_skip,
@@ -322,6 +322,11 @@ class Experiment:
             Repair(workers.reshape(-1).tolist(), gradient.layout.name_at),
         )
 
+    @cached_property
+    def participation(self) -> Participation | None:
+        """Draws the workers that train in each round. None if all workers always train."""
+        return participation_of(self.config, self.algorithm)
+
     def weighting(self, workers: Tensor, members: Sequence[int] | None = None) -> Weighting | None:
         """Return the weights that `workers` have in global averages, or None for equal weights.
 
@@ -329,10 +334,10 @@ class Experiment:
         that are currently present, and defaults to all workers.
         """
         by_samples = self.config.weighting == "samples" and self.algorithm.takes_weights
-        participation = participation_of(self.config, self.algorithm)
+        participation = self.participation
         if not by_samples and participation is None:
             return None
-        shards = self._shards_of(members)
+        shards = self.shards_of(members)
         samples = [len(shard) for shard in shards.values()] if by_samples else None
         return Weighting([*shards], workers, samples, participation)
 
@@ -345,11 +350,11 @@ class Experiment:
         """
         if self.config.weighting != "samples" or self.algorithm.takes_weights:
             return None
-        shards = self._shards_of(members)
+        shards = self.shards_of(members)
         weighting = Weighting([*shards], workers, [*map(len, shards.values())], None)
         return weighting.sample_weights.to(accumulation_dtype(self.dtype)).unsqueeze(-1)
 
-    def _shards_of(self, members: Sequence[int] | None) -> dict[int, Tensor]:
+    def shards_of(self, members: Sequence[int] | None) -> dict[int, Tensor]:
         """Map each present worker in `members` (None means all) to its sample indices.
 
         The shards of absent workers are added to those of the members, round-robin.
@@ -391,9 +396,9 @@ class Experiment:
         if isinstance(self.task.train, Stream):
             return StreamSampler(task.batch_size, self.config.seed, workers, local_rank)
         if task.sampling == "full":
-            return FullSampler(self._shards_of(members), self.config.seed, workers)
+            return FullSampler(self.shards_of(members), self.config.seed, workers)
         return Sampler(
-            shards=self._shards_of(members),
+            shards=self.shards_of(members),
             workers=workers,
             batch_size=task.batch_size,
             seed=self.config.seed,

@@ -266,6 +266,16 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
     if gradient.clip_norm is not None and (norm_test is not None or rule.evaluations):
         what = "the norm test" if norm_test is not None else name
         yield f"gradient.clip_norm: {what} does not allow clipping; remove clip_norm"
+    if gradient.mean_over == "targets" and norm_test is not None:
+        yield (
+            "gradient.mean_over: the norm test gives all batches the same weight; set"
+            " gradient.mean_over=batches, or remove norm_test"
+        )
+    if gradient.mean_over == "targets" and rule.averages_gradients and algorithm.clip_changes:
+        yield (
+            "gradient.mean_over: algorithm.clip_changes would clip the workers that have many"
+            " targets; remove one of the two"
+        )
     if gradient.autocast is not None and config.dtype != "float32":
         yield (
             f"gradient.autocast: autocast needs dtype=float32, but the run has {config.dtype};"

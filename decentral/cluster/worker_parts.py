@@ -93,6 +93,7 @@ class WorkerParts:
             self.experiment.task,
             sampler,
             **config.gradient.model_dump(),
+            processes=self.local_rank[1],
             compiled=config.ray.compile,
             readers=config.ray.readers if readers is None else readers,
             picklable=lambda: picklable_data(self.experiment),

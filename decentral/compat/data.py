@@ -169,7 +169,8 @@ def coordinator_state(content: State, latest: int) -> State:
         content = content | {"format": 8, "sends_early": False}
     if content["format"] == 8:  # 00c5504, which measured nothing before an average
         unknown = {"consensus": [], "metrics": [], "has_metrics": False}
-        return content | {"format": latest, "before_average": unknown}
+        monitors = [-1.0, 0.0, 0.0, 0.0]  # the time of the last record is unknown
+        return content | {"format": latest, "before_average": unknown, "monitors": monitors}
     return content
 
 

@@ -211,9 +211,11 @@ class GradientConfig(Keys):
     """With `parallel_sgd`, each worker clips its own gradient before the average. Nothing is then
     sent during the backward pass."""
     accumulate: Annotated[int, Field(gt=0, le=MAX_BATCHES)] = 1
-    """The number of batches that are averaged into the gradient of one step. All batches have
-    the same weight, so with variable lengths this differs from one large batch's mean over tokens.
-    """
+    """The number of batches that are averaged into the gradient of one step."""
+    mean_over: Literal["batches", "targets"] = "batches"
+    """What has equal weight in a step's gradient and in the recorded loss. With `targets`, batches
+    with unequal numbers of target tokens give the result of one large batch: over accumulated
+    batches, a worker's processes and, with `parallel_sgd`, all workers."""
     autocast: Literal["bfloat16", "float16"] | None = None
     """The precision of matrix products in the forward and backward pass. `float16` includes loss
     scaling, and suits GPUs without fast bfloat16, such as the T4 and V100."""

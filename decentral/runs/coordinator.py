@@ -33,6 +33,7 @@ from decentral.records.writer import bytes_of_absent
 from decentral.runs.before_average import BeforeAverage
 from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
+from decentral.runs.monitors import Monitors
 from decentral.runs.planner import MeanLoss, Planner
 from decentral.runs.simulated_time import clock_of, queue_of, step_seconds
 from decentral.runs.waiting_advice import LoadingAdvice, WaitingAdvice
@@ -98,6 +99,7 @@ class Coordinator:
         self._segments: deque[Segment] = deque()  # planned, but not yet reported
         self._step_s = math.inf  # seconds per step, measured over the last batch of segments
         self._loss = MeanLoss()  # since the last record
+        self._monitors = Monitors(experiment)
         self._started = self._now()  # shifted by each evaluation, to exclude it from `time_s`
         self._seconds_before = 0.0  # training time before the run was resumed
         # The number of steps with communication so far, and the last such step. The number is
@@ -189,6 +191,7 @@ class Coordinator:
         self.times.reassign(data_s, "data")
         self.times.reassign(busy_s - data_s, "computing")
         self._apply_report(segment.start, report)
+        self._monitors.observe(segment, report, self._engine.members)
         self._before_average.observe(segment, report, self._engine.members)
         return segment, report
 
@@ -269,6 +272,7 @@ class Coordinator:
         }
         if self._rounds != UNKNOWN_ROUNDS:
             record[ROUNDS] = self._rounds
+        record |= self._monitors.columns(report, record)
         if self._queue is not None:
             record |= self._queue.metrics()
         if self.config.norm_test is not None:
@@ -391,6 +395,7 @@ class Coordinator:
             "rounds": [self._rounds, self._last_exchange],
             "last_round": self._has_last_round,
             "before_average": self._before_average.state(),
+            "monitors": self._monitors.state(),
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
         }
 
@@ -414,6 +419,8 @@ class Coordinator:
         self._sent_by_absent = bytes_of_absent(state["bytes_sent"], known)
         self._sent = self._sent_by_absent + known
         self._before_average.restore(state["before_average"])
+        now_s = {"time_s": self._seconds_before, "sim_time_s": self._clock.time_s}
+        self._monitors.restore(state["monitors"], now_s)
 
 
 def _reason_of(error: Exception) -> str:

@@ -1,10 +1,11 @@
 """Checks that require the model. They run once, before a run starts."""
 
 import math
+import statistics
 import time
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 
 import psutil
@@ -19,13 +20,18 @@ from decentral.experiment import DTYPES, Experiment, build
 from decentral.network.comm import accumulation_dtype
 from decentral.runs.best_model import criterion_of
 from decentral.tasks import Reader
+from decentral.tasks.collation import size_of
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
+from decentral.tasks.target_counts import TargetCounts
 from decentral.training.flat_model import FlatModel
 from decentral.training.gradients import autograd_nodes, parameters_of
 from decentral.training.module_copies import copy_module
 from decentral.training.module_pass import ModulePass
+
+COUNTED_BATCHES, COUNTED_BATCHES_IF_LARGE = 12, 4  # batches whose targets are counted before a run
+MAX_COUNT_VARIATION = 0.3  # standard deviation of these counts over their mean, without a warning
 
 
 def prepare(config: Config) -> Experiment:
@@ -88,6 +94,8 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     name = experiment.config.task.name
     module = ModulePass(model, experiment.task, experiment.config.gradient.autocast)
     sampler = experiment.sampler([0], local_rank=(0, processes))
+    by_targets = experiment.config.gradient.mean_over == "targets"
+    counts = TargetCounts(allows_empty=by_targets)
     started = time.perf_counter()
     try:
         with warnings.catch_warnings(), _tracking_gradients(experiment.task.model) as reached:
@@ -95,7 +103,8 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             warnings.filterwarnings("error", "Using a target size")
             batch = model.cast(Reader(experiment.task.train, sampler)(0))
             with torch.enable_grad():
-                loss = module.loss([part[0] for part in batch], sampler.seed(0))
+                with counts:
+                    loss = module.loss([part[0] for part in batch], sampler.seed(0))
                 outside = parameters_of(autograd_nodes(loss)) - {*module.parameters}
                 if processes > 1 and experiment.config.ray.fsdp:
                     outside.clear()  # FSDP computes with temporary parameters
@@ -116,8 +125,11 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     if loss.dim() != 0:
         shape = tuple(loss.shape)
         raise UserError(f"the loss of {name} must be a scalar; its shape is {shape}", "task.name")
+    count = counts.required_count(loss) if by_targets else counts.count_of(loss)
     if not math.isfinite(loss.item()):
-        raise UserError(f"the loss of {name} is {loss.item()} at the start", "task.name")
+        is_empty = count is not None and count == 0 and not by_targets
+        remedy = "; its first batch has no target, so set gradient.mean_over=targets" * is_empty
+        raise UserError(f"the loss of {name} is {loss.item()} at the start{remedy}", "task.name")
     experiment.batch_s = time.perf_counter() - started
     model.module.zero_grad()
     _check_state_dict(model)
@@ -129,7 +141,40 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
             " Freeze them, or put them into the model or a loss module in training mode"
         )
+        plan = experiment.evaluation = replace(plan, warnings=(*plan.warnings, warning))
+    # With one target for each sample, all batches are equal.
+    samples = size_of(tuple(part[0] for part in batch))
+    may_differ = count is not None and not count == counts.positions == samples
+    if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):
         experiment.evaluation = replace(plan, warnings=(*plan.warnings, warning))
+
+
+def _unequal_batches(experiment: Experiment, model: FlatModel) -> str | None:
+    """Return a warning if batches that are averaged differ widely in their numbers of targets."""
+    config = experiment.config
+    workers = config.workers if experiment.algorithm.rule.averages_gradients else 1
+    processes = config.ray.processes_per_worker if config.engine == "ray" else 1
+    if workers * processes * config.gradient.accumulate == 1:
+        return None
+    batches = COUNTED_BATCHES_IF_LARGE if experiment.is_large else COUNTED_BATCHES
+    workers = min(workers, batches // 2)
+    module = ModulePass(model, experiment.task, config.gradient.autocast, counts_targets=True)
+    counts = []
+    # This machine may lack other workers' data. Training reports any other error, with its step.
+    with suppress(Exception), torch.enable_grad():
+        for worker in range(workers):
+            sampler = experiment.sampler([worker], local_rank=(0, processes))
+            read = Reader(experiment.task.train, sampler)
+            for micro in range(batches // workers):
+                batch = [part[0] for part in model.cast(read(micro))]
+                counts.append(module.loss(batch, sampler.seed(micro))[1].item())
+    if not counts or statistics.pstdev(counts) <= MAX_COUNT_VARIATION * statistics.mean(counts):
+        return None
+    return (
+        f"the first batches have between {min(counts):.0f} and {max(counts):.0f} targets, but all"
+        " batches of a step have the same weight; set gradient.mean_over=targets to give all"
+        " targets the same weight, as in one large batch"
+    )
 
 
 def _check_state_dict(model: FlatModel) -> None:

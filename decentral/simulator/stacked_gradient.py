@@ -26,6 +26,7 @@ from decentral.tasks import FullSampler, Sampler, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.generators import seed_torch
 from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.target_counts import nonzero
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import Reduction, gradient_variance
 from decentral.training.loss_scaling import LossScaling
@@ -62,6 +63,7 @@ class StackedGradient:
         cuda_graph: Whether to launch all passes of a micro-batch as one CUDA graph, if possible.
         modules: The per-worker modules of an earlier gradient of the same model, if it had any.
         clip_before_average: See `Reduction`.
+        mean_over: See `Reduction`.
     """
 
     def __init__(
@@ -76,11 +78,11 @@ class StackedGradient:
         cuda_graph: bool = False,
         modules: WorkerModules | None = None,
         clip_before_average: bool = False,
+        mean_over: str = "batches",
     ):
         self._model = model
         self._task = task
         self.sampler = sampler
-        self.reduction = Reduction(clip_norm, clip_before_average)
         self._autocast = autocast
         self._sizes: list[int] | None = None  # the batch size of each worker, if they differ
         if isinstance(sampler, FullSampler) and len(set(sampler.sizes)) > 1:
@@ -90,6 +92,7 @@ class StackedGradient:
         self.variance: Tensor | None = None
         self._squared_norms = torch.zeros(n, dtype=torch.float64, device=model.device)
         self.parameters = model.x.repeat(n, 1)
+        self.reduction = Reduction(self.parameters, clip_norm, clip_before_average, mean_over)
         self.scaling = LossScaling(self.parameters) if autocast == "float16" else None
         self.layout = model.parameters
         self.buffers = model.b.repeat(n, 1)
@@ -137,6 +140,7 @@ class StackedGradient:
                 log.warning("autocast rounds differently under vmap, so workers run one by one")
         if self.modules is not None:
             return
+        self._stacked = replace(self._stacked, counts_targets=mean_over == "targets")
         self.chunk = chunk()
         log.info(
             "%d of %d workers at once: each keeps %.3g MB", self.chunk, n, model.pass_bytes / 1e6
@@ -205,8 +209,9 @@ class StackedGradient:
         self._model.takes_vmap = False
         self.chunk = 1
         self._graphs = self._parallel = self._recorded = None
+        counts_targets = self.reduction.targets is not None
         self.modules = WorkerModules(
-            self._model, self._task, self._autocast, not obstacle.has_state
+            self._model, self._task, self._autocast, not obstacle.has_state, counts_targets
         )
 
     def useful_threads(self, allowed: int) -> int:
@@ -265,7 +270,8 @@ class StackedGradient:
             self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
             self.variance = gradient_variance(self._squared_norms, self.value, len(losses))
-        return self.reduction.finish_(self.value, losses)
+        self.reduction.finish_(self.value, len(losses))
+        return self.reduction.mean_loss(losses)
 
     def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
         """Compute the gradients of the workers in `rows` only, each at its step in `steps`.
@@ -277,14 +283,16 @@ class StackedGradient:
             self._pass([micro for micro, _ in micros], micros[0][1], rows) for micros in per_micro
         ]
         gradient = self.value[rows]
-        loss = self.reduction.finish_(gradient, losses)
+        self.reduction.finish_(gradient, len(losses))
         self.value[rows] = gradient
-        return loss
+        return self.reduction.mean_loss(losses)
 
     def losses(self, step: int) -> Tensor:
         """Return each worker's loss on its batches of `step`, [n], without computing gradients."""
         losses = [self._pass(micro, "none") for micro, _ in self._micros(step)]
-        return torch.stack(losses).mean(0)
+        if self.reduction.targets is not None:
+            self.reduction.targets.copy_(torch.stack(losses)[..., 1].sum(0))
+        return self.reduction.mean_loss(losses)
 
     def _micros(self, step: int) -> list[tuple[int, Mode]]:
         """List `(micro-batch number, mode)` for `step`: "set" for the first, then "add".
@@ -349,6 +357,7 @@ class StackedGradient:
         switch to per-worker modules, and return None. The arguments are those of `_stacked_passes`.
         """
         changing = self.buffers, self._squared_norms, *self.counters.values()
+        changing += () if self.reduction.targets is None else (self.reduction.targets,)
         before = [tensor.clone() for tensor in changing]
         watch = Watch(self._model, self._task)
         self._check_next_pass = False
@@ -441,17 +450,30 @@ class StackedGradient:
             results = fixed.call(compute, others)
         else:
             results = self._recorded(compute, fixed, others)
-        return self._store_results(results, where, "none" if fixed.places else mode)
+        return self._store_results(results, where, mode, has_gradients=bool(fixed.places))
 
-    def _store_results(self, results: Tensors, where: slice | Sequence[int], mode: Mode) -> Tensor:
+    def _store_results(
+        self,
+        results: Tensors,
+        where: slice | Sequence[int],
+        mode: Mode,
+        has_gradients: bool = False,
+    ) -> Tensor:
         """Store a pass's buffers and gradients for the workers in `where`; return the losses.
 
         `results` is `(losses, *buffers, *gradients)`. `mode` says whether to set, add or skip the
-        gradients.
+        gradients. `has_gradients` means that the pass has already set them.
         """
         loss, first = results[0], 1 + len(self._buffers)
         after, parts = results[1:first], results[first:]
-        if mode != "none":
+        targets = self.reduction.targets
+        if targets is not None and mode != "none":
+            targets[where] = loss[:, 1] if mode == "set" else targets[where] + loss[:, 1]
+        if targets is not None and mode == "add":
+            share = (loss[:, 1] / nonzero(targets[where])).to(self.value.dtype)
+            for view, part in zip(self._gradients, parts, strict=True):
+                view[where] = view[where].lerp(part, share.view(-1, *[1] * (part.dim() - 1)))
+        elif mode != "none" and not has_gradients:
             for view, part in zip(self._gradients, parts, strict=True):
                 view[where] = part if mode == "set" else view[where] + part
         if self.measures:

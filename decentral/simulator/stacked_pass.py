@@ -13,6 +13,7 @@ from torch.func import vmap
 
 from decentral.simulator.fast.stacked_layers import StackedLayers
 from decentral.tasks import Task
+from decentral.tasks.target_counts import loss_and_count
 from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.gradients import lower_precision
 
@@ -32,6 +33,7 @@ class StackedPass:
         autocast: The autocast dtype for passes without vmap, or None.
         least_target: A lower bound of the targets; see `StackedLayers`.
         randomness: Whether workers draw "different" or the "same" random numbers.
+        counts_targets: Whether a loss is the pair (loss, number of targets), float64 [2].
     """
 
     task: Task
@@ -39,6 +41,7 @@ class StackedPass:
     autocast: str | None = None
     least_target: float = -math.inf
     randomness: Literal["different", "same"] = "different"
+    counts_targets: bool = False
 
     def __call__(
         self, model: FlatModel, models: Tensors, batch: Tensors, vmaps: bool, differentiates: bool
@@ -59,7 +62,7 @@ class StackedPass:
         with torch.set_grad_enabled(differentiates):
             losses = self.vmapped if vmaps else self._single
             loss, assigned = losses(model, parameters, buffers, batch)
-            total = loss.sum()
+            total = (loss[:, 0] if self.counts_targets else loss).sum()
         gradients = ()
         if differentiates:
             gradients = torch.autograd.grad(total, [*parameters.values()], materialize_grads=True)
@@ -110,7 +113,11 @@ class StackedPass:
         """Return the loss of one worker, and the buffers that the pass has reassigned."""
 
         def compute(module: torch.nn.Module) -> tuple[Tensor, Named]:
-            return self.task.compute(module, batch)[0], model.assigned_buffers(buffers)
+            if self.counts_targets:
+                loss = loss_and_count(lambda: self.task.compute(module, batch)[0])
+            else:
+                loss = self.task.compute(module, batch)[0]
+            return loss, model.assigned_buffers(buffers)
 
         return model(parameters, buffers, compute)
 

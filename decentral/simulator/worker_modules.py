@@ -25,9 +25,18 @@ class WorkerModules:
         task: The task that computes the loss.
         autocast: The autocast dtype, or None.
         shares_frozen: Whether the modules also share their frozen parameters.
+        counts_targets: See `ModulePass`.
     """
 
-    def __init__(self, model: FlatModel, task: Task, autocast: str | None, shares_frozen: bool):
+    def __init__(
+        self,
+        model: FlatModel,
+        task: Task,
+        autocast: str | None,
+        shares_frozen: bool,
+        counts_targets: bool = False,
+    ):
+        self._counts_targets = counts_targets
         self._model, self._task, self._autocast = model, task, autocast
         frozen = model.module.parameters() if shares_frozen else ()
         self._shared = [*ModulePass(model, task).tensors, *frozen]
@@ -89,7 +98,9 @@ class WorkerModules:
         """Return the object that runs passes on `worker`'s own module, creating it on first use."""
         if worker not in self._passes:
             model = self._model.copy(self._shared)
-            self._passes[worker] = ModulePass(model, self._task, self._autocast)
+            self._passes[worker] = ModulePass(
+                model, self._task, self._autocast, counts_targets=self._counts_targets
+            )
         return self._passes[worker]
 
     def _restore_loss_state(self, worker: int) -> None:

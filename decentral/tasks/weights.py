@@ -51,6 +51,14 @@ def find_alignment(scores: Tensor, target: Tensor, calls: Sequence[Compared]) ->
     return None
 
 
+def total_weight(target: Tensor, ignore_index: int, class_weights: Tensor | None) -> Tensor:
+    """Return the denominator of a cross entropy with reduction="mean", float64."""
+    weights = counts = target != ignore_index
+    if class_weights is not None:
+        weights = counts * class_weights[target.long() * counts]
+    return weights.sum(dtype=torch.float64)
+
+
 class WeightedMeans(TorchFunctionMode):
     """A context manager that records the denominator of each `cross_entropy` or `nll_loss` call.
 
@@ -87,8 +95,6 @@ class WeightedMeans(TorchFunctionMode):
             scores = args[0].movedim(1, -1) if args[0].ndim > 2 else args[0]
             self.compared.append(Compared(scores, target, self.ignore_index))
             if options["reduction"] == "mean":
-                weights = counts = target != self.ignore_index
-                if options["weight"] is not None:
-                    weights = counts * options["weight"][target.long() * counts]
-                self._totals.append((result, weights.sum(dtype=torch.float64)))
+                total = total_weight(target, self.ignore_index, options["weight"])
+                self._totals.append((result, total))
         return result

@@ -157,7 +157,7 @@ class AsynchronousReplica:
         self._shared = self.buffers.shape[-1] if average_buffers else 0  # averaged buffer elements
         self._settings = Settings(make_optimizer, make_scheduler)
         self._finished = torch.zeros(self.x.shape[:-1], dtype=torch.int64)  # gradients, per worker
-        self._measured = Measurements(self.x)
+        self._measured = Measurements(self.x, gradient.reduction.targets)
         if self.x.dim() == 1:
             rows = [(self.x, self.buffers, self.state)]
         else:

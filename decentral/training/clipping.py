@@ -8,6 +8,7 @@ from torch import Tensor
 
 from decentral.network.comm import Comm
 from decentral.training.flat_model import Layout
+from decentral.training.norms import norm
 
 BROKEN_RATIO = 1e3  # differences in the data alone do not cause this ratio to the median norm
 
@@ -52,7 +53,7 @@ class Clipping:
         `change` begins at index `start` of the flat model.
         """
         parts = self._parts(change, start)
-        return torch.stack([torch.linalg.vector_norm(part, dim=-1) for part in parts], dim=-1)
+        return torch.stack([norm(part) for part in parts], dim=-1).to(change.dtype)
 
     def _scale(self, change: Tensor, start: int, norms: Tensor, all_norms: Tensor) -> None:
         """Multiply each tensor's part of `change` by its clipping factor, in place.

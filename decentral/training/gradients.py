@@ -4,7 +4,7 @@ Both classes (module_gradient.py, simulator/stacked_gradient.py) take these opti
 
 - `accumulate`: micro-batches per step. Loss and gradient are means over them. Micro-batch m of
   step k is the sampler's batch k * accumulate + m.
-- `clip_norm` and `clip_before_average`: see `Reduction`.
+- `clip_norm`, `clip_before_average` and `mean_over`: see `Reduction`.
 - `autocast`: a lower precision for the forward pass and the loss. Parameters, gradients and the
   optimizer's state keep the precision of the run.
 """
@@ -16,6 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
 
+from decentral.network.comm import accumulation_dtype
+from decentral.tasks.target_counts import nonzero
 from decentral.training.measurements import squared_norm
 from decentral.training.norms import norm
 
@@ -46,7 +48,7 @@ def parameters_of(nodes: Iterable[Node]) -> set[Tensor]:
 
 def clip_(
     gradient: Tensor, max_norm: float, sum_shards: Callable[[Tensor], Tensor] | None = None
-) -> None:
+) -> Tensor:
     """Scale each worker's gradient in place, so that its norm is at most `max_norm`.
 
     g_i <- g_i min(1, max_norm / (||g_i|| + 1e-6)), as in torch.nn.utils.clip_grad_norm_.
@@ -55,11 +57,16 @@ def clip_(
         gradient: The gradients, [..., D].
         max_norm: The maximum Euclidean norm.
         sum_shards: Sums a value over all processes, if each holds a shard of the gradient.
+
+    Returns:
+        The norm of `gradient` before clipping, [...], without the shards of other processes.
     """
-    length = norm(gradient).unsqueeze(-1)
+    local = norm(gradient)
+    length = local.unsqueeze(-1)
     if sum_shards is not None:
         length = sum_shards(length.square()).sqrt()
     gradient.mul_((max_norm / (length + 1e-6)).clamp_(max=1.0))
+    return local
 
 
 def gradient_variance(square: Tensor | float, total: Tensor, batches: int) -> Tensor:
@@ -74,53 +81,99 @@ def gradient_variance(square: Tensor | float, total: Tensor, batches: int) -> Te
 
 
 class Reduction:
-    """Turns the accumulated gradients of a step's micro-batches into the gradient of the step.
+    """Turns the gradients of a step's micro-batches into the gradient of the step.
+
+    With `mean_over="targets"`, the loss of a pass is the pair (loss, number of targets), [..., 2].
+    The gradient then stays the mean over all targets so far, so that its magnitude suits float16.
 
     Args:
+        x: The parameters, [..., D].
         clip_norm: The maximum norm of the gradient, or None.
         clip_before_average: Whether each worker clips its own gradient even if all workers then
             average their gradients.
+        mean_over: Whether all "batches" or all "targets" have the same weight.
         sum_shards: Sums a value over the worker's processes, if each holds a shard of the gradient.
+
+    Attributes:
+        targets: Each worker's number of targets in its latest step, float64 [...]. None with
+            `mean_over="batches"`.
+        measures_norm: Whether to compute `square` even without clipping.
+        square: The squared norm of this process's shard before clipping, float64 [...], if known.
     """
 
     def __init__(
         self,
+        x: Tensor | None = None,
         clip_norm: float | None = None,
         clip_before_average: bool = False,
+        mean_over: str = "batches",
         sum_shards: Callable[[Tensor], Tensor] | None = None,
     ):
         self._clip_norm = clip_norm
-        self._clip_before_average = clip_before_average
+        self._clips_mean = clip_norm is None or not clip_before_average
         self._sum_shards = sum_shards
         self._awaits_mean = False
-
-    @property
-    def clips_own(self) -> bool:
-        """Whether `finish_` clips the gradient, and therefore needs all of it."""
-        clips_mean = self._awaits_mean and not self._clip_before_average
-        return self._clip_norm is not None and not clips_mean
+        self.targets: Tensor | None = None
+        if x is not None and mean_over == "targets":
+            self.targets = x.new_zeros(x.shape[:-1], dtype=torch.float64)
+        self.measures_norm = False
+        self.square: Tensor | None = None
 
     @contextmanager
     def awaiting_mean(self) -> Iterator[None]:
-        """Leave clipping to `finish_mean_`, for gradients that all workers are going to average."""
+        """Prepare the gradients of the context for an average, which `finish_mean_` completes.
+
+        They are not clipped yet, and are multiplied by `targets` if there are any.
+        """
         self._awaits_mean = True
         try:
             yield
         finally:
             self._awaits_mean = False
 
-    def finish_(self, gradient: Tensor, losses: list[Tensor]) -> Tensor:
-        """Average and clip an accumulated `gradient` in place, and return the mean of `losses`.
+    def mean_loss(self, losses: list[Tensor]) -> Tensor:
+        """Return the mean of the micro-batches' `losses`."""
+        if self.targets is None:
+            return losses[0] if len(losses) == 1 else torch.stack(losses).mean(0)
+        values, counts = torch.stack(losses).unbind(-1)
+        return (values * counts).sum(0) / nonzero(counts.sum(0))
 
-        `losses` has one entry per micro-batch.
+    def finish_(self, gradient: Tensor, batches: int) -> None:
+        """Complete the `gradient` that has accumulated over a number of `batches`, in place."""
+        if self.targets is None and batches > 1:
+            gradient.div_(batches)
+        if not (self._awaits_mean and self._clips_mean):
+            self._measure_and_clip_(gradient)
+        self._weigh_(gradient)
+
+    def finish_range_(self, part: Tensor, batches: int) -> None:
+        """Do `finish_` on a `part` of the gradient. Reset `square` before the first part."""
+        is_deferred = self._awaits_mean and self._clips_mean
+        assert is_deferred or self._clip_norm is None, "clipping needs the whole gradient"
+        if self.targets is None and batches > 1:
+            part.div_(batches)
+        if self.measures_norm and not is_deferred:
+            square = norm(part).double().square_()
+            self.square = square if self.square is None else self.square + square
+        self._weigh_(part)
+
+    def finish_mean_(self, mean: Tensor, targets: Tensor | None) -> None:
+        """Complete the `mean` of the gradients that were computed in `awaiting_mean`, in place.
+
+        `targets` is the mean of the workers' `targets`, [..., 1], or None if there are none.
         """
-        if len(losses) > 1:
-            gradient.div_(len(losses))
-        if self._clip_norm is not None and self.clips_own:
-            clip_(gradient, self._clip_norm, self._sum_shards)
-        return losses[0] if len(losses) == 1 else torch.stack(losses).mean(0)
+        if targets is not None:
+            mean.div_(nonzero(targets))
+        if self._clips_mean:
+            self._measure_and_clip_(mean)
 
-    def finish_mean_(self, mean: Tensor) -> None:
-        """Clip the `mean` of the gradients that were computed within `awaiting_mean`, in place."""
-        if self._clip_norm is not None and not self._clip_before_average:
-            clip_(mean, self._clip_norm, self._sum_shards)
+    def _weigh_(self, gradient: Tensor) -> None:
+        if self._awaits_mean and self.targets is not None:
+            gradient.mul_(self.targets.to(accumulation_dtype(gradient.dtype)).unsqueeze(-1))
+
+    def _measure_and_clip_(self, gradient: Tensor) -> None:
+        if self._clip_norm is not None:
+            length = clip_(gradient, self._clip_norm, self._sum_shards)
+            self.square = length.double().square() if self.measures_norm else None
+        elif self.measures_norm:
+            self.square = norm(gradient).double().square_()

@@ -12,6 +12,8 @@ from torch import Tensor
 
 from decentral.counter_random import hash64, signs
 from decentral.network.comm import BLOCK_BYTES, accumulation_dtype, is_finite
+from decentral.tasks.target_counts import nonzero
+from decentral.training.norms import norm
 from decentral.training.segment import Report, Segment
 
 CHECK_EVERY = 32  # steps between two checks for non-finite losses
@@ -25,10 +27,11 @@ class Measurements:
     """Collects a replica's losses, norms and distances over a segment (a range of steps).
 
     Results have one element per worker of the parameters `x`, [..., D]. The `wants_*` flags select
-    what to measure in the current step.
+    what to measure in the current step. `targets` is `Reduction.targets`, which the gradient
+    updates in place.
     """
 
-    def __init__(self, x: Tensor):
+    def __init__(self, x: Tensor, targets: Tensor | None = None):
         self.wants_distances = self.wants_drift = self.is_record = False
         self.wants_movement = self.wants_gradient_norm = False
         self.deviation: Tensor | None = None
@@ -36,6 +39,10 @@ class Measurements:
         self.drift: Tensor | None = None
         self.moved: Tensor | None = None
         self.gradient_square: Tensor | None = None
+        self.unclipped_square: Tensor | None = None
+        self._targets = targets
+        # The sums of the losses of all targets, and of the numbers of targets, [2, ...].
+        self._by_targets = None if targets is None else targets.new_zeros(2, *targets.shape)
         self._loss = torch.zeros(x.shape[:-1], dtype=torch.float64, device=x.device)
         self._last = torch.zeros_like(self._loss)
         self._not_finite_at = np.full(self._loss.numel(), math.inf)
@@ -44,7 +51,10 @@ class Measurements:
     def reset(self) -> None:
         """Clear the accumulated losses and measurements, before a new range of steps."""
         self._loss.zero_()
+        if self._by_targets is not None:
+            self._by_targets.zero_()
         self._not_finite_at.fill(math.inf)
+        self.unclipped_square = None
         self.deviation = self.sketch = self.drift = self.moved = self.gradient_square = None
 
     def choose(self, segment: Segment, last: bool) -> None:
@@ -58,9 +68,17 @@ class Measurements:
         self.wants_movement = last and segment.watch
         self.wants_gradient_norm = last and (segment.watch or segment.measure)
 
-    def add_losses(self, step: int, losses: Tensor) -> None:
-        """Add each worker's loss at `step` to its running sum."""
+    def add_losses(self, step: int, losses: Tensor, weights: Tensor | None = None) -> None:
+        """Add each worker's loss at `step` to its running sum.
+
+        `losses` have been multiplied by `weights`, if given, which are 0 for idle workers.
+        """
         self._loss += losses
+        if self._targets is not None and self._by_targets is not None:
+            own, targets = losses, self._targets
+            if weights is not None:
+                own, targets = losses / nonzero(weights), targets * (weights > 0)
+            self._by_targets += torch.stack([own * targets, targets])
         self._recent.append((step, losses))
         self._last = losses
 
@@ -71,6 +89,9 @@ class Measurements:
     def add_loss_of(self, worker: int, step: int, loss: Tensor) -> None:
         """Add `loss` to one asynchronous worker's running sum. `step` is its own step count."""
         self._loss.view(-1)[worker] += loss
+        if self._targets is not None and self._by_targets is not None:
+            targets = self._targets.view(-1)[worker]
+            self._by_targets.view(2, -1)[:, worker] += torch.stack([loss * targets, targets])
         if not loss.isfinite():
             self._not_finite_at[worker] = min(self._not_finite_at[worker], step)
 
@@ -104,6 +125,8 @@ class Measurements:
 
     def report(self, **others: Any) -> Report:
         """Return a `Report` of the measurements since `reset`, with the extra fields `others`."""
+        device = self._loss.device
+        target_loss, targets = (None, None) if self._by_targets is None else self._by_targets
         return Report(
             loss=self.check_losses(),
             not_finite_at=self._not_finite_at.copy(),
@@ -112,6 +135,10 @@ class Measurements:
             drift=per_worker(self.drift),
             moved=per_worker(self.moved),
             gradient_square=per_worker(self.gradient_square),
+            unclipped_square=per_worker(self.unclipped_square),
+            target_loss=per_worker(target_loss),
+            targets=per_worker(targets),
+            gpu_bytes=torch.cuda.max_memory_allocated(device) if device.type == "cuda" else 0,
             **others,
         )
 
@@ -211,7 +238,7 @@ def squared_distance(x: Tensor, other: Tensor) -> Tensor:
 
 def _squared_length(x: Tensor) -> Tensor:
     """Return ||x||^2 over the last axis. The norm is taken in x's dtype, and squared in float64."""
-    return torch.linalg.vector_norm(x, dim=-1).double().square_()
+    return norm(x).double().square_()
 
 
 def squared_norm(x: Tensor) -> Tensor:
@@ -221,4 +248,4 @@ def squared_norm(x: Tensor) -> Tensor:
 
 def per_worker(values: Tensor | None) -> np.ndarray | None:
     """Convert the values of all workers, [n], or of one, [], to an array of length n or 1."""
-    return None if values is None else values.cpu().numpy().reshape(-1)
+    return None if values is None else values.cpu().numpy().reshape(-1).copy()

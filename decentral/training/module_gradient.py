@@ -3,16 +3,18 @@
 import contextlib
 import itertools
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
+from decentral.network.comm import accumulation_dtype
 from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
+from decentral.tasks.target_counts import nonzero
 from decentral.tasks.task import WithLoss, model_and_loss
-from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors
+from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors, local
 from decentral.training.gradient_buckets import GradientBuckets
 from decentral.training.gradients import Reduction, gradient_variance
 from decentral.training.loss_scaling import LossScaling
@@ -42,6 +44,8 @@ class ModuleGradient:
         releases_early: Whether gradient buckets may be used before the backward pass has ended.
         bucket_bytes: The size of a gradient bucket. By default it follows the model's size.
         clip_before_average: See `Reduction`.
+        mean_over: See `Reduction`.
+        processes: The number of processes whose gradients the worker averages.
 
     Attributes:
         ranges: The ranges of `parameters` that `releasing` reports, in that order.
@@ -61,6 +65,8 @@ class ModuleGradient:
         releases_early: bool = True,
         bucket_bytes: float | None = None,
         clip_before_average: bool = False,
+        mean_over: str = "batches",
+        processes: int = 1,
     ):
         self._model = model
         self._task = task
@@ -72,8 +78,11 @@ class ModuleGradient:
             module, loss = model_and_loss(model.module)
             forward = torch.compile(module)
             forward = forward if loss is None else WithLoss(forward, loss)
-        self._module = ModulePass(model, task, autocast, forward)
-        self.reduction = Reduction(clip_norm, clip_before_average, model.sum_shards)
+        self._module = ModulePass(model, task, autocast, forward, mean_over == "targets")
+        self._processes = processes
+        self.reduction = Reduction(
+            model.x, clip_norm, clip_before_average, mean_over, model.sum_shards
+        )
         self.batches = Batches(accumulate)
         self.measures = False
         self.slowdown: Callable[[int], float] | None = None
@@ -134,11 +143,18 @@ class ModuleGradient:
         square = 0.0
         self._load()
         self._prepare_gradients()
+        targets = self.reduction.targets
+        if targets is not None:
+            targets.zero_()
         for micro in (micros := self.batches.of(step)):
             before = self.value.clone() if self.measures else None
             with torch.enable_grad():
+                earlier = self._take_gradients()
                 loss = self._loss(micro)
                 losses.append(loss.detach())
+                if targets is not None:
+                    loss = self._weighted(loss, targets, earlier if len(losses) > 1 else ())
+                self._add_gradients(earlier)
                 loss = loss if self.scaling is None else loss * self.scaling.scale
             if micro == micros[-1] or self.measures:
                 self._last_backward(loss)
@@ -147,15 +163,59 @@ class ModuleGradient:
             if before is not None:
                 square += squared_norm(self.value - before)
         self._store_buffers()
+        loss = self._mean_loss(losses)
         if self._on_range is not None:
-            assert not self.reduction.clips_own, "clipping needs the whole gradient"
-            return torch.stack(losses).mean(0)
+            return loss
         self._store_parameters(self._all)
         if self.scaling is not None:
             self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
             self.variance = gradient_variance(square, self.value, len(losses))
-        return self.reduction.finish_(self.value, losses)
+        self.reduction.finish_(self.value, len(losses))
+        return loss
+
+    def _take_gradients(self) -> list[Tensor | None]:
+        """Remove the parameters' gradients, and return them.
+
+        A loss may run backward passes and call `zero_grad`, as adversarial training does. That must
+        affect only the gradient of its own micro-batch.
+        """
+        gradients = [parameter.grad for parameter in self._module.parameters]
+        for parameter in self._module.parameters:
+            parameter.grad = None
+        return gradients
+
+    def _add_gradients(self, earlier: Sequence[Tensor | None]) -> None:
+        """Restore the result of `_take_gradients`, and add what the loss has left since."""
+        for parameter, gradient in zip(self._module.parameters, earlier, strict=True):
+            if gradient is not None and (left := parameter.grad) is not None:
+                parameter.grad = left + gradient if gradient.is_sparse else gradient.add_(left)
+            elif gradient is not None:
+                parameter.grad = gradient
+
+    def _weighted(
+        self, counted: Tensor, targets: Tensor, earlier: Sequence[Tensor | None]
+    ) -> Tensor:
+        """Add a micro-batch to the mean over the worker's targets, and return its weighted loss.
+
+        Args:
+            counted: The loss of this process, and its number of targets.
+            targets: The worker's number of targets in the earlier micro-batches, which is updated.
+            earlier: The gradients of these micro-batches, which are scaled to their new share.
+        """
+        count, dtype = counted.detach()[1], accumulation_dtype(self.value.dtype)
+        before = targets.clone()
+        targets += self._model.sum_shards(count.clone())
+        share = count * self._processes / nonzero(targets)  # the processes' gradients are averaged
+        _scale_(earlier, (before / nonzero(targets)).to(dtype))
+        _scale_([parameter.grad for parameter in self._module.parameters], share.to(dtype))
+        return counted[0] * share
+
+    def _mean_loss(self, losses: list[Tensor]) -> Tensor:
+        """Return this process's loss. The mean over the worker's processes is the worker's loss."""
+        if (targets := self.reduction.targets) is None:
+            return self.reduction.mean_loss(losses)
+        return torch.stack(losses).prod(-1).sum() * self._processes / nonzero(targets)
 
     def _load(self) -> None:
         """Copy `parameters` and `buffers` into the module, and clear its gradients."""
@@ -185,8 +245,7 @@ class ModuleGradient:
         place = self._range_of(bucket)
         if self._on_range is not None and place.start < place.stop:
             self._store_parameters(bucket)
-            if self.batches.count > 1:
-                self.value[place].div_(self.batches.count)
+            self.reduction.finish_range_(self.value[place], self.batches.count)
             self._on_range(place)
 
     def _range_of(self, bucket: slice) -> slice:
@@ -207,7 +266,9 @@ class ModuleGradient:
             self._module.load(self._views)
             losses = [self._loss(micro) for micro in self.batches.of(step)]
             self._module.store(self._views)
-            return torch.stack(losses).mean(0)
+            if (targets := self.reduction.targets) is not None:
+                targets.copy_(self._model.sum_shards(torch.stack(losses)[:, 1].sum()))
+            return self._mean_loss(losses)
 
     @contextlib.contextmanager
     def _slowed(self, step: int) -> Iterator[None]:
@@ -229,3 +290,10 @@ class ModuleGradient:
         with self.data_stopwatch:
             batch = self._model.cast(self._read(micro))
         return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))
+
+
+@torch.no_grad()
+def _scale_(gradients: Sequence[Tensor | None], factor: Tensor) -> None:
+    """Multiply the local shards of `gradients` by the scalar `factor`, in place."""
+    if shards := [local(gradient) for gradient in gradients if gradient is not None]:
+        torch._foreach_mul_(shards, factor)

@@ -9,6 +9,7 @@ from torch import Tensor
 from decentral.errors import UserError
 from decentral.tasks import Task
 from decentral.tasks.generators import seed_generators
+from decentral.tasks.target_counts import loss_and_count
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import lower_precision
 
@@ -25,6 +26,7 @@ class ModulePass:
         task: The task that computes the loss.
         autocast: The autocast dtype, or None.
         forward: A callable to use instead of the module, such as its compiled form.
+        counts_targets: Whether a loss is the pair (loss, number of targets), float64 [2].
     """
 
     def __init__(
@@ -33,8 +35,10 @@ class ModulePass:
         task: Task,
         autocast: str | None = None,
         forward: Callable[..., Any] | None = None,
+        counts_targets: bool = False,
     ):
         self.model = model
+        self._counts_targets = counts_targets
         self._task = task
         self._autocast = autocast
         self._forward = model.module if forward is None else forward
@@ -54,6 +58,8 @@ class ModulePass:
         """Return the loss of `batch`, with all random number generators seeded by `seed`."""
         seed_generators(seed, self.model.device)
         with lower_precision(self._autocast, self.model.device):
+            if self._counts_targets:
+                return loss_and_count(lambda: self._task.compute(self._forward, batch)[0])
             return self._task.compute(self._forward, batch)[0]
 
     def store(self, places: Sequence[Tensor], first: int = 0) -> None:
@@ -101,7 +107,8 @@ class ModulePass:
         with torch.set_grad_enabled(differentiates):
             loss = self.loss([tensor[0] for tensor in batch], seed)
             if differentiates:
-                (loss if scale is None else loss * scale).backward()
+                value = loss[0] if self._counts_targets else loss
+                (value if scale is None else value * scale).backward()
         self.store(values)
         gradients = map(_gradient, self.parameters if differentiates else ())
         return loss.detach().unsqueeze(0), *models[len(self.parameters) :], *gradients

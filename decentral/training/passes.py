@@ -25,7 +25,7 @@ class Passes:
     def __init__(self, gradient: Gradient, counted: slice):
         self.gradient = gradient
         self.counted = counted
-        self.measured = Measurements(gradient.parameters)
+        self.measured = Measurements(gradient.parameters, gradient.reduction.targets)
         self.load = 1.0
         self.weights: Tensor | None = None
         self.has_loss = False  # whether a loss has been recorded in the current step
@@ -36,6 +36,8 @@ class Passes:
         `activity` is a weight per worker that is 0 for idle workers, or None if all participate.
         """
         self.measured.choose(segment, step == segment.stop - 1)
+        reduction = self.gradient.reduction
+        reduction.measures_norm, reduction.square = self.measured.is_record, None
         self.weights = activity
         x = self.gradient.parameters
         if segment.pace is not None:
@@ -45,6 +47,7 @@ class Passes:
 
     def compute_gradient(self, step: int, comm: Comm) -> None:
         """Compute the gradient on the batch of `step`, and record its loss and its compute cost."""
+        self.gradient.reduction.square = None
         losses = self.gradient(step)
         self.count(losses if self.weights is None else losses * self.weights, step, comm)
         if self.measured.wants_gradient_norm:
@@ -53,6 +56,20 @@ class Passes:
     def count(self, losses: Tensor, step: int, comm: Comm) -> None:
         """Charge one pass to the simulated clock, and record `losses` if the step has none yet."""
         if not self.has_loss:
-            self.measured.add_losses(step, losses)
+            self.measured.add_losses(step, losses, self.weights)
             self.has_loss = True
         comm.count_compute(step, self.load)
+
+    def finish_step(self, overflowed: Tensor | None) -> None:
+        """Record the gradient's norm if it is wanted, and the latest loss if the step has none.
+
+        `overflowed`, bool [...], marks the workers whose gradient has overflowed in float16.
+        """
+        measured, square = self.measured, self.gradient.reduction.square
+        if not self.has_loss:
+            measured.repeat_losses()
+        if measured.is_record and self.weights is not None:  # NaN marks a worker that has skipped
+            square = torch.where(self.weights > 0, 0.0 if square is None else square, torch.nan)
+        if square is not None and overflowed is not None:
+            square = square.masked_fill(overflowed, torch.inf)
+        measured.unclipped_square = square

@@ -10,9 +10,10 @@ import numpy as np
 from decentral.network.comm import Averaging, Event
 
 TIMES = ("compute_s", "data_s", "wait_s", "busy_s")
-PER_WORKER = ("loss", "not_finite_at", *TIMES)  # arrays in a report
+SUMS = (*TIMES, "target_loss", "targets")  # optional arrays that add up over steps
+PER_WORKER = ("loss", "not_finite_at", *SUMS)  # arrays in a report
 # Further arrays in a report: sums of squares, to which each process of a worker adds its part.
-SQUARES = ("deviation", "moved", "gradient_square", "variance", "drift")
+SQUARES = ("deviation", "moved", "gradient_square", "variance", "drift", "unclipped_square")
 
 
 class AsyncEvent(NamedTuple):
@@ -111,17 +112,23 @@ class Report:
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
     busy_s: np.ndarray | None = None  # seconds outside exchanges; only on a cluster
     ended: float | None = None  # end of the segment, by the driver's clock; only on a cluster
+    unclipped_square: np.ndarray | None = None  # ||g||^2 before clipping, at a recorded last step
+    targets: np.ndarray | None = None  # number in all steps, with `gradient.mean_over=targets`
+    target_loss: np.ndarray | None = None  # sum of the losses of these targets
+    gpu_bytes: int = 0  # the peak memory of the tensors on any one GPU so far
 
 
 def combine_reports(first: Report, second: Report) -> Report:
     """Merge the measurements of two consecutive ranges of steps into one report."""
-    times = {name: (getattr(first, name), getattr(second, name)) for name in TIMES}
+    sums = {name: (getattr(first, name), getattr(second, name)) for name in SUMS}
+    square = first.unclipped_square if second.unclipped_square is None else second.unclipped_square
     return replace(
         second,
         loss=first.loss + second.loss,
         not_finite_at=np.minimum(first.not_finite_at, second.not_finite_at),
         events=[*first.events, *second.events],
-        **{name: None if a is None or b is None else a + b for name, (a, b) in times.items()},
+        unclipped_square=square,
+        **{name: None if a is None or b is None else a + b for name, (a, b) in sums.items()},
     )
 
 
@@ -135,7 +142,8 @@ def joined(reports: Sequence[Report]) -> Report:
         arrays[name] = np.concatenate(values) if complete else None
     sent = sum(report.bytes_sent for report in reports)
     ended = max((report.ended for report in reports if report.ended is not None), default=None)
-    return replace(first, bytes_sent=sent, ended=ended, **arrays)
+    gpu_bytes = max(report.gpu_bytes for report in reports)
+    return replace(first, bytes_sent=sent, ended=ended, gpu_bytes=gpu_bytes, **arrays)
 
 
 def of_worker(parts: Sequence[Report]) -> Report:
@@ -144,12 +152,13 @@ def of_worker(parts: Sequence[Report]) -> Report:
     def merge(one: Report, other: Report) -> Report:
         # One process may have completed an exchange that failed for the other.
         events = zip(one.events, other.events, strict=False)
-        sums = {name: getattr(one, name) for name in SQUARES}
+        sums = {name: getattr(one, name) for name in (*SQUARES, "target_loss")}
         return replace(
             one,
             loss=one.loss + other.loss,
             not_finite_at=np.minimum(one.not_finite_at, other.not_finite_at),
             bytes_sent=one.bytes_sent + other.bytes_sent,
+            gpu_bytes=max(one.gpu_bytes, other.gpu_bytes),
             events=[mine._replace(size=mine.size + theirs.size) for mine, theirs in events],
             **{name: v + getattr(other, name) for name, v in sums.items() if v is not None},
         )
@@ -157,4 +166,5 @@ def of_worker(parts: Sequence[Report]) -> Report:
     merged = reduce(merge, parts)
     sketches = [part.sketch for part in parts if part.sketch is not None]
     sketch = np.hstack(sketches) if sketches else None
-    return replace(merged, loss=merged.loss / len(parts), sketch=sketch)
+    target_loss = None if merged.target_loss is None else merged.target_loss / len(parts)
+    return replace(merged, loss=merged.loss / len(parts), target_loss=target_loss, sketch=sketch)

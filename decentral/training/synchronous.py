@@ -11,7 +11,7 @@ from torch import Tensor
 
 from decentral.compat import data
 from decentral.errors import UserError
-from decentral.network.comm import Comm
+from decentral.network.comm import Comm, accumulation_dtype, is_finite
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
 from decentral.training.measurements import CHECK_EVERY, per_worker
@@ -148,8 +148,7 @@ class SynchronousReplica(Replica):
         self.rule.step(self)
         if self.x.data_ptr() != address:
             raise UserError(REBOUND, "algorithm")
-        if not passes.has_loss:
-            passes.measured.repeat_losses()
+        passes.finish_step(None if self.scaling is None else self.scaling.overflowed)
         if passes.measured.deviation is None and passes.measured.sketch is None:
             self.record(self.x)  # the rule has not averaged in this step
         self._repair(self)
@@ -163,9 +162,36 @@ class SynchronousReplica(Replica):
             return super().mean_gradient(with_buffers)
         reduction = self.passes.gradient.reduction
         with reduction.awaiting_mean():
-            mean = super().mean_gradient(with_buffers)
-        reduction.finish_mean_(mean)
-        return mean
+            gradient = self.gradient()
+        wait_for_targets = self._start_mean_of_targets(gradient)
+        with self.averaging_buffers(Averaging.EVERYONE if with_buffers else Averaging.NOBODY):
+            self._average_gradient_(gradient)
+        reduction.finish_mean_(gradient, wait_for_targets())
+        return gradient
+
+    def _start_mean_of_targets(self, gradient: Tensor) -> Callable[[], Tensor | None]:
+        """Start averaging the workers' numbers of targets, if `gradient` is weighted by them.
+
+        Returns:
+            A function that waits for the mean, [..., 1], or returns None. It follows the average of
+            `gradient`, and sets that to 0 if a failure may have interrupted only one of the two.
+        """
+        targets, comm = self.passes.gradient.reduction.targets, self.comm
+        if targets is None:
+            return lambda: None
+        had_failed = comm.failure is not None
+        # A worker whose gradient is left out of the mean must not count in the divisor.
+        message = torch.where(is_finite(gradient), targets, torch.nan).unsqueeze(-1)
+        wait = self._start_mean(message.to(accumulation_dtype(gradient.dtype)))
+
+        def finish() -> Tensor:
+            with comm.beside():
+                mean = wait()
+            if comm.failure is not None and not had_failed:
+                gradient.zero_()
+            return mean
+
+        return finish
 
     def start_average_early(self, segment: Segment) -> None:
         """Start averaging a copy of the parameters, before the step's gradient is computed.

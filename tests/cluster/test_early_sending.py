@@ -25,6 +25,7 @@ from tests.helpers.runs import assert_same_records
 pytestmark = pytest.mark.slow
 
 PARALLEL = {"algorithm": {"name": "parallel_sgd"}, "topology": None}
+BY_TARGETS = {"gradient": {"mean_over": "targets", "clip_norm": 0.1, "accumulate": 2}}
 
 
 def trained(rank, config, port):
@@ -67,9 +68,11 @@ CASES = {
     "the all-reduce of many machines": {"name": "pipelined", "task.feature": "batch_norm"},
     "lost messages": {"faults": [{"kind": "lose", "probability": 0.4}]},
     "gradients": PARALLEL | {"task.feature": "batch_norm", "gradient.accumulate": 2},
+    "clipped gradients": PARALLEL | {"gradient.clip_norm": 0.1},
     "outer steps": {"algorithm": {"name": "diloco", "period": 3}, "topology": None},
     "nan in gossip": {"task.feature": "nan", "task.at": 3},
     "nan in a mean": {"task.feature": "nan", "task.at": 4},
+    "nan among targets": PARALLEL | {"task.feature": "nan", "task.at": 3} | BY_TARGETS,
     "nan in a gradient": PARALLEL | {"task.feature": "nan", "task.at": 3},
 }
 
@@ -107,6 +110,7 @@ MUON = {"matrices": {"name": "muon", "lr": 0.02}, "others": {"name": "sgd", "lr"
 PLAIN = {
     "step rule": {"algorithm": {"name": f"{__name__}:Shrinking"}},
     "clip_norm": {"gradient.clip_norm": 0.1},
+    "gradient.clip_norm": PARALLEL | {"gradient": {"clip_norm": 0.1, "clip_before_average": True}},
     "clip_changes": {"algorithm.clip_changes": 1.01},
     "codec": {"algorithm.bits": 4},
     "overlap": {"algorithm.overlap": True},

@@ -153,6 +153,8 @@ def pretend() -> None:
         "get_device_properties": lambda device=None: SimpleNamespace(uuid=os.getpid()),
         "get_rng_state": torch.get_rng_state,
         "set_rng_state": lambda state: None,
+        "max_memory_allocated": lambda device=None: held_bytes(),
+        "reset_peak_memory_stats": lambda device=None: None,
         "synchronize": _wait,
         "current_stream": _current_stream,
         "stream": lambda stream: stream,

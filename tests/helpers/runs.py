@@ -15,6 +15,8 @@ import decentral
 from decentral.cli import main
 from decentral.records.progress import Watcher
 
+WALL_CLOCK = ["time_s", "samples_per_s", "tokens_per_s"]
+
 
 def small_config():
     """A run of twenty steps that takes milliseconds.
@@ -147,8 +149,8 @@ def sign(checkpoint):
 
 
 def without_time(result):
-    """The metrics of a run, except the time that it took."""
-    return result.metrics.drop(columns="time_s")
+    """The metrics of a run, except those that depend on the time that it took."""
+    return result.metrics.drop(columns=WALL_CLOCK, errors="ignore")
 
 
 def assert_same_records(metrics, expected):
@@ -160,6 +162,7 @@ def assert_same_records(metrics, expected):
     import pandas  # here, because most tests do not need it
 
     of_one_engine = ["workers_lost", "workers_waiting"]  # only on Ray
+    of_one_engine += [name for name in {*metrics, *expected} if name.endswith(("_per_s", "_gb"))]
     if metrics.get("eval_loss", pandas.Series()).count() == 1:  # only in the simulator
         of_one_engine += [name for name in {*metrics} ^ {*expected} if "_before_average_" in name]
     metrics, expected = (

@@ -62,6 +62,8 @@ RECORD = [
     "sim_time_s",
     "workers",
     "communication_rounds",
+    "gradient_norm",
+    "sim_samples_per_s",
 ]
 SUMMARY = [
     "name",
@@ -659,7 +661,7 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     decentral.run(small, out=tmp_path)
     state = torch.load(tmp_path / "checkpoints/step-00000020/workers.pt", weights_only=True)
     coordinator = "averaged away batches before_average bytes_sent clock config drawn format"
-    coordinator += " last_round links members pace queue"
+    coordinator += " last_round links members monitors pace queue"
     rest = "recorded rounds schedule seconds sends_early serial_exchanges step unwritten version"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))

@@ -65,7 +65,7 @@ def test_a_stored_run_continues_to_clip_before_the_average(tmp_path, how):
 
 def test_a_new_run_continues_to_clip_the_mean_and_cannot_change_its_rule(tmp_path):
     crash(PARALLEL, tmp_path / "run", 14)
-    with pytest.raises(UserError, match="a resumed run keeps its gradient.clip_before_average"):
+    with pytest.raises(UserError, match=f"a resumed run keeps its {KEY}"):
         decentral.resume(tmp_path / "run", **{KEY: True})
     assert same_model(decentral.resume(tmp_path / "run"), decentral.run(PARALLEL))
 

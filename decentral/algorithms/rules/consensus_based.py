@@ -5,6 +5,7 @@ import math
 import torch
 
 from decentral.counter_random import hash64, normal
+from decentral.training.norms import norm
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging
@@ -84,7 +85,7 @@ class ConsensusBased(StepRule):
         away = x - sums[..., :-1] / sums[..., -1:]
         direction = self.drift * away
         if self.noise > 0 and lr > 0:
-            length = away.abs() if self.anisotropic else away.norm(dim=-1, keepdim=True)
+            length = away.abs() if self.anisotropic else norm(away).to(x.dtype).unsqueeze(-1)
             xi = normal(hash64(replica.key(), 1), size, x.dtype)
             direction.sub_(length * xi, alpha=self.noise / math.sqrt(lr))
         replica.descend(direction)

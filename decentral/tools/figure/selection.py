@@ -128,6 +128,7 @@ def known_columns(run_groups: Sequence[Group]) -> dict[str, Axis]:
     recorded = {name for group in run_groups for run in group.runs for name in run.columns}
     names = [
         *columns.measured(run_groups),
+        *columns.monitors(run_groups),
         *(name for name in columns.SETTINGS if name in recorded),
     ]
     asked = {name for group in run_groups for run in group.runs for name in run.asked}

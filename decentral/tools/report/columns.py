@@ -16,12 +16,26 @@ from decentral.records.run_directory import (
     CONSENSUS,
     DISTANCE,
     GAP,
+    GPU_PEAK,
+    GRADIENT_NORM,
     ROUNDS,
+    SAMPLES,
+    TOKENS,
     TRAIN_LOSS,
 )
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import BEST
 
+# These columns describe training. They get charts, but are not compared as results.
+MONITORS = {
+    GRADIENT_NORM: "gradient norm before clipping",
+    SAMPLES: "samples per second",
+    f"sim_{SAMPLES}": "samples per simulated second",
+    TOKENS: "target tokens per second",
+    f"sim_{TOKENS}": "target tokens per simulated second",
+    GPU_PEAK: "peak memory of a GPU, GB",
+    f"sim_{GPU_PEAK}": "peak memory of the simulator's GPU, GB",
+}
 TITLES = {
     GAP: "optimality gap",
     DISTANCE: "distance to the optimum",
@@ -40,6 +54,7 @@ TITLES = {
     "lr": "learning rate",
     "workers": "workers",
     "batch_size": "batch size of a worker",
+    **MONITORS,
 }
 
 
@@ -124,7 +139,7 @@ def moment(column: str) -> str:
 
     The phrase is empty for metrics whose timing does not matter.
     """
-    if column == "loss":
+    if column == "loss" or column.endswith((SAMPLES, TOKENS)):
         return "over the steps since the last record"
     if column == CONSENSUS:
         return "just before the latest average"
@@ -147,16 +162,23 @@ def quantity(column: str) -> str:
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     """Return the names of the metrics that the runs recorded, in display order.
 
-    Axes (such as `step`) and settings (such as `lr`) are excluded. Optional statistics over
-    workers, such as `eval_accuracy_worst`, are included only if they are in `asked`.
+    Axes (such as `step`), settings (such as `lr`) and MONITORS are excluded. Optional statistics
+    over workers, such as `eval_accuracy_worst`, are included only if they are in `asked`.
     """
     runs = [run for group in groups for run in group.runs]
     columns = [item for run in runs for item in run.columns.items()]
     names = {name for name, values in columns if np.isfinite(values).any()}
-    names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
+    names -= {*SETTINGS, *MONITORS, "rounds_closed", *(axis.column for axis in AXES)}
     names -= {name for run in runs for name in run.asked} - {*asked}
     places = {name: place for place, name in enumerate(TITLES)}
     return sorted(names, key=lambda name: (places.get(at_record(name), len(places)), name))
+
+
+def monitors(groups: Sequence[Group]) -> list[str]:
+    """Return the MONITORS that any run has recorded."""
+    columns = [item for group in groups for run in group.runs for item in run.columns.items()]
+    recorded = {name for name, values in columns if name in MONITORS and np.isfinite(values).any()}
+    return [name for name in MONITORS if name in recorded]
 
 
 def changing(groups: Sequence[Group]) -> list[str]:

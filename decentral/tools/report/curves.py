@@ -62,7 +62,8 @@ def charts(groups: Sequence[Group], main: str = "", asked: Collection[str] = ())
     """
     result = []
     settings = names.changing(groups)
-    for column in sorted((*names.measured(groups, asked), *settings), key=lambda c: c != main):
+    columns = *names.measured(groups, asked), *names.monitors(groups), *settings
+    for column in sorted(columns, key=lambda c: c != main):
         candidates = [curve(number, group, column) for number, group in enumerate(groups)]
         curves = [line for line in candidates if line is not None]
         if curves:

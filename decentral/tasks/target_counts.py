@@ -1,0 +1,131 @@
+"""Finds the number of targets over which a training loss is a mean, for `gradient.mean_over`.
+
+The count is the denominator that the loss itself uses, so shifted labels, `ignore_index` and class
+weights need no special treatment.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from decentral.errors import UserError
+from decentral.tasks.weights import WEIGHTED_MEANS, total_weight
+
+SUMS = (torch.sum, Tensor.sum)
+QUOTIENTS = (torch.div, Tensor.div, Tensor.div_, Tensor.__truediv__)
+ADDITIONS = (torch.add, Tensor.add, Tensor.add_, torch.sub, Tensor.sub, Tensor.sub_)
+# A scalar stays a mean over the same targets if these functions get no second tensor.
+CONVERSIONS = (
+    *(torch.mul, Tensor.mul, Tensor.mul_, Tensor.neg, torch.mean, Tensor.mean, *SUMS, *QUOTIENTS),
+    *(Tensor.float, Tensor.double, Tensor.to, Tensor.clone),
+)
+UNKNOWN = (
+    "requires a loss whose number of targets is known: one cross_entropy or nll_loss with"
+    " reduction='mean', or a quotient such as (losses * mask).sum() / mask.sum(). Constant factors"
+    " and added terms are allowed, but not a second such mean. Write the loss in one of these"
+    " forms, or set gradient.mean_over=batches"
+)
+
+
+class TargetCounts(TorchFunctionMode):
+    """A context manager that follows means over targets through the computation of a loss.
+
+    Args:
+        allows_empty: Whether a mean over no targets becomes 0, with zero gradient, instead of NaN.
+
+    Attributes:
+        positions: The size of the last cross entropy's target, with ignored entries, or None.
+    """
+
+    def __init__(self, allows_empty: bool = True):
+        super().__init__()
+        self._allows_empty = allows_empty
+        self.positions: int | None = None
+        self._sums: list[Tensor] = []
+        # Each mean and its count, the latest last. The count is None if it is ambiguous.
+        self._means: list[tuple[Tensor, Tensor | None]] = []
+
+    def count_of(self, value: Tensor) -> Tensor | None:
+        """Return the number of targets over which `value` is a mean, float64, or None."""
+        return next((count for mean, count in reversed(self._means) if mean is value), None)
+
+    def required_count(self, loss: Tensor) -> Tensor:
+        """Return `count_of(loss)`. Raise UserError if it is unknown."""
+        if (count := self.count_of(loss)) is None:
+            raise UserError(UNKNOWN, "gradient.mean_over")
+        return count
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        """Call `func`, and record the count of its result if that is a mean over targets."""
+        options = kwargs or {}
+        if func in WEIGHTED_MEANS and not args[1].is_floating_point():
+            return self._cross_entropy(func, args, options)
+        if func in QUOTIENTS and not options and self._is_sum_over_count(*args):
+            return self._mean(func, *args)
+        result = func(*args, **options)
+        if not isinstance(result, Tensor) or result.dim():
+            return result
+        tensors = [value for value in args if isinstance(value, Tensor)]
+        counts = [self.count_of(t) for t in tensors if any(t is mean for mean, _ in self._means)]
+        if counts:
+            keeps = func in ADDITIONS or (func in CONVERSIONS and len(tensors) == 1)
+            self._means.append((result, counts[0] if keeps and len(counts) == 1 else None))
+        elif func in SUMS or (func in CONVERSIONS and len(tensors) == 1 and self._is_sum(args[0])):
+            self._sums.append(result)
+        return result
+
+    def _cross_entropy(
+        self, func: Callable[..., Tensor], args: tuple[Any, ...], options: dict[str, Any]
+    ) -> Tensor:
+        """Call `cross_entropy` or `nll_loss`, and record its result as a mean or a sum."""
+        self.positions = args[1].numel()
+        is_deprecated = options["size_average"] is not None or options["reduce"] is not None
+        if is_deprecated or options["reduction"] != "mean":
+            result = func(*args, **options)
+            if not is_deprecated and options["reduction"] == "sum":
+                self._sums.append(result)
+            return result
+        count = total_weight(args[1], options["ignore_index"], options["weight"])
+        if not self._allows_empty:
+            self._means.append((func(*args, **options), count))
+            return self._means[-1][0]
+        total = func(*args, **options | {"reduction": "sum"})
+        self._means.append((total / nonzero(count).to(total.dtype), count))
+        return self._means[-1][0]
+
+    def _mean(self, divide: Callable[..., Tensor], total: Tensor, count: Tensor) -> Tensor:
+        """Divide a sum by a count, and record the result as a mean."""
+        mean = divide(total, nonzero(count) if self._allows_empty else count)
+        self._means.append((mean, count.to(mean.device, torch.float64)))
+        return mean
+
+    def _is_sum(self, value: object) -> bool:
+        return any(value is each for each in self._sums)
+
+    def _is_sum_over_count(self, total: object, count: Any) -> bool:
+        return self._is_sum(total) and self._is_sum(count) and not count.requires_grad
+
+
+def nonzero(count: Tensor) -> Tensor:
+    """Return `count` with 1 in place of 0, as the divisor of a sum that is then 0 too."""
+    return count + (count == 0)
+
+
+def loss_and_count(compute: Callable[[], Tensor]) -> Tensor:
+    """Return the loss that `compute` returns, and its number of targets, as float64 [2].
+
+    Raises:
+        UserError: If the number is unknown.
+    """
+    with TargetCounts() as counts:
+        loss = compute()
+    return torch.stack([loss.double(), counts.required_count(loss)])
