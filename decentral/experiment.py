@@ -4,6 +4,7 @@ The driver builds and validates them before anything starts. On Ray, each worker
 copy.
 """
 
+import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cached_property
@@ -30,6 +31,7 @@ from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
 from decentral.optim.lr_schedules import MakeScheduler, lr_schedule
 from decentral.optim.optimizers import MakeOptimizer, factories, needs_shapes
+from decentral.optim.output_layers import output_layer_warnings
 from decentral.optim.parameter_groups import for_model, places_of_matrices
 from decentral.sites import Bucket
 from decentral.sites.plan import Plan, plan_of
@@ -47,7 +49,7 @@ from decentral.tasks import (
     narrowed,
 )
 from decentral.tasks.build import build_task, split_data
-from decentral.tasks.compiled import uncompiled
+from decentral.tasks.compiled import is_compiled, original, unwrap_
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.images import Augmented
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
@@ -98,6 +100,7 @@ class Experiment:
         validation: The indices of the samples that are held out of the shards.
         clock: The keyword arguments of the run's `Clock`. Empty on workers.
         unread_data: The state of the data sets before any trial read. Training starts from it.
+        was_compiled: Whether the user has compiled the model. `task` has the plain model.
         batch_s: Seconds that the forward and backward pass of the first batch took on this machine.
         evaluation: How the task is evaluated; see `plan_of` in evaluation/probe.py.
         has_common_data: Whether an index names the same sample here and in the driver.
@@ -116,6 +119,7 @@ class Experiment:
     make_scheduler: MakeScheduler | None
     clock: dict[str, Any]
     unread_data: DataSnapshot
+    was_compiled: bool = False
     batch_s: float = 0.0
     evaluation: "EvaluationPlan | None" = None
 
@@ -135,11 +139,11 @@ class Experiment:
         )
 
     def module_with(self, state: Mapping[str, Any]) -> torch.nn.Module:
-        """Return an uncompiled copy of the task's model for the user, with the values `state`."""
+        """Return a copy of the task's model for the user, with the values of `state`."""
         model = copy_module(self.task.model)
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
         cast_module(model, self.dtype, base).load_state_dict(state)
-        return uncompiled(model)
+        return model
 
     @property
     def plan(self) -> Plan:
@@ -472,11 +476,18 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
 
     task, shards, validation = split or split_task(config)
     unread_data = task.data_snapshot()
+    if was_compiled := is_compiled(task.model):
+        task, tensors = copy.copy(task), [*task.model.parameters(), *task.model.buffers()]
+        # A copy also loses the effect of `Module.compile`.
+        task.model = unwrap_(copy_module(original(task.model), tensors))
     if config.optimizer.train_loss_module is not False:
         task = with_trained_loss(task, shards[0], config)
     if check:
         refuse(task_errors(config, task))
     make_optimizer = for_model(optimizers, config.optimizer, task.model)
+    if check and (found := output_layer_warnings(task, shards[0], config)):
+        task = copy.copy(task)
+        task.warnings = [*task.warnings, *found]
 
     matchings = None
     if isinstance(algorithm.rule, AsynchronousRule) and config.over is None:
@@ -496,4 +507,5 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         make_scheduler,
         clock,
         unread_data,
+        was_compiled,
     )

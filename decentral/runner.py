@@ -25,6 +25,8 @@ from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
 from decentral.network.wall_clock import REAL_TIME
+from decentral.optim.optimizers import needs_whole_parameters
+from decentral.optim.parameter_groups import describe_split
 from decentral.optim.schedule_preview import preview
 from decentral.records import run_directory
 from decentral.records.notebook import default_watcher, result_of
@@ -238,12 +240,25 @@ def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
         notify(experiment.task.description)
     for warning in experiment.task.warnings:
         notify(f"warning: {warning}")
+    if experiment.was_compiled and not config.ray.compile:
+        notify(
+            "warning: the model is compiled, but a run trains the plain model; to compile it on"
+            " the workers of a cluster, set ray.compile=true"
+        )
     loss = model_and_loss(experiment.task.model)[1]
     if loss is not None and config.optimizer.train_loss_module is None:
         count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
         notify(
             f"warning: the loss has {count:,} parameters, which are trained with the model; set"
             " optimizer.train_loss_module to true, or to false if they are a fixed network"
+        )
+    for line in describe_split(config.optimizer, experiment.task.model):
+        notify(line)
+    has_replicas = config.engine == "ray" and config.ray.processes_per_worker > 1
+    if has_replicas and (names := needs_whole_parameters(config.optimizer).values()):
+        notify(
+            f"{' and '.join(names)} needs whole parameters, so each process of a worker holds the"
+            " optimizer's whole state, and a further copy of the parameters and of their gradient"
         )
     if config.steps_per_epoch is not None:
         notify(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")

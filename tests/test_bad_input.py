@@ -96,7 +96,8 @@ optimizer.lr=null => optimizer.lr: is required
 optimizer.momentun=0.9 => did you mean 'momentum'?
 optimizer.momentum=-1 => optimizer: sgd refuses
 optimizer.name=lbfgs optimizer.momentum=null => lbfgs refuses
-optimizer.name=adafactor optimizer.momentum=null => not element-wise
+optimizer.name=torch.optim:Muon => set it as optimizer.matrices
+algorithm.outer.name=lamb algorithm.outer.lr=1 => an outer optimizer must be element-wise
 lr_schedule.name=stepp => did you mean 'step'?
 lr_schedule.name=step => lr_schedule.milestones
 lr_schedule='{name: one_cycle, max_lr: 1, total_steps: 3}' => lr_schedule: torch refuses it

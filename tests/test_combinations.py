@@ -208,6 +208,8 @@ REFUSED = {
     "algorithm.name: ad_psgd needs a whole model": SHARED | gossip("ad_psgd"),
     "algorithm.name: isoloco needs whole matrices": SHARED | method("isoloco"),
     "optimizer.matrices: needs whole matrices": SHARED | TWO,
+    "optimizer.name: lamb needs whole .* set ray.fsdp=false": SHARED
+    | {"optimizer": {"name": "lamb", "lr": 0.1}},
     "optimizer.weight_decay_exclude: needs whole parameters": SHARED | EXCLUDE,
     "diagnostics: need a whole model in each": SHARED | {"diagnostics": TRACE},
     "buffers: recalibrate needs a whole model": SHARED | {"buffers": "recalibrate"},

@@ -158,6 +158,8 @@ def stepping_whole_model(make: MakeOptimizer, model: ReplicatedModel) -> MakeOpt
         def keep_shard(*_: object) -> None:
             if x.grad is not None:
                 copy_tensors(shards, [*model.shard.views(x).values()])
+                # A process repairs its state only if its own shard is not finite.
+                x[:1].masked_fill_(_is_finite(x) & ~_is_finite(whole), torch.nan)
 
         whole.grad = gradient
         optimizer = make([whole])
@@ -166,6 +168,11 @@ def stepping_whole_model(make: MakeOptimizer, model: ReplicatedModel) -> MakeOpt
         return optimizer
 
     return make_for_shard
+
+
+def _is_finite(v: Tensor) -> Tensor:
+    """Return whether all of `v` is finite, without waiting for a GPU or allocating a mask."""
+    return torch.stack(v.aminmax()).isfinite().all()
 
 
 def own_shard(tensor: Tensor) -> Tensor:

@@ -72,12 +72,23 @@ class OptimizerPart(Component):
     """As `optimizer.name`."""
 
 
+Patterns = Annotated[
+    list[str], BeforeValidator(lambda v: [v] if isinstance(v, str) else v), Field(min_length=1)
+]
+
+
+class MatricesOptimizer(OptimizerPart):
+    """The optimizer of the matrices in hidden layers."""
+
+    params: Patterns | None = None
+    """Names of the matrices, or of modules that hold them, which may contain `*`. By default, all
+    matrices except embeddings and the last layer."""
+
+
 class ParamGroup(Keys):
     """Parameters with their own learning rate or weight decay."""
 
-    params: Annotated[
-        list[str], BeforeValidator(lambda v: [v] if isinstance(v, str) else v), Field(min_length=1)
-    ]
+    params: Patterns
     """Names of parameters or modules, which may contain `*`."""
     lr: NonNegative | None = None
     """Their learning rate."""
@@ -91,8 +102,9 @@ class OptimizerConfig(Choice):
     name: OptimizerName | None = None
     """One optimizer for all parameters: a built-in one, or your own as `module:Class`. Its
     arguments, such as `lr`, go in the same section."""
-    matrices: OptimizerPart | None = None
-    """The optimizer of the matrices in hidden layers, such as `{name: muon, lr: 0.02}`."""
+    matrices: MatricesOptimizer | None = None
+    """The optimizer of the matrices in hidden layers, such as `{name: muon, lr: 0.02}`. Its key
+    `params` names these matrices or their modules, with `*` for any text."""
     others: OptimizerPart | None = None
     """The optimizer of all other parameters, such as `{name: adamw, lr: 3.0e-4}`."""
     param_groups: Annotated[dict[str, ParamGroup], BeforeValidator(_numbered)] | None = None
@@ -142,6 +154,13 @@ class Partition(Kind):
     kind: str
     """`iid`, `dirichlet`, `dirichlet_unequal`, `by_class` or `by_target`; the options of each are
     listed below. All but `dirichlet_unequal` give shards of equal size."""
+
+
+class ScheduleConfig(Component):
+    """The learning-rate schedule."""
+
+    name: Name
+    """A built-in schedule, or your own as `module:function`. Its options go in the same section."""
 
 
 class MethodConfig(Component):
@@ -529,7 +548,7 @@ class Config(Keys):
     """What to train: a model, a loss and data."""
     optimizer: Section[OptimizerConfig, "str | type"]
     """The local optimizer, or one optimizer for matrices and one for the other parameters."""
-    lr_schedule: Section[Component | None, str] = default(None)
+    lr_schedule: Section[ScheduleConfig | None, "str | Callable[..., Any]"] = default(None)
     """The `name` of a learning-rate schedule, with its arguments; by default a constant rate."""
     gradient: Section[GradientConfig, None] = default(GradientConfig())
     """How a worker computes its gradient."""

@@ -6,7 +6,9 @@ optimizer that needs shapes, the groups hold one view for each parameter.
 """
 
 import difflib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import re
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
@@ -18,6 +20,7 @@ from decentral.errors import UserError
 from decentral.optim.needs_shapes import NeedsShapes
 from decentral.optim.optimizers import MakeOptimizer, excluded
 from decentral.optim.without_compiler import without_compiler
+from decentral.tasks.compiled import plain_name
 from decentral.tasks.compiled import plain_name
 from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.shaped_optimizer import ShapedOptimizer
@@ -50,13 +53,7 @@ def for_model(
     if not (has_groups or with_shapes):
         return makes[0]
     named = _options_by_name(chosen, model)
-    hidden = hidden_matrices(model)
-    if len(parts) == 2 and not hidden:
-        raise UserError(
-            "the model has no matrices besides embeddings and its last layer; use one optimizer for"
-            " all parameters, such as optimizer={name: adamw, lr: 3.0e-4}",
-            "optimizer.matrices",
-        )
+    hidden = chosen_matrices(chosen, model)
 
     def group_of(parameter: Tensor) -> Group:
         number = 1 if len(parts) == 2 and id(parameter) not in hidden else 0
@@ -92,35 +89,97 @@ def for_model(
 
 def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, dict[str, Any]]:
     """Return the options that `param_groups` gives to each parameter that it names."""
-    prefix = "model." if isinstance(model, WithLoss) else ""
-    trained = {
-        plain_name(name).removeprefix(prefix): parameter
-        for name, parameter in model.named_parameters(remove_duplicate=False)
-        if parameter.requires_grad
-    }
+    trained = trained_by_name(model, remove_duplicate=False)
     result: dict[Tensor, dict[str, Any]] = {}
     for label, group in (chosen.param_groups or {}).items():
         key = f"optimizer.param_groups.{label}"
         options = group.model_dump(exclude={"params"}, exclude_none=True)
         for pattern in map(plain_name, group.params):
-            names = [
-                n for n in trained if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")
-            ]
-            if not names:
-                close = [name for name in trained if pattern.strip("*") in name][:3]
-                close = close or difflib.get_close_matches(pattern, trained, cutoff=0)
-                raise UserError(
-                    f"{pattern!r} matches no trainable parameter; use the name of a module or a"
-                    f" parameter, with * for any text. The model has {', '.join(close)}",
-                    f"{key}.params",
-                )
-            for name in names:
+            for name in _matching(pattern, trained, f"{key}.params"):
                 earlier = result.setdefault(trained[name], {})
                 for option, value in options.items():
                     if earlier.setdefault(option, value) != value:
                         message = f"another group already sets it for {name}; narrow a pattern"
                         raise UserError(message, f"{key}.{option}")
     return result
+
+
+def trained_by_name(model: nn.Module, remove_duplicate: bool = True) -> dict[str, Tensor]:
+    """Return the trainable parameters, by the names that they have in the user's model."""
+    prefix = "model." if isinstance(model, WithLoss) else ""
+    return {
+        name.removeprefix(prefix): parameter
+        for name, parameter in model.named_parameters(remove_duplicate=remove_duplicate)
+        if parameter.requires_grad
+    }
+
+
+def _matching(pattern: str, names: Collection[str], key: str, what: str = "parameter") -> list[str]:
+    """Return the `names` that match `pattern`, or lie in a module that does. Raise if none does."""
+    pattern = plain_name(pattern)
+    found = [n for n in names if fnmatchcase(n, pattern) or fnmatchcase(n, f"{pattern}.*")]
+    if not found:
+        close = [name for name in names if pattern.strip("*") in name][:3]
+        close = close or difflib.get_close_matches(pattern, names, cutoff=0)
+        raise UserError(
+            f"{pattern!r} matches no trainable {what}; use the name of a module or a parameter,"
+            f" with * for any text. The model has {', '.join(close) or 'none'}",
+            key,
+        )
+    return found
+
+
+def chosen_matrices(chosen: OptimizerConfig, model: nn.Module) -> set[int]:
+    """Return the ids of the parameters that `optimizer.matrices` trains, if that is set.
+
+    Raises:
+        UserError: if one of the two optimizers would have no parameter.
+    """
+    if chosen.matrices is None:
+        return set()
+    trained = trained_by_name(model, remove_duplicate=False)
+    if chosen.matrices.params is None:
+        found = hidden_matrices(model)
+    else:
+        matrices = {name: parameter for name, parameter in trained.items() if parameter.dim() == 2}
+        found = {
+            id(matrices[name])
+            for pattern in chosen.matrices.params
+            for name in _matching(pattern, matrices, "optimizer.matrices.params", "matrix")
+        }
+    if not found:
+        raise UserError(
+            "the model has no matrices besides embeddings and its last layer; use one optimizer for"
+            " all parameters, such as optimizer={name: adamw, lr: 3.0e-4}",
+            "optimizer.matrices",
+        )
+    if found == {*map(id, trained.values())}:
+        message = "must leave a parameter for optimizer.others, but names all; narrow a pattern"
+        raise UserError(message, "optimizer.matrices.params")
+    return found
+
+
+def describe_split(chosen: OptimizerConfig, model: nn.Module) -> Iterator[str]:
+    """Yield a line for each of two optimizers, with the matrices that it trains."""
+    if chosen.matrices is None:
+        return
+    hidden, trained = chosen_matrices(chosen, model), trained_by_name(model)
+    for (key, part), is_hidden in zip(chosen.each.items(), (True, False), strict=True):
+        own = {name: p for name, p in trained.items() if (id(p) in hidden) == is_hidden}
+        listed = _abbreviated([name for name, p in own.items() if p.dim() == 2], trained)
+        if count := sum(p.dim() != 2 for p in own.values()):
+            listed.append(f"{count} tensor{'s' * (count > 1)} of other shapes")
+        size = sum(p.numel() for p in own.values())
+        yield f"{key} ({part.name}) trains {size:,} parameters: {', '.join(listed)}"
+
+
+def _abbreviated(names: Sequence[str], all_names: Collection[str]) -> list[str]:
+    """Return `names` with * for the index of a layer, where that stands for no other name."""
+    pattern_of = {name: re.sub(r"\b\d+\b", "*", name) for name in all_names}
+    listed, total = Counter(map(pattern_of.get, names)), Counter(pattern_of.values())
+    patterns = [pattern_of[name] for name in names]
+    short = (p if 1 < listed[p] == total[p] else n for n, p in zip(names, patterns, strict=True))
+    return [*dict.fromkeys(short)]
 
 
 def _in_flat_tensor(
@@ -137,7 +196,8 @@ def _in_flat_tensor(
 def hidden_matrices(model: nn.Module) -> set[int]:
     """Return the ids of the trainable 2-D parameters, except embeddings and the last layer.
 
-    The last layer is the last module that directly owns parameters.
+    The last layer is the last module that directly owns parameters. Stored runs and buckets depend
+    on this rule.
     """
     model = model_and_loss(model)[0]
     layers = [layer for layer in model.modules() if list(layer.parameters(recurse=False))]

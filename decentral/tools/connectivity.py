@@ -112,6 +112,7 @@ def connectivity(
         if ":" in part.name:  # nothing is trained, so do not import it
             kept = configs[0].optimizer.train_loss_module if key == "optimizer" else None
             unused[key] = {"name": "sgd", "lr": 0.1, "train_loss_module": kept}
+            unused[key]["params"] = getattr(part, "params", None)
     experiment = prepare(load(configs[0], unused))
     task = experiment.task
     data = data or ("train" if task.test is None else "test")

@@ -200,7 +200,7 @@ def test_adaptive_schedule_survives_a_checkpoint():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "name", [n for n in OPTIMIZERS if n not in ("adafactor", "muon", "lbfgs", "sparseadam")]
+    "name", [n for n in OPTIMIZERS if n not in ("adafactor", "lamb", "muon", "lbfgs", "sparseadam")]
 )
 def test_one_worker_is_the_plain_torch_optimizer(name):
     problem = Quadratic(n=1)

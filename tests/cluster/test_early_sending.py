@@ -115,6 +115,7 @@ PLAIN = {
     "codec": {"algorithm.bits": 4},
     "overlap": {"algorithm.overlap": True},
     "muon": {"optimizer": MUON},
+    "lamb": {"optimizer": {"name": "lamb", "lr": 0.1}},
     "weighting": {"weighting": "samples"},
 }
 

@@ -94,6 +94,22 @@ OPTIMIZERS = {
             "others": {"name": "adamw", "lr": 0.003},
         },
     },
+    "lamb with bits": {
+        "algorithm": {"name": "gossip_pga", "period": 5, "bits": 4},
+        "task": MLP,
+        "optimizer": {"name": "lamb", "lr": 0.02, "weight_decay_exclude": "norms_and_biases"},
+        "lr_schedule": {"name": "one_cycle"},
+    },
+    "unequal pace with shampoo and adafactor": {
+        "algorithm": {"name": "local_sgd", "period": 5},
+        "task": MLP,
+        "optimizer": {
+            "matrices": {"name": "tests.helpers.own_optimizers:Shampoo", "lr": 0.01},
+            "others": {"name": "adafactor", "lr": 0.01},
+        },
+        "faults": [{"kind": "slow", "worker": 1, "factor": 2.5}],
+        "pace": "by_speed",
+    },
     "all that changes a gradient or its step": {
         "algorithm": {"name": "gossip_pga", "period": 5},
         "task": MLP,

@@ -43,3 +43,55 @@ class Secretive(OldStyle):
     def direction(self, p, state):
         self.steps += 1
         return p.grad / self.steps
+
+
+class Noisy(TrustRatio):
+    def direction(self, p, state):
+        return p.grad + torch.randn_like(p)
+
+
+class Distributed(TrustRatio):
+    def direction(self, p, state):
+        if torch.distributed.is_initialized():
+            torch.distributed.all_reduce(p.grad)
+        return super().direction(p, state)
+
+
+class Shampoo(torch.optim.Optimizer):
+    """Adam's step with Shampoo's preconditioners, which has all kinds of state.
+
+    That includes lists, None, integer tensors, ints, and a counter in each group.
+    """
+
+    def __init__(self, params, lr, betas=(0.9, 0.95), weight_decay=0.01):
+        super().__init__(params, {"lr": lr, "betas": betas, "weight_decay": weight_decay, "k": 0})
+
+    @torch.no_grad()
+    def step(self, closure=None):
+        for group in self.param_groups:
+            group["k"] += 1
+            for p in group["params"]:
+                state = self.state[p]
+                if not state:
+                    state["m"], state["v"] = torch.zeros_like(p), torch.zeros_like(p)
+                    state["GG"] = [torch.eye(n).to(p) if n < 50 else [] for n in p.shape]
+                    state |= {"roots": None, "step": 0, "order": torch.arange(p.dim())}
+                p.mul_(1 - group["lr"] * group["weight_decay"])
+                p.sub_(self.direction(p.grad, state, *group["betas"]), alpha=self.rate(group))
+
+    def rate(self, group):
+        return group["lr"] * (1 + 1 / group["k"])
+
+    def direction(self, g, state, beta1, beta2):
+        state["step"] += 1
+        axes = [axis for axis in state["order"].tolist() if len(state["GG"][axis])]
+        for axis in axes:
+            rows = g.movedim(axis, 0).reshape(g.shape[axis], -1)
+            state["GG"][axis] += rows @ rows.T
+        if state["step"] % 2 == 0:
+            pairs = [torch.linalg.eigh(state["GG"][axis]) for axis in axes]
+            state["roots"] = [((q * values**-0.25) @ q.T).contiguous() for values, q in pairs]
+        u = state["m"].lerp_(g, 1 - beta1) / (state["v"].lerp_(g**2, 1 - beta2).sqrt() + 1e-2)
+        for axis, root in zip(axes, state["roots"] or [], strict=False):
+            u = (u.movedim(axis, -1) @ root).movedim(-1, axis)
+        return u

@@ -26,7 +26,7 @@ from decentral.optim.optimizers import OPTIMIZERS
 from decentral.tasks import PARTITIONS
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
-from tests.helpers.own_optimizers import OldStyle
+from tests.helpers.own_optimizers import OldStyle, Shampoo
 
 STEPS = 24
 METHODS = [*PRESETS, *["gossip_pga"] * 10, *["local_sgd"] * 6, *["diloco"] * 3]
@@ -38,7 +38,7 @@ TABLES = {
     "wire": COMPRESSORS,
     "compression": COMPRESSORS,
     "topology": GENERATORS,
-    "optimizer": OPTIMIZERS | {f"{OldStyle.__module__}:OldStyle": OldStyle},
+    "optimizer": OPTIMIZERS | {f"{k.__module__}:{k.__name__}": k for k in (OldStyle, Shampoo)},
     "lr_schedule": LR_SCHEDULES,
     "partition": PARTITIONS,
     "jitter": JITTERS,

@@ -1,5 +1,6 @@
 """Muon, and configs with one optimizer for matrices and another one for the other parameters."""
 
+import copy
 import io
 from typing import Any
 
@@ -20,6 +21,7 @@ from decentral.tasks.text import gpt
 from decentral.training.flat_model import FlatModel
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
+from tests.helpers.runs import Diary
 
 BOTH: dict[str, Any] = {
     "matrices": {"name": "muon", "lr": 0.02},
@@ -200,6 +202,58 @@ def test_element_wise_optimizers_may_stand_in_both_places(quick):
     np.testing.assert_allclose(alone, both, rtol=1e-12)
 
 
+class HeadFirst(nn.Module):
+    """Defines its output layer before an embedding, as nanochat's model does."""
+
+    def __init__(self):
+        super().__init__()
+        self.blocks = nn.ModuleList(nn.Linear(4, 4) for _ in range(2))
+        self.head, self.tokens = nn.Linear(4, 9), nn.Embedding(9, 4)
+
+    def forward(self, ids):
+        x = self.tokens(ids)
+        for block in self.blocks:
+            x = x + block(x).tanh()
+        return self.head(x).tanh() + self.tokens(ids).sum(1, keepdim=True)
+
+
+def said_and_moved(**matrices):
+    """Return the messages of a run in which only `matrices` trains, and the names that moved."""
+    model, ids, diary = HeadFirst(), torch.arange(18) % 9, Diary()
+    before = copy.deepcopy(model.state_dict())
+    task = decentral.Task(model, nn.functional.cross_entropy, (ids, ids))
+    chosen = {"matrices": BOTH["matrices"] | matrices, "others": {"name": "sgd", "lr": 0}}
+    config = dict(workers=1, steps=1, optimizer=chosen, algorithm="parallel_sgd")
+    config |= dict(task={"name": task, "batch_size": 4}, network={"compute_ms": 1})
+    after = decentral.run(config, watcher=diary).model.state_dict()
+    said = [line for line in diary.said if "optimizer." in line]
+    return said, [name for name in after if not torch.equal(after[name], before[name])]
+
+
+@pytest.mark.slow
+def test_a_run_warns_of_an_output_layer_among_the_guessed_matrices():
+    (warning, *_), moved = said_and_moved()
+    assert warning.startswith("warning: optimizer.matrices trains head.weight, after which")
+    assert "head.weight" in moved
+
+
+@pytest.mark.slow
+def test_the_user_names_the_matrices_and_the_run_prints_the_split():
+    said, moved = said_and_moved(params="blocks")
+    assert moved == ["blocks.0.weight", "blocks.1.weight"]
+    assert said == [
+        "optimizer.matrices (muon) trains 32 parameters: blocks.*.weight",
+        "optimizer.others (sgd) trains 89 parameters: head.weight, tokens.weight, 3 tensors of"
+        " other shapes",
+    ]
+    assert said_and_moved(params=["blocks.1.weight", "head"])[1] == [moved[1], "head.weight"]
+
+
+@pytest.mark.slow
+def test_a_right_guess_of_the_matrices_causes_no_warning(quick):
+    assert not built(quick).task.warnings
+
+
 MUON = BOTH["matrices"]
 WRONG = {
     "muon alone": (
@@ -220,6 +274,10 @@ WRONG = {
     "no hidden matrix": (
         {"task.model": {"name": "mlp", "hidden": []}},
         "optimizer.matrices: the model has no matrices besides",
+    ),
+    "a bias as a matrix": (
+        {"optimizer.matrices.params": "*.bias"},
+        "optimizer.matrices.params: '..bias' matches no trainable matrix",
     ),
     "scaling": ({"scale_lr": {"rule": "sqrt", "reference_batch": 8}}, "scale_lr: works with one"),
 }

@@ -15,7 +15,7 @@ from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.tools.compare.spec import read_sweep
 from tests.helpers import bucketed_task
-from tests.helpers.own_optimizers import Lookahead, MatrixDecay, OldStyle, Secretive, TrustRatio
+from tests.helpers.own_optimizers import Distributed, Lookahead, Noisy, OldStyle, Secretive
 from tests.helpers.runs import CrashAt, Diary, PowerCut
 
 pytestmark = pytest.mark.slow
@@ -234,8 +234,8 @@ REFUSED = {
         "optimizer.param_groups": GROUPS,
         "algorithm": {"name": "slowmo", "period": 2},
     },
-    "not element-wise.*decentral launch": {"optimizer.name": TrustRatio},
-    "MatrixDecay is not element-wise": {"optimizer.name": MatrixDecay},
+    "calls torch.distributed.is_initialized.*decentral launch": {"optimizer.name": Distributed},
+    "draws random numbers": {"optimizer.name": Noisy},
     "undo the workers' averages": {"optimizer.name": Lookahead},
     "has other state": {"optimizer.name": Secretive},
     "refuses its options": {"optimizer.name": OldStyle, "optimizer.beta": 1},

@@ -112,7 +112,7 @@ def test_a_gradient_that_comes_after_its_bucket_has_left_is_an_error(backward):
 @pytest.mark.slow
 @pytest.mark.parametrize("groups", [None, [{"params": "*.bias", "lr": 0.3}]], ids=["one", "groups"])
 @pytest.mark.parametrize(
-    "name", sorted({*OPTIMIZERS} - {"muon", "adafactor", "lbfgs", "sparseadam"})
+    "name", sorted({*OPTIMIZERS} - {"muon", "adafactor", "lamb", "lbfgs", "sparseadam"})
 )
 def test_steps_in_ranges_give_the_parameters_and_the_state_of_whole_steps(name, groups):
     options = {"lr": 0.1} | ({"momentum": 0.9, "dampening": 0.5} if name == "sgd" else {})
