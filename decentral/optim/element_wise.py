@@ -9,7 +9,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 SHAPES = ((130, 130), (3, 2, 2, 2), (5,))  # some optimizers treat only large matrices differently
-SIZES = [math.prod(shape) for shape in SHAPES]
+SMALL_SHAPES = ((6, 4), *SHAPES[1:])
 STEPS = 12  # some change their rule after a few steps
 LR = MIN_DECAY = 0.01  # rounding would hide the effect of tiny values
 
@@ -17,21 +17,28 @@ LR = MIN_DECAY = 0.01  # rounding would hide the effect of tiny values
 class OptimizerProbe:
     """A few steps of the optimizer `create(parameters, **options)` with fixed gradients.
 
+    A `rough` probe has small parameters and a wide tolerance. It can only rule an optimizer out,
+    but stays fast if that builds a D x D preconditioner for a flat tensor, as Shampoo does.
+
     Attributes:
         start: The initial parameters of two workers, [2, D].
         gradients: Their gradients, [STEPS, 2, D].
         plain: The first worker's result if each parameter has its own shape, [D].
     """
 
-    def __init__(self, create: Callable[..., Optimizer], options: Mapping[str, Any]):
+    def __init__(
+        self, create: Callable[..., Optimizer], options: Mapping[str, Any], rough: bool = False
+    ):
+        shapes, self._tolerance = (SMALL_SHAPES, 1e-3) if rough else (SHAPES, 1e-5)
+        self._sizes = sizes = [math.prod(shape) for shape in shapes]
         self._create, self._options = create, {**options, "lr": LR}
         generator = torch.Generator().manual_seed(0)
-        self.start = start = torch.randn(2, sum(SIZES), generator=generator)
+        self.start = start = torch.randn(2, sum(sizes), generator=generator)
         self.gradients = gradients = torch.randn(STEPS, *start.shape, generator=generator) + 0.5
         gradients[:, 1] *= 100
         # AdamP, for example, changes its rule if the gradient is orthogonal to the weights.
         start[:, ::2] = gradients[0, :, 1::2] = 0
-        parts = zip(SHAPES, start[0].split(SIZES), gradients[:, 0].split(SIZES, 1), strict=True)
+        parts = zip(shapes, start[0].split(sizes), gradients[:, 0].split(sizes, 1), strict=True)
         self.plain = torch.cat([take_steps(self.make(x.reshape(s), True), g) for s, x, g in parts])
 
     def make(self, x: Tensor, requires_grad: bool = False) -> Optimizer:
@@ -44,10 +51,11 @@ class OptimizerProbe:
     def is_plain(self, x: Tensor) -> bool:
         """Return whether each parameter in `x`, [D], equals that of `plain` up to rounding."""
         parts = (
-            t.nan_to_num(0, 0, 0).double().split(SIZES) for t in (x, self.plain, self.start[0])
+            t.nan_to_num(0, 0, 0).double().split(self._sizes)
+            for t in (x, self.plain, self.start[0])
         )
         return all(
-            found.dist(plain) <= 1e-5 * plain.dist(start) + 3e-7 * plain.norm()
+            found.dist(plain) <= self._tolerance * plain.dist(start) + 3e-7 * plain.norm()
             for found, plain, start in zip(*parts, strict=True)
         )
 
@@ -64,4 +72,4 @@ def take_steps(optimizer: Optimizer, gradients: Tensor) -> Tensor:
     for gradient in gradients:
         x.grad = gradient.reshape(x.shape).clone()
         optimizer.step()
-    return x.detach().flatten()[: sum(SIZES)]
+    return x.detach().flatten()[: gradients.shape[-1]]

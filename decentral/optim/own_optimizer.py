@@ -16,7 +16,7 @@ from torch.optim import Optimizer
 
 from decentral.config.objects import ObjectName
 from decentral.config.options import keep_results
-from decentral.config.user_code import error_with_line, import_function
+from decentral.config.user_code import import_function
 from decentral.errors import UserError
 from decentral.optim.element_wise import OptimizerProbe, take_steps
 from decentral.optim.needs_shapes import SHIFT, NeedsShapes, keeps_copy, obstacle_with_shapes
@@ -75,7 +75,7 @@ def own_factory(
             kind([nn.Parameter(torch.zeros(2, 2))], **options)
         except Exception as error:
             raise UserError(f"{kind.__name__} refuses its options: {error}", key) from None
-        if _works_on_flat_tensors(kind, tuple(options.items())):
+        if all(_works_flat(kind, tuple(options.items()), rough) for rough in (True, False)):
             return make
         obstacle = _obstacle(kind, tuple(options.items()), key == "optimizer.matrices")
         if obstacle is None:
@@ -95,10 +95,12 @@ def _obstacle(kind: Any, options: tuple[tuple[str, Any], ...], only_matrices: bo
 
 
 @keep_results
-def _works_on_flat_tensors(kind: Any, options: tuple[tuple[str, Any], ...]) -> bool:
-    """Return whether `kind` takes a plain loop's steps in each of the ways that a run takes."""
+def _works_flat(kind: Any, options: tuple[tuple[str, Any], ...], rough: bool) -> bool:
+    """Return whether `kind` takes a plain loop's steps on flat tensors, also after a resume."""
     with suppress(Exception):  # for example, because it needs two dimensions
-        probe = OptimizerProbe(lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options))
+        probe = OptimizerProbe(
+            lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options), rough
+        )
         if not probe.is_element_wise():
             return False
         first, gradients = probe.make(probe.start[0]), probe.gradients[:, 0]

@@ -21,7 +21,6 @@ from decentral.optim.needs_shapes import NeedsShapes
 from decentral.optim.optimizers import MakeOptimizer, excluded
 from decentral.optim.without_compiler import without_compiler
 from decentral.tasks.compiled import plain_name
-from decentral.tasks.compiled import plain_name
 from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.shaped_optimizer import ShapedOptimizer
 
@@ -94,7 +93,7 @@ def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, 
     for label, group in (chosen.param_groups or {}).items():
         key = f"optimizer.param_groups.{label}"
         options = group.model_dump(exclude={"params"}, exclude_none=True)
-        for pattern in map(plain_name, group.params):
+        for pattern in group.params:
             for name in _matching(pattern, trained, f"{key}.params"):
                 earlier = result.setdefault(trained[name], {})
                 for option, value in options.items():

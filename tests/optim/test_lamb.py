@@ -44,7 +44,12 @@ def test_steps_are_those_of_the_paper(decay, always_adapt):
 
 @pytest.mark.slow
 def test_each_parameter_of_each_worker_has_its_own_trust_ratio(quick):
-    lamb = dict(name="lamb", lr=0.1, weight_decay=0.2, weight_decay_exclude="norms_and_biases")
+    lamb = {
+        "name": "lamb",
+        "lr": 0.1,
+        "weight_decay": 0.2,
+        "weight_decay_exclude": "norms_and_biases",
+    }
     schedule = {"name": "exponential", "gamma": 0.5}
     experiment = build(load(quick | {"optimizer": lamb, "lr_schedule": schedule}))
     layout = Layout(trained_parts(experiment.task.model))

@@ -223,8 +223,8 @@ def said_and_moved(**matrices):
     before = copy.deepcopy(model.state_dict())
     task = decentral.Task(model, nn.functional.cross_entropy, (ids, ids))
     chosen = {"matrices": BOTH["matrices"] | matrices, "others": {"name": "sgd", "lr": 0}}
-    config = dict(workers=1, steps=1, optimizer=chosen, algorithm="parallel_sgd")
-    config |= dict(task={"name": task, "batch_size": 4}, network={"compute_ms": 1})
+    config = {"workers": 1, "steps": 1, "optimizer": chosen, "algorithm": "parallel_sgd"}
+    config |= {"task": {"name": task, "batch_size": 4}, "network": {"compute_ms": 1}}
     after = decentral.run(config, watcher=diary).model.state_dict()
     said = [line for line in diary.said if "optimizer." in line]
     return said, [name for name in after if not torch.equal(after[name], before[name])]

@@ -14,6 +14,8 @@ from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.optim.lamb import Lamb
 from decentral.optim.muon import Muon
+from decentral.optim.needs_shapes import NeedsShapes
+from decentral.optim.own_optimizer import own_factory
 from decentral.simulator.engine import Simulator
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.own_optimizers import MatrixDecay, Shampoo, TrustRatio
@@ -113,6 +115,19 @@ def test_a_resumed_run_with_groups_and_one_cycle_equals_plain_loops(tmp_path, na
     resumed = decentral.resume(tmp_path, steps=9)
     one_cycle = torch.optim.lr_scheduler.OneCycleLR
     assert_close(resumed, plain_loops(config, make, lambda o: one_cycle(o, [0.02, 0.05], 10)))
+
+
+def test_the_trial_steps_give_a_preconditioner_no_long_flat_tensor():
+    """Shampoo would need minutes to invert a matrix with a row for each element."""
+    lengths = []
+
+    class Measuring(Shampoo):
+        def direction(self, g, *others):
+            lengths.extend(g.shape)
+            return super().direction(g, *others)
+
+    assert isinstance(own_factory(Measuring, {"lr": 0.1}, "optimizer"), NeedsShapes)
+    assert 0 < max(lengths) < 100
 
 
 class ShapedAdam(torch.optim.Adam):
