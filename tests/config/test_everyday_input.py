@@ -61,9 +61,13 @@ def test_a_run_in_a_folder_named_tilde_continues_there(home, caplog):
 @pytest.mark.parametrize(
     ("text", "value", "warning"),
     [
-        ("010", 10, "010 is read as 10, but decentral 0.6 read it as 8"),
+        ("010", 10, "010 is read as 10, but earlier releases read it as 8"),
         ("-0_30", -30, "read it as -24"),
-        ("[030, 060, 090]", [30, 60, 90], "090 is read as 90, but decentral 0.6 read it as '090'"),
+        (
+            "[030, 060, 090]",
+            [30, 60, 90],
+            "090 is read as 90, but earlier releases read it as '090'",
+        ),
         ("1:30", 90, "YAML reads 1:30 in base 60, as 90"),
         ("007", 7, ""),
         ("0x10", 16, ""),
