@@ -97,10 +97,11 @@ def _description(value: Any, levels: int = 2) -> str:
     for name, setting in settings.items():
         if isinstance(setting, Enum):
             setting = setting.value
-        length = len(setting) if hasattr(setting, "__len__") and _ndim(setting) else None
-        if callable(setting):
+        if callable(setting):  # first, because a compiled module has a `__len__` that raises
             parts.append(f"{name}={getattr(setting, '__name__', type(setting).__name__)}")
-        elif length == 0:
+            continue
+        length = len(setting) if hasattr(setting, "__len__") and _ndim(setting) else None
+        if length == 0:
             pass
         elif isinstance(setting, int | float | str | list | tuple) or not _ndim(setting):
             parts.append(f"{name}={reprlib.repr(setting)}")

@@ -11,6 +11,7 @@ from torch import nn
 
 from decentral.records.run_directory import open_file
 from decentral.states import load_safely
+from decentral.tasks.compiled import with_plain_names
 from decentral.tasks.task import WithLoss
 
 
@@ -28,4 +29,4 @@ def read_state(directory: Path, like: nn.Module, prefix: str = "") -> dict[str, 
         path = name.removesuffix("pt") if isinstance(like, WithLoss) else ""
         with open_file(directory / f"{prefix}{name}", sys.maxsize) as file:
             state |= {path + key: value for key, value in load_safely(file).items()}
-    return state
+    return with_plain_names(state)

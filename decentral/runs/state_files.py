@@ -14,6 +14,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 
 from decentral.records.storage import MAX_COPY_BYTES, Storage, StorageError, Written, background
 from decentral.states import copy_to_host, save_state
+from decentral.tasks.compiled import with_plain_names
 
 CHANGED = "changed_tensors"  # the key in a saved state; see training/changed_tensors.py
 
@@ -46,7 +47,7 @@ def start_writing(
 def apply_state(name: str, state: Any, apply: Callable[[Any], object]) -> None:
     """Pass the `state` in the file `name` to `apply`, and raise StorageError if that fails."""
     try:
-        apply(state)
+        apply(with_plain_names(state))
     except Exception as error:  # a state can be wrong in many ways
         raise StorageError(f"{name} is not a valid state for this run") from error
 

@@ -10,10 +10,12 @@ from pathlib import Path
 from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.records.run_directory import open_file
+from decentral.tasks.compiled import with_plain_names
 from decentral.tasks.fingerprint import (
     CAUSES,
     IN_BATCHES,
     INITIAL,
+    LAYOUT,
     data_fingerprint,
     differences,
     gaps,
@@ -30,7 +32,8 @@ def content(experiment: Experiment) -> bytes | None:
     model, data = experiment.fingerprints["model"], experiment.fingerprints["data"]
     # A checkpoint replaces the trained parameters.
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
-    return json.dumps({"workers": config.workers, "model": model, "data": data}).encode()
+    known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
+    return json.dumps(known).encode()
 
 
 def unchecked(experiment: Experiment) -> str:
@@ -47,6 +50,8 @@ def check_unchanged(directory: Path, experiment: Experiment, notify: Callable[[s
         # A task may generate its data for the number of workers.
         data = stored["data"] if stored["workers"] == experiment.config.workers else {}
         found = experiment.fingerprints
+        if experiment.was_compiled and "plain_names" not in stored:  # as version 0.7 wrote it
+            stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
             found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
         names = differences(stored["model"] | data, found["model"] | found["data"])

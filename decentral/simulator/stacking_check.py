@@ -5,6 +5,7 @@ is complete, so the first gradient of two workers is computed both ways.
 """
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from torch import Tensor
 from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
+from torch.utils.checkpoint import CheckpointError
 
 from decentral.errors import first_line
 from decentral.simulator.stacked_pass import StackedPass
@@ -97,7 +99,11 @@ def find_obstacle(
     with restoring(loss=stacked.task.loss):
         # A copy, because a stacked pass that fails may leave its tensors in the module.
         trial = _Trial(model.copy(model.module.parameters()), stacked, batch)
-        expected, obstacle = trial.plain()
+        try:
+            expected, obstacle = trial.plain()
+        except CheckpointError:
+            # `_SameDraws` does not reach the forward pass that a backward pass repeats.
+            return trial.plain(nullcontext)[1] or Obstacle("the model checkpoints activations")
         return obstacle or _compare(model, trial, expected, chunk)
 
 
@@ -166,8 +172,10 @@ class _Trial:
         model = FlatModel(copy_module(self.model.module), torch.float64, self.model.device)
         return _Trial(model, replace(self._stacked, autocast=None), self._batch)
 
-    def plain(self) -> tuple[Tensors, Obstacle | None]:
+    def plain(self, draws: Callable[[], Any] | None = None) -> tuple[Tensors, Obstacle | None]:
         """Compute reference results with an ordinary forward and backward pass per worker.
+
+        Each pass runs in the context `draws()`, by default `_SameDraws`.
 
         Returns:
             `(losses, *buffers, *gradients)` and None. If a pass has a side effect that rules out
@@ -182,7 +190,7 @@ class _Trial:
         watch = Watch(model, task)
         for worker in range(len(self._batch[0])):
             models, batch = self._copy_inputs(slice(worker, worker + 1))
-            with _SameDraws():
+            with (draws or _SameDraws)():
                 results.append(module.of_row(models, batch, SEED, True))
             if obstacle := watch.obstacle():
                 return (), obstacle

@@ -45,6 +45,7 @@ MORE = ", in more samples"
 IN_BATCHES = " in batches"
 ROUNDING = 1e-4  # relative to the norm
 PIXEL_ROUNDING = 0.02  # decoding or resizing an image elsewhere changes some pixels by one level
+LAYOUT = "the list of the model's tensors"
 INITIAL = "the initial value of "
 FROZEN = "the frozen parameter "
 CAUSES = (
@@ -58,7 +59,7 @@ def model_fingerprint(task: Task) -> Fingerprint:
     """Summarize the layout and the values of the task's model."""
     tensors = {**dict(task.model.named_parameters()), **dict(task.model.named_buffers())}
     layout = [(name, [*t.shape], t.requires_grad) for name, t in tensors.items()]
-    entries: Fingerprint = {"the list of the model's tensors": _hash(repr(layout).encode())}
+    entries: Fingerprint = {LAYOUT: _hash(repr(layout).encode())}
     for name, parameter in task.model.named_parameters():
         prefix = INITIAL if parameter.requires_grad else FROZEN
         entries[prefix + name] = _summary(parameter, MAX_MODEL_VALUES)

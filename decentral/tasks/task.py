@@ -22,6 +22,7 @@ from decentral.tasks.collation import (
     size_of,
     target_of,
 )
+from decentral.tasks.compiled import original
 from decentral.tasks.data import (
     Data,
     as_dataset,
@@ -238,7 +239,7 @@ class Task:
     @property
     def _signature(self) -> Callable[..., Any]:
         """The function whose parameters name the model's inputs."""
-        return model_and_loss(self.model)[0].forward
+        return original(model_and_loss(self.model)[0]).forward
 
     def _keywords(self, batch: Any) -> list[str]:
         """Return the names of the model's inputs if a sample or a `batch` is a dict."""

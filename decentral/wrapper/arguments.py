@@ -23,13 +23,14 @@ from decentral.config.choices import Choices, choices_of
 from decentral.config.options import MIN_OPTION_SIMILARITY, UnknownOption, allowed
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
+from decentral.tasks.compiled import plain_name
 from decentral.topology import Topology
 from decentral.training.flat_model import local
 from decentral.validation import method_errors, refuse, site_errors, wrap_errors
 from decentral.version import VERSION
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.ddp import DataParallel
-from decentral.wrapper.core.model import averaged_buffers, plain_name, trained_parameters
+from decentral.wrapper.core.model import averaged_buffers, trained_parameters
 from decentral.wrapper.core.position import completed_steps
 from decentral.wrapper.core.replica_groups import (
     ReplicaGroups,

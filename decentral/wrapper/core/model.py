@@ -21,6 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 from decentral.counter_random import hash64
 from decentral.errors import UserError
 from decentral.network.comm import BLOCK_BYTES
+from decentral.tasks.compiled import plain_name
 from decentral.training.flat_model import Layout, local
 from decentral.training.gradients import Reduction
 from decentral.training.segment import Batches
@@ -265,11 +266,6 @@ def parameters_hash(parameters: Mapping[str, nn.Parameter]) -> int:
 def unwrapped(model: nn.Module) -> nn.Module:
     """Return the module inside a DistributedDataParallel wrapper, or else `model` itself."""
     return model.module if isinstance(model, DistributedDataParallel) else model
-
-
-def plain_name(name: str) -> str:
-    """Strip torch.compile's prefix from a parameter name, since not all processes may compile."""
-    return name.replace("_orig_mod.", "")
 
 
 def averaged_buffers(module: nn.Module) -> Iterator[tuple[nn.Module, str]]:

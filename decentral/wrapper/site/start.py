@@ -21,7 +21,8 @@ from decentral.sites.heartbeats import SiteClock
 from decentral.sites.manifests import Buffers, Parameter, Run
 from decentral.sites.site import Site
 from decentral.sites.store import BucketStore, RetryingStore
-from decentral.wrapper.core.model import UserModel, plain_name, unwrapped
+from decentral.tasks.compiled import original, plain_name
+from decentral.wrapper.core.model import UserModel, unwrapped
 
 log = logging.getLogger(__name__)
 
@@ -34,7 +35,7 @@ def ensure_process_group() -> None:
 
 def _bare(model: UserModel) -> torch.nn.Module:
     """Return the user's module without DDP, also if the DDP wrapper is compiled."""
-    return unwrapped(getattr(model.module, "_orig_mod", model.module))
+    return unwrapped(original(model.module))
 
 
 def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
