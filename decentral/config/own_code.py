@@ -47,9 +47,10 @@ def functions(config: Config) -> list[str]:
                 found.append(value)
         elif isinstance(value, Mapping | list):
             pending += value.values() if isinstance(value, Mapping) else value
-    for name in {part.name for part in config.optimizer.each.values()} & {*found}:
+    parts = *config.optimizer.each.values(), config.lr_schedule
+    for name in {part.name for part in parts if part is not None} & {*found}:
         if (folder := _folder(name.partition(":")[0])) is not None and folder.name in INSTALLED:
-            found = [other for other in found if other != name]  # the optimizer of a library
+            found = [other for other in found if other != name]  # it belongs to a library
     return sorted(set(found))
 
 

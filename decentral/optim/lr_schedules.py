@@ -1,4 +1,4 @@
-"""Learning-rate schedules by name: those of torch, and a linear one that ends at zero."""
+"""Learning-rate schedules: those of torch, two that follow the run's length, or a user's own."""
 
 import copy
 import inspect
@@ -6,6 +6,7 @@ import math
 import warnings
 from collections.abc import Callable, Sequence
 from fractions import Fraction
+from functools import partial
 from typing import Annotated, Any, Literal, NamedTuple
 
 import torch
@@ -13,28 +14,21 @@ from pydantic import Field
 from torch.optim import lr_scheduler
 
 from decentral.config.options import bind, choose
-from decentral.config.types import EPOCH
+from decentral.config.types import EPOCH, Probability, Share
 from decentral.errors import UserError
 from decentral.optim.optimizers import MakeOptimizer
+from decentral.optim.own_schedule import OwnSchedule, own_function
 
 
-class LinearToZero(lr_scheduler.LambdaLR):
-    """A schedule with the rate lr (1 - k/steps) at step k, which is zero after the last step.
+class ByLength(lr_scheduler.LambdaLR):
+    """Multiplies the rate by `factor(k)` at step k, where `factor` depends on the run's length.
 
-    A run that is resumed with more steps continues on the line of the longer run.
-
-    Defazio et al., Optimal Linear Decay Learning Rate Schedules and Further Refinements, 2023,
-    arXiv 2310.07831: in theory the best schedule for the last iterate, in practice as good as
-    cosine.
+    A run that is resumed with more steps continues on the curve of the longer run.
     """
 
-    def __init__(self, optimizer: torch.optim.Optimizer, steps: int):
-        self._steps = steps
-        super().__init__(optimizer, self._factor)
-
-    def _factor(self, k: int) -> float:
-        """Return the multiplier of the learning rate at step `k`: max(0, 1 - k / steps)."""
-        return max(0.0, 1 - k / self._steps)
+    def __init__(self, optimizer: torch.optim.Optimizer, factor: Callable[[int], float]):
+        self._factor = factor
+        super().__init__(optimizer, factor)
 
     def state_dict(self) -> dict[str, Any]:
         return {"last_epoch": self.last_epoch}
@@ -51,6 +45,48 @@ class LinearToZero(lr_scheduler.LambdaLR):
             group["lr"] = lr * self._factor(self.last_epoch)
 
 
+def linear_to_zero(optimizer: torch.optim.Optimizer, steps: int) -> ByLength:
+    """Return a schedule with the rate lr (1 - k/steps) at step k, and zero after the last step.
+
+    Defazio et al., Optimal Linear Decay Learning Rate Schedules and Further Refinements, 2023,
+    arXiv 2310.07831: in theory the best schedule for the last iterate, in practice as good as
+    cosine.
+    """
+    return ByLength(optimizer, lambda k: max(0.0, 1 - k / steps))
+
+
+DECAYS: dict[str, Callable[[float], float]] = {  # from 1 to 0, by the finished share of the decay
+    "linear": lambda share: 1 - share,
+    "cosine": lambda share: (1 + math.cos(math.pi * share)) / 2,
+    "1-sqrt": lambda share: 1 - math.sqrt(share),
+}
+
+
+def warmup_stable_decay(
+    optimizer: torch.optim.Optimizer,
+    steps: int,
+    decay_ratio: Share = 0.2,
+    decay_type: Literal["linear", "cosine", "1-sqrt"] = "linear",
+    min_lr_ratio: Probability = 0.0,
+) -> ByLength:
+    """Return a schedule that holds the rate, and then lowers it until the end of the run.
+
+    Args:
+        optimizer: the optimizer.
+        steps: the number of steps after the warm-up.
+        decay_ratio: the share of these steps in which the rate falls.
+        decay_type: the shape of the decay, as in transformers' `get_wsd_schedule`.
+        min_lr_ratio: the rate after the last step, as a fraction of the initial rate.
+    """
+    decay = max(1, round(decay_ratio * steps))
+
+    def factor(k: int) -> float:
+        share = min(max(k - (steps - decay), 0) / decay, 1)
+        return min_lr_ratio + (1 - min_lr_ratio) * DECAYS[decay_type](share)
+
+    return ByLength(optimizer, factor)
+
+
 # If a schedule has a parameter `steps`, it gets the number of steps after the warm-up.
 LR_SCHEDULES: dict[str, Callable[..., lr_scheduler.LRScheduler]] = {
     "constant": lr_scheduler.ConstantLR,
@@ -59,11 +95,12 @@ LR_SCHEDULES: dict[str, Callable[..., lr_scheduler.LRScheduler]] = {
     "cyclic": lr_scheduler.CyclicLR,
     "exponential": lr_scheduler.ExponentialLR,
     "linear": lr_scheduler.LinearLR,
-    "linear_to_zero": LinearToZero,
+    "linear_to_zero": linear_to_zero,
     "one_cycle": lr_scheduler.OneCycleLR,
     "polynomial": lr_scheduler.PolynomialLR,
     "step": lr_scheduler.MultiStepLR,
     "every": lr_scheduler.StepLR,
+    "wsd": warmup_stable_decay,
 }
 
 
@@ -93,6 +130,11 @@ def length_option(name: str, options: dict[str, Any]) -> str | None:
         option = "total_iters"
     is_number = options.get(option or "", AUTO) != AUTO
     return option if is_number and "stretched_from" not in options else None
+
+
+def has_own_length(name: str) -> bool:
+    """Return whether `name` is a user's schedule that is not told the length of the run."""
+    return ":" in name and "steps" not in inspect.signature(own_function(name)).parameters
 
 
 def warmup_length(options: dict[str, Any], total: int) -> int:
@@ -170,10 +212,15 @@ def stretch_options(
     has_default_length = (
         name in ("constant", "linear", "polynomial") and "total_iters" not in options
     )
-    if name in PERIODIC or has_default_length or "stretched_from" in options:
+    if (
+        name in PERIODIC
+        or has_default_length
+        or has_own_length(name)
+        or "stretched_from" in options
+    ):
         original = steps - warmup if new_steps != steps else None
         return stretched | {"stretched_from": options.get("stretched_from", original)}
-    for option in STEP_OPTIONS:
+    for option in STEP_OPTIONS if name in LR_SCHEDULES else ():
         if (value := options.get(option)) not in (None, AUTO):
             stretched[option] = [*map(stretch, value)] if option == "milestones" else stretch(value)
     if "gamma" in options and name == "exponential":  # a factor for each step
@@ -184,7 +231,7 @@ def stretch_options(
 class Stretched:
     """Plays the first `original` steps of `schedule` in `steps`, with its first and last rate."""
 
-    def __init__(self, schedule: lr_scheduler.LRScheduler, original: int, steps: int):
+    def __init__(self, schedule: lr_scheduler.LRScheduler | OwnSchedule, original: int, steps: int):
         self._schedule = schedule
         self._ratio = (original - 1) / max(1, steps - 1)
         self._last = original - 1
@@ -231,7 +278,7 @@ class Extensible:
 class PerEpoch:
     """Advances `schedule` once in every `unit` steps, up to its epoch `last`."""
 
-    def __init__(self, schedule: lr_scheduler.LRScheduler | Extensible, unit: Fraction, last: int):
+    def __init__(self, schedule: "Scheduler", unit: Fraction, last: int):
         self._schedule = schedule
         self._steps, self._epochs = unit.as_integer_ratio()
         self._last = last
@@ -266,7 +313,7 @@ class WarmUp:
 
     def __init__(
         self,
-        schedule: lr_scheduler.LRScheduler | Stretched | Extensible | PerEpoch,
+        schedule: "Scheduler",
         optimizer: torch.optim.Optimizer,
         steps: int,
     ):
@@ -302,7 +349,7 @@ class WarmUp:
             group["lr"] = lr * factor
 
 
-Scheduler = lr_scheduler.LRScheduler | Stretched | Extensible | PerEpoch | WarmUp
+Scheduler = lr_scheduler.LRScheduler | OwnSchedule | Stretched | Extensible | PerEpoch | WarmUp
 MakeScheduler = Callable[[torch.optim.Optimizer], Scheduler]
 
 
@@ -316,7 +363,7 @@ def lr_schedule(
     """Validate a learning-rate schedule, and return a function that creates it for an optimizer.
 
     Args:
-        name: a key of `LR_SCHEDULES`.
+        name: a key of `LR_SCHEDULES`, or a user's `module:function` that takes the optimizer.
         options: the scheduler's arguments. They count steps, or epochs if `interval` is "epoch".
             Every schedule also accepts `warmup`, the length of a linear warm-up before it starts,
             or `warmup_ratio`. `stretched_from` is the number of its own steps that fill the rest of
@@ -329,7 +376,10 @@ def lr_schedule(
     Raises:
         UserError: if the name or an option is invalid, or the warm-up does not end before the run.
     """
-    kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
+    if is_own := ":" in name:
+        kind = own_function(name)
+    else:
+        kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
     common = "warmup", "warmup_ratio", "stretched_from", "interval"
     bind(_common_schema, {key: options[key] for key in common if key in options}, "lr_schedule")
     if "warmup" in options and "warmup_ratio" in options:
@@ -346,7 +396,8 @@ def lr_schedule(
     own |= {key: original or length for key in LENGTHS.values() if own.get(key) == AUTO}
     if name == "one_cycle":
         own.setdefault("max_lr", [*lrs])
-    bound = bind(kind, own, "lr_schedule", ("optimizer", "steps"), name, common, LR_SCHEDULES)
+    given = next(iter(inspect.signature(kind).parameters)), "steps"
+    bound = bind(kind, own, "lr_schedule", given, name, common, LR_SCHEDULES)
     if length <= 0:
         raise UserError(
             f"must be below {'epochs' if in_epochs else 'steps'}, which is {warmup + length}: the"
@@ -359,7 +410,8 @@ def lr_schedule(
 
     def make(optimizer: torch.optim.Optimizer) -> Scheduler:
         of_groups = {"max_lr": [peaks[g["lr"]] for g in optimizer.param_groups]} if peaks else {}
-        schedule = kind(optimizer, **bound | of_groups)
+        create = partial(kind, optimizer, **bound | of_groups)
+        schedule: Any = OwnSchedule(create, optimizer) if is_own else create()
         if original is not None:
             schedule = Stretched(schedule, original, length)
         else:
@@ -410,6 +462,8 @@ def check_schedule(
         for _ in range(min(steps, max_steps)):
             rates.append(float(optimizer.param_groups[0]["lr"]))
             scheduler.step()
+    except UserError:
+        raise
     except Exception as error:  # torch validates only some options; others fail in any way
         raise UserError(f"torch refuses it: {error}", "lr_schedule") from None
     return rates

@@ -29,6 +29,18 @@ def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) 
             "warning: lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
             " for a linear decay, use linear_to_zero"
         )
+    name, options = config.lr_schedule.name, config.lr_schedule.options
+    if name == "constant" and "factor" not in options:
+        yield (
+            "warning: lr_schedule constant is torch's ConstantLR, which has a third of the rate"
+            " during any warm-up and its first total_iters steps; for the whole rate, set"
+            " lr_schedule.factor=1"
+        )
+    if name == "polynomial" and "total_iters" not in options:
+        yield (
+            "warning: lr_schedule polynomial is torch's PolynomialLR, which ends at zero with"
+            " total_iters=5; to decay over the whole run, set lr_schedule.total_iters=auto"
+        )
 
 
 def _description(config: Config, rates: np.ndarray, warmup: int) -> str:

@@ -44,6 +44,7 @@ SCHEDULES: dict[str, dict[str, Any]] = {
     "polynomial": {"total_iters": 8},
     "step": {"milestones": [2, 5], "gamma": 0.1},
     "every": {"step_size": 3, "gamma": 0.5},
+    "wsd": {"decay_ratio": 0.5},
 }
 
 
@@ -344,7 +345,7 @@ def test_linear_to_zero_after_a_warm_up():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("warmup", [1, 5])
-@pytest.mark.parametrize("name", sorted(SCHEDULES.keys() - {"linear_to_zero"}))
+@pytest.mark.parametrize("name", sorted(SCHEDULES.keys() - {"linear_to_zero", "wsd"}))
 def test_a_warm_up_rises_to_where_the_schedule_begins(name, warmup):
     plain = rates(name, SCHEDULES[name])
     seen = rates(name, SCHEDULES[name] | {"warmup": warmup})

@@ -79,6 +79,7 @@ SCHEDULES = {
     "polynomial": {},
     "step": {"milestones": [450, 898], "gamma": 0.5},
     "every": {"step_size": 100, "gamma": 0.8},
+    "wsd": {"decay_ratio": 1.0, "min_lr_ratio": 0.1},
 }
 
 

@@ -28,7 +28,7 @@ from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS
+from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS, has_own_length
 from decentral.records import clipping_rule, data_files
 from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tasks.build import build_task
@@ -437,13 +437,14 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
             configs.load(config, {"epochs": None}) if compare.budget and config.epochs else config
         )
     config = counted_in_steps(configs.load(raw, {**changes, "steps": PLACEHOLDER_STEPS}))
-    options = config.lr_schedule.options if config.lr_schedule else {}
+    options = schedule.options if (schedule := config.lr_schedule) else {}
     counting = [
         f"lr_schedule.{name}" for name in options if name in STEP_OPTIONS and options[name] != AUTO
     ]
     counting += [
         k for k in length_keys(config, 1) if k not in ("steps", "lr_schedule.stretched_from")
     ]
+    counting += ["lr_schedule.name"] if schedule and has_own_length(schedule.name) else []
     counting += ["lr_schedule.interval"] if schedules_epochs(config) else []
     if counting:
         raise UserError(
@@ -563,7 +564,9 @@ def _point(
             "each run of a sweep has its checkpoints in its own run directory; remove it",
             "checkpoint.path",
         )
-    sections = {key: getattr(config, key) for key in ("task", "algorithm", "topology")}
+    sections = {
+        key: getattr(config, key) for key in ("task", "algorithm", "topology", "lr_schedule")
+    }
     for key, section in (sections | config.optimizer.each).items():
         chosen = getattr(section, "name", None)
         if isinstance(chosen, ObjectName):
