@@ -1,13 +1,18 @@
 """The examples run as their first lines say, and go on after a stop."""
 
+import math
 import re
+import runpy
 import shutil
+import sys
 import textwrap
+from functools import partial
 
 import pytest
 import torch
 from safetensors.torch import load_file
 
+import decentral
 from tests.helpers.forked_scripts import launcher
 from tests.helpers.pages import ROOT
 from tests.helpers.pretrained import write_model, write_text
@@ -228,3 +233,27 @@ def test_a_resnet_learns_the_colours_of_a_folder_of_images(tmp_path):
     small = "--machines=2", "--epochs=12", "--batch-size=16", "--size=16", "--width=2"
     assert "accuracy 1.000" in python(ROOT / "examples/resnet.py", ".", *small, cwd=tmp_path)
     assert (tmp_path / "runs/resnet/model.pt").exists()
+
+
+@pytest.mark.nightly_except("simulated")
+@pytest.mark.parametrize("where", ["simulated", "on machines"])
+def test_a_bert_learns_which_tokens_a_text_has(tmp_path, text, monkeypatch, capsys, request, where):
+    transformers = pytest.importorskip("transformers")
+    tokenizer = transformers.AutoTokenizer.from_pretrained(write_model(tmp_path / "base", text))
+    tokenizer.add_special_tokens({"mask_token": "[MASK]", "pad_token": "[PAD]"})
+    tokenizer.save_pretrained(tmp_path / "tokenizer")
+    words = [str(text), "--tokenizer=tokenizer", "--steps=60", "--width=64", "--layers=1"]
+    words += ["--machines=2"]
+    if where == "on machines":  # with a process in place of each GPU
+        request.getfixturevalue("cluster")
+        words += ["--gpus=2"]
+        without_gpus = {"ray.gpus_per_worker": 0, "ray.cpus_per_worker": 0, "ray.address": None}
+        monkeypatch.setattr(decentral, "run", partial(decentral.run, **without_gpus))
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "argv", ["bert.py", *words])
+    runpy.run_path(str(ROOT / "examples/bert.py"), run_name="__main__")
+    loss = float(re.findall(r"test tokens (\S+)", capsys.readouterr().out)[0])
+    assert loss < math.log(len(tokenizer)) - 1  # that of a guess
+    trained = transformers.AutoModelForMaskedLM.from_pretrained(tmp_path / "runs/bert/model")
+    stored = torch.load(tmp_path / "runs/bert/model.pt")
+    torch.testing.assert_close(trained.state_dict(), stored)
