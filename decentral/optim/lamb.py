@@ -60,7 +60,7 @@ class Lamb(torch.optim.Optimizer):
             if group["weight_decay"] or group["always_adapt"]:
                 norms = torch.stack(torch._foreach_norm([*xs, *updates])).view(2, -1)
                 ratios = torch.where((norms == 0).any(dim=0), 1.0, norms[0] / norms[1])
-                torch._foreach_addcmul_(xs, updates, ratios.unbind(), value=-group["lr"])
+                torch._foreach_addcmul_(xs, updates, ratios.unbind(), -group["lr"])
             else:
                 torch._foreach_add_(xs, updates, alpha=-group["lr"])
 

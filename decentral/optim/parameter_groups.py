@@ -257,7 +257,9 @@ def _for_groups(
     """Create each optimizer of `makes` with its parameter groups, and combine them into one."""
     optimizers = []
     for number, make in enumerate(makes):
-        own = [{"params": p, **dict(options)} for (n, options), p in groups.items() if n == number]
+        own: Any = [
+            {"params": p, **dict(options)} for (n, options), p in groups.items() if n == number
+        ]
         is_plain = len(own) == 1 and len(own[0]) == 1  # some classes do not accept groups
         optimizers.append(make(own[0]["params"] if is_plain else own))
     combined: Any = without_compiler(Combined)
