@@ -290,7 +290,8 @@ def test_running_ahead_does_not_change_the_records(cluster, quick):
             run.end()
         records.append(pandas.DataFrame(run.records))
     each, ahead = records
-    assert ahead.drop(columns="time_s").equals(each.drop(columns="time_s"))
+    timed = ["time_s", "samples_per_s"]
+    assert ahead.drop(columns=timed).equals(each.drop(columns=timed))
     for frame in records:
         assert frame.time_s.is_monotonic_increasing
         assert frame.time_s.is_unique  # each when it was over, not when it was heard of

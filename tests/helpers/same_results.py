@@ -60,7 +60,8 @@ def of_run(config):
     import decentral
 
     result = decentral.run(config)
-    records = result.metrics.drop(columns="time_s").to_dict("records")
+    records = result.metrics.drop(columns=["time_s", "samples_per_s"], errors="ignore")
+    records = records.to_dict("records")
     return digest(records, result.workers.to_dict("records"), result.model.state_dict())
 
 

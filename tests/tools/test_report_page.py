@@ -247,7 +247,7 @@ def test_every_chart_of_the_readmes_comparison_shows_every_method(
     titles = browser.execute_script(
         "return [...document.querySelectorAll('.chart h2')].map((title) => title.textContent)"
     )
-    assert (methods, len(titles), titles[0]) == (4, 7, "test accuracy")
+    assert (methods, len(titles), titles[0]) == (4, 9, "test accuracy")
     recorded = "workers' loss on their own batches", "consensus distance, before averaging"
     lines, points = [methods, 0, 0], [0, methods, methods]
     expected = {t: points if evaluates_once and t not in recorded else lines for t in titles}
