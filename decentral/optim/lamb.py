@@ -54,13 +54,14 @@ class Lamb(torch.optim.Optimizer):
             xs = [x for x in group["params"] if x.grad is not None]
             if not xs:
                 continue
-            updates = self._adam_updates(xs, *group["betas"], group["eps"])
+            beta1, beta2 = group["betas"]
+            updates = self._adam_updates(xs, beta1, beta2, group["eps"])
             if group["weight_decay"]:
                 torch._foreach_add_(updates, xs, alpha=group["weight_decay"])
             if group["weight_decay"] or group["always_adapt"]:
                 norms = torch.stack(torch._foreach_norm([*xs, *updates])).view(2, -1)
                 ratios = torch.where((norms == 0).any(dim=0), 1.0, norms[0] / norms[1])
-                torch._foreach_addcmul_(xs, updates, ratios.unbind(), -group["lr"])
+                torch._foreach_addcmul_(xs, updates, ratios.unbind(), value=-group["lr"])
             else:
                 torch._foreach_add_(xs, updates, alpha=-group["lr"])
 
