@@ -103,8 +103,7 @@ class OptimizerConfig(Choice):
     """One optimizer for all parameters: a built-in one, or your own as `module:Class`. Its
     arguments, such as `lr`, go in the same section."""
     matrices: MatricesOptimizer | None = None
-    """The optimizer of the matrices in hidden layers, such as `{name: muon, lr: 0.02}`. Its key
-    `params` names these matrices or their modules, with `*` for any text."""
+    """The optimizer of the matrices in hidden layers, such as `{name: muon, lr: 0.02}`."""
     others: OptimizerPart | None = None
     """The optimizer of all other parameters, such as `{name: adamw, lr: 3.0e-4}`."""
     param_groups: Annotated[dict[str, ParamGroup], BeforeValidator(_numbered)] | None = None

@@ -67,7 +67,7 @@ class Lamb(torch.optim.Optimizer):
 
     def _adam_updates(
         self, xs: list[Any], beta1: float, beta2: float, eps: float
-    ) -> Sequence[Tensor]:
+    ) -> tuple[Tensor, ...]:
         """Update the moments of the parameters `xs`, and return Adam's bias-corrected updates."""
         states, gradients = [self.state[x] for x in xs], [x.grad for x in xs]
         for x, state in zip(xs, states, strict=True):
