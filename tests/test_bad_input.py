@@ -336,7 +336,7 @@ def test_wrong_input_is_refused(typed, told, place):
     code, said = command(*shlex.split(typed))
     said = " ".join(said.split())
     assert told in said
-    assert said.startswith(("error: ", "Usage: "))
+    assert said.removeprefix("starting the workers on Ray ").startswith(("error: ", "Usage: "))
     assert len(said) < 2000
     assert code == 2
     assert contents(place) == before

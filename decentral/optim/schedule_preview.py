@@ -21,25 +21,26 @@ def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) 
     rates = np.array(check_schedule(make, make_optimizer, config.steps, MAX_STEPS))
     timing = timing_of(config.lr_schedule.options, config.steps, config.steps_per_epoch)
     yield _description(config, rates, timing.warmup_steps)
+    name, options = config.lr_schedule.name, config.lr_schedule.options
+    if name == "polynomial" and "total_iters" not in options:
+        yield (
+            "warning: lr_schedule polynomial is torch's PolynomialLR, which falls to 0 with"
+            " total_iters=5; to decay over the whole run, set lr_schedule.total_iters=auto"
+        )
+        return
     unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
     for mistake in _mistakes(config, rates, timing):
         yield f"warning: {mistake}; lr_schedule counts {unit}, from the end of any warm-up"
-    if config.lr_schedule.name == "linear" and 0 < timing.warmup_steps < rates.argmax():
+    if name == "linear" and 0 < timing.warmup_steps < rates.argmax():
         yield (
             "warning: lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
             " for a linear decay, use linear_to_zero"
         )
-    name, options = config.lr_schedule.name, config.lr_schedule.options
     if name == "constant" and "factor" not in options:
         yield (
             "warning: lr_schedule constant is torch's ConstantLR, which has a third of the rate"
             " during any warm-up and its first total_iters steps; for the whole rate, set"
             " lr_schedule.factor=1"
-        )
-    if name == "polynomial" and "total_iters" not in options:
-        yield (
-            "warning: lr_schedule polynomial is torch's PolynomialLR, which ends at zero with"
-            " total_iters=5; to decay over the whole run, set lr_schedule.total_iters=auto"
         )
 
 
