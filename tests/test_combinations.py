@@ -167,7 +167,8 @@ REFUSED = {
     | NORM_TEST
     | {"norm_test.every": 600},
     "gradient.accumulate: the norm test needs at least 2": NORM_TEST,
-    "gradient.mean_over: the norm test": NORM_TEST | {"gradient.mean_over": "targets"},
+    "gradient.mean_over: the norm test": NORM_TEST
+    | {"gradient": {"mean_over": "targets", "accumulate": 2}},
     "gradient.mean_over: algorithm.clip_changes": method("parallel_sgd", clip_changes=3)
     | {"gradient.mean_over": "targets"},
     "norm_test.max_accumulate: .* which is 8; got 4": NORM_TEST | {"gradient.accumulate": 8},

@@ -129,7 +129,7 @@ def test_what_needs_more_than_a_range_takes_the_plain_path_and_has_a_reason(reas
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("changes", "at"),
-    [({}, 3), ({}, 4), (PARALLEL, 3), (PARALLEL | BY_TARGETS, 4)],
+    [({}, 3), ({}, 4), (PARALLEL, 3), (PARALLEL | {"gradient": {"mean_over": "targets"}}, 3)],
     ids=["gossip", "mean", "gradients", "targets"],
 )
 @pytest.mark.nightly_except("gossip")
