@@ -121,7 +121,9 @@ def find_function(path: str, key: str) -> Callable[..., Any]:
 
 def error_with_line(error: Exception) -> str:
     """Format an exception as one line, with the file and line number that raised it."""
-    frame = traceback.extract_tb(error.__traceback__)[-1]
+    frames = traceback.extract_tb(error.__traceback__)
+    # A TorchFunctionMode only forwards a call, so the error belongs to the line of its caller.
+    frame = [frame for frame in frames if frame.name != "__torch_function__"][-1]
     return f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
 
 

@@ -116,3 +116,13 @@ def test_a_model_that_was_compiled_in_place_gets_a_warning():
     model.qkv.compile(backend="eager")
     (warning,) = trained(model).summary["warnings"]
     assert "ray.compile=true" in warning
+
+
+def test_error_in_the_first_batch_names_the_line_of_the_loss():
+    def loss(output, target):
+        return torch.matmul(output, target).mean()
+
+    data = (samples(), samples())
+    task = decentral.Task(Attention(), loss, data, data)
+    with pytest.raises(decentral.UserError, match=f"{__file__}:{loss.__code__.co_firstlineno + 1}"):
+        decentral.run(CONFIG, task={"name": task, "batch_size": 4})
