@@ -135,12 +135,14 @@ def is_worker_metric(column: str) -> bool:
 
 
 def moment(column: str) -> str:
-    """Return a caption phrase for when a metric is measured, such as "after the step's average".
+    """Return a caption phrase for how a metric is measured, such as "after the step's average".
 
-    The phrase is empty for metrics whose timing does not matter.
+    The phrase is empty for metrics that need no explanation.
     """
     if column == "loss" or column.endswith((SAMPLES, TOKENS)):
         return "over the steps since the last record"
+    if column == GRADIENT_NORM:
+        return "on the mean gradient for parallel_sgd, else on each worker's"
     if column == CONSENSUS:
         return "just before the latest average"
     if at_record(column) != column:
