@@ -1,9 +1,9 @@
-"""Finds the best learning rate of a config, for slow_link.py and map_runs.py."""
+"""Finds the best learning rate of a config, for slow_link.py, map_runs.py and masked_lm.py."""
 
 import json
 import math
 import statistics
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -24,16 +24,18 @@ def losses(config: str) -> tuple[float, float]:
     return float(last.validation_loss), float(last.eval_loss)
 
 
+def losses_of(config: Config, lr: float, seed: int = 0) -> tuple[float, float]:
+    """Return the validation and test loss of `config` with another rate and seed."""
+    return losses(json.dumps(load(config, {"optimizer.lr": lr, "seed": seed}).known()))
+
+
 def tuned(config: Config, seeds: int, confirms: bool = False) -> dict[str, Any]:
     """Find the best learning rate of `config`, and return its mean test loss over the seeds.
 
     The rate is doubled or halved until the first seed's validation loss rises on both sides. If
     `confirms`, it is then halved as long as that lowers the mean validation loss of all seeds.
     """
-
-    def run(lr: float, seed: int = 0) -> tuple[float, float]:
-        return losses(json.dumps(load(config, {"optimizer.lr": lr, "seed": seed}).known()))
-
+    run = partial(losses_of, config)
     lr = config.optimizer.options["lr"]
     while run(lr)[0] > DIVERGED_LOSS and lr > MIN_RATE:
         lr /= 2

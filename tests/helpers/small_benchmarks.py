@@ -36,6 +36,7 @@ SMALL = {
     # The first 14 runs have all methods.
     "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
+    "masked_lm": ["--steps", "3", "--seeds", "1"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
     "race_map": ["--every", "9"],
@@ -166,6 +167,7 @@ def write_novels_and_encoder(folder):
 DATA = {
     "language_models": write_books,
     "lora": write_pretrained,
+    "masked_lm": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "outer_settings": write_text_and_books,
     "sites_lora": write_pretrained,
     "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
