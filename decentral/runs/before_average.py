@@ -130,7 +130,7 @@ class BeforeAverage:
         activity = weighting.activity(report.stop - 1)
         return consensus_distance(deviation if activity is None else deviation * activity.numpy())
 
-    def metrics_for(self, current: PerWorker) -> dict[str, list[float]]:
+    def metrics_for(self, current: PerWorker) -> dict[str, list[Any]]:
         """Return the values before the last average for each metric of the `current` evaluation.
 
         A worker that has not taken part in an average yet keeps its current value. The result is
