@@ -595,6 +595,7 @@ def run_with_slow_exchanges(rank):
 
     from decentral.cluster.asynchronous_peer import PeerReplica
     from decentral.network.peer import PeerComm
+    from decentral.training.gradients import Reduction
 
     met, seen = [0], []
 
@@ -612,6 +613,7 @@ def run_with_slow_exchanges(rank):
         def __init__(self):
             self.parameters = self.buffers = self.value = torch.zeros(1)
             self.counters = {}
+            self.reduction = Reduction()
 
         def __call__(self, step):
             seen.append(met[0])

@@ -78,7 +78,7 @@ def test_distant_workers_send_early_only_over_nccl_and_groups_never(kind, gpus):
 @pytest.mark.parametrize(
     "changes",
     [
-        {"gradient.clip_norm": 1},
+        {"gradient.clip_norm": 1, "gradient.clip_before_average": True},
         {"gradient.autocast": "float16", "dtype": "float32", "task.widths": [300, 300, 300]},
         {"weighting": "samples"},
         {"ray.send_early": False},
@@ -118,7 +118,12 @@ def test_a_resumed_run_keeps_its_clock(is_old, tmp_path):
         ("--parameters 1e6 --no-send-early", [8 * 10**6]),
         ("--task tests.helpers.layered:task --no-send-early", [BUCKETS.sum()]),
         ("--task tests.helpers.layered:task", BUCKETS),
-        ("--task tests.helpers.layered:task gradient.clip_norm=1", [BUCKETS.sum()]),
+        ("--task tests.helpers.layered:task gradient.clip_norm=1", BUCKETS),
+        (
+            "--task tests.helpers.layered:task gradient.clip_norm=1"
+            " gradient.clip_before_average=true",
+            [BUCKETS.sum()],
+        ),
     ],
 )
 def test_a_plan_knows_the_buckets(model, sizes, capsys):

@@ -123,7 +123,7 @@ def held_bytes() -> int:
 
 @functools.cache
 def _library() -> Any:
-    opened = ctypes.CDLL(os.environ["LD_PRELOAD"])
+    opened = ctypes.CDLL(None)  # the library is preloaded, and Ray's workers lose LD_PRELOAD
     for function in (opened.gpu_waits, opened.gpu_peak, opened.gpu_bytes):
         function.restype = ctypes.c_long
     return opened

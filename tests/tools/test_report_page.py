@@ -248,7 +248,12 @@ def test_every_chart_of_the_readmes_comparison_shows_every_method(
         "return [...document.querySelectorAll('.chart h2')].map((title) => title.textContent)"
     )
     assert (methods, len(titles), titles[0]) == (4, 9, "test accuracy")
-    recorded = "workers' loss on their own batches", "consensus distance, before averaging"
+    recorded = {
+        "workers' loss on their own batches",
+        "consensus distance, before averaging",
+        "gradient norm before clipping",
+        "samples per simulated second",
+    }
     lines, points = [methods, 0, 0], [0, methods, methods]
     expected = {t: points if evaluates_once and t not in recorded else lines for t in titles}
     for axis in "epoch", "step", "bytes", "time", "rounds":
