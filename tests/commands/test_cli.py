@@ -7,6 +7,7 @@ import json
 import math
 import os
 import pty
+import re
 import signal
 import struct
 import subprocess
@@ -146,10 +147,10 @@ def test_run_prints_plain_lines_and_a_table_where_there_is_no_terminal(place, ca
     assert [line.split()[1] for line in lines] == [f"{step}/24" for step in range(3, 25, 3)]
     final = rows_of(place / "out")[-1]
     assert (
-        f"step 24/24  loss {final['loss']:.4f}  consensus {final['consensus_distance']:.4f}\n"
-        f"            eval loss {final['eval_loss']:.4f}  accuracy {final['eval_accuracy']:.4f}"
+        f"step 24/24  loss {final['loss']:.4f}  consensus {final['consensus_distance']:.4f}"
+        f"  eval loss {final['eval_loss']:.4f}  accuracy {final['eval_accuracy']:.4f}"
         f"  (workers' own {final['eval_accuracy_workers']:.4f})\n"
-    ) in said
+    ) in re.sub("\n +eval", "  eval", said)  # a narrow console breaks the line
     table = said.split("(workers' own")[-1]
     assert "quick: gossip_pga" in table
     for row in (
