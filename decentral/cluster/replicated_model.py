@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from decentral.averaging.buffers import BufferAverages
 from decentral.errors import UserError
 from decentral.network.checksums import checksum
-from decentral.network.comm import accumulation_dtype
+from decentral.network.comm import accumulation_dtype, is_finite
 from decentral.optim.optimizers import MakeOptimizer
 from decentral.training.flat_model import FlatModel, Layout, copy_tensors, trained_parts
 from decentral.training.freed_memory import release_freed_memory
@@ -159,7 +159,7 @@ def stepping_whole_model(make: MakeOptimizer, model: ReplicatedModel) -> MakeOpt
             if x.grad is not None:
                 copy_tensors(shards, [*model.shard.views(x).values()])
                 # A process repairs its state only if its own shard is not finite.
-                x[:1].masked_fill_(_is_finite(x) & ~_is_finite(whole), torch.nan)
+                x[:1].masked_fill_(is_finite(x) & ~is_finite(whole), torch.nan)
 
         whole.grad = gradient
         optimizer = make([whole])
@@ -168,11 +168,6 @@ def stepping_whole_model(make: MakeOptimizer, model: ReplicatedModel) -> MakeOpt
         return optimizer
 
     return make_for_shard
-
-
-def _is_finite(v: Tensor) -> Tensor:
-    """Return whether all of `v` is finite, without waiting for a GPU or allocating a mask."""
-    return torch.stack(v.aminmax()).isfinite().all()
 
 
 def own_shard(tensor: Tensor) -> Tensor:

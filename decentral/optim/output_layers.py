@@ -3,7 +3,7 @@
 `hidden_matrices` guesses the output layer from the order of the modules, which can be wrong.
 """
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
@@ -15,6 +15,7 @@ from decentral.optim.parameter_groups import chosen_matrices, trained_by_name
 from decentral.tasks import Task, fetch
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.training.flat_model import FlatModel
+from decentral.training.gradients import autograd_nodes, reachable_nodes
 from decentral.training.module_copies import copy_module
 
 SAMPLES = 2  # the graph does not depend on the batch size, and BatchNorm needs two
@@ -50,13 +51,13 @@ def _last_matrices(loss: Tensor, model: nn.Module) -> set[int]:
     """Return the ids of the matrices of `model` whose result passes through no other matrix."""
     matrices = {id(p) for p in model.parameters() if p.dim() == 2}
     used, inputs = set(), []
-    for node in _reachable([loss.grad_fn]):
+    for node in autograd_nodes(loss):
         if len(operands := _operands(node)) > 1:
             found = [_matrix_of(operand, matrices) for operand in operands]
             if any(found):
                 used.update(found)
                 inputs += [o for o, matrix in zip(operands, found, strict=True) if not matrix]
-    return used - {id(getattr(node, "variable", None)) for node in _reachable(inputs)}
+    return used - {id(getattr(node, "variable", None)) for node in reachable_nodes(inputs)}
 
 
 def _matrix_of(node: Node, matrices: Collection[int]) -> int | None:
@@ -72,13 +73,3 @@ def _matrix_of(node: Node, matrices: Collection[int]) -> int | None:
 def _operands(node: Node) -> list[Node]:
     """Return the nodes of an operation's inputs, with None for those that need no gradient."""
     return [operand for operand, _ in node.next_functions]
-
-
-def _reachable(nodes: Iterable[Node]) -> Iterator[Node]:
-    """Yield `nodes`, and all nodes that they are computed from."""
-    pending, seen = [*nodes], {None}
-    while pending:
-        if (node := pending.pop()) not in seen:
-            seen.add(node)
-            yield node
-            pending += _operands(node)

@@ -32,7 +32,12 @@ def lower_precision(autocast: str | None, device: str) -> torch.autocast:
 
 def autograd_nodes(loss: Tensor) -> set[Node]:
     """Return the nodes of the autograd graph that ends in `loss`."""
-    pending, seen = [loss.grad_fn], set()
+    return reachable_nodes([loss.grad_fn])
+
+
+def reachable_nodes(nodes: Iterable[Node | None]) -> set[Node]:
+    """Return `nodes`, and all autograd nodes that they are computed from."""
+    pending, seen = [*nodes], set()
     while pending:
         if (node := pending.pop()) is not None and node not in seen:
             seen.add(node)
@@ -147,7 +152,7 @@ class Reduction:
         self._weigh_(gradient)
 
     def finish_range_(self, part: Tensor, batches: int) -> None:
-        """Do `finish_` on a `part` of the gradient. Reset `square` before the first part."""
+        """Apply `finish_` to a `part` of the gradient. Reset `square` before the first part."""
         is_deferred = self._awaits_mean and self._clips_mean
         assert is_deferred or self._clip_norm is None, "clipping needs the whole gradient"
         if self.targets is None and batches > 1:
