@@ -1,4 +1,4 @@
-"""Words the faults that pydantic finds as decentral's errors do: the rule, and then the value."""
+"""Converts pydantic's validation errors to messages that state the rule and the given value."""
 
 import re
 from collections.abc import Mapping
@@ -67,7 +67,7 @@ def broken_rules(error: ValidationError, prefix: str = "") -> dict[str, str]:
 
 
 def _rule(faults: list[Mapping[str, Any]]) -> str:
-    """Word the faults of one key: a single one, or one for each alternative of a union."""
+    """Return the message for one key, from its error or from one error per member of a union."""
     kind, value, context = faults[0]["type"], faults[0]["input"], faults[0].get("ctx", {})
     if kind == "extra_forbidden":
         return "is not a known key; correct or remove it"
@@ -86,7 +86,7 @@ def _rule(faults: list[Mapping[str, Any]]) -> str:
 
 
 def _wanted(fault: Mapping[str, Any]) -> str:
-    """Describe the values that would not have this fault."""
+    """Describe the values that are allowed, given one validation error."""
     kind = fault["type"]
     context = {
         name: int(limit) if isinstance(limit, float) and limit.is_integer() else limit

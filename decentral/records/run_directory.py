@@ -60,7 +60,7 @@ ROUNDS = "communication_rounds"
 # The suffix of measurements that do not depend on where a record falls in the period.
 BEFORE_AVERAGE = "_before_average"
 CONSENSUS = "consensus_before_average"
-# Columns that describe training, and are no results. Simulated runs prefix the last three: `sim_`.
+# Columns for monitoring, which are not ranked. In the simulator, the last three begin with `sim_`.
 GRADIENT_NORM = "gradient_norm"
 SAMPLES, TOKENS, GPU_PEAK = "samples_per_s", "tokens_per_s", "gpu_peak_gb"
 INITIAL = "initial.json"

@@ -23,7 +23,7 @@ MAX_GROWTH = 2  # the assumed maximum ratio of an adaptive period to the previou
 class BeforeAverage:
     """Selects the averages that records will show, and keeps their measurements until then.
 
-    The averages are the global ones. A method without them has the exchanges that end its period.
+    These are the global averages or, for a method without any, the exchanges that end a period.
     An average is identified by the number of steps that are finished after it.
 
     Attributes:

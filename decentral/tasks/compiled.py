@@ -27,7 +27,7 @@ def with_plain_names(state: Any) -> Any:
 
 
 def original(model: Any) -> Any:
-    """Return the module that `torch.compile` has wrapped, or `model` if it is no such wrapper."""
+    """Return the module that `torch.compile` has wrapped, or else `model` itself."""
     return getattr(model, WRAPPED, model)
 
 

@@ -104,9 +104,8 @@ def _exclusive(uri: str) -> Iterator[str]:
         path = str(expand_home(path))
     with ExitStack() as stack:
         if scheme or (":" not in path and path != "databricks"):
-            with suppress(
-                OSError, NotImplementedError
-            ):  # MLflow reports a store that it cannot use
+            # If the store cannot be used, MLflow reports that itself.
+            with suppress(OSError, NotImplementedError):
                 file = path.partition("?")[0].rstrip("/")
                 stack.enter_context(FileLock(f"{file}.lock", timeout=LOCK_S))
         yield scheme + path

@@ -67,7 +67,7 @@ class WeightsAndBiases:
         self._run.finish(exit_code=1 if status == "failed" else 0)
 
     def _from_environment(self) -> str:
-        """Return as JSON where the environment puts a new run."""
+        """Return the settings that W&B's environment variables give to a new run, as JSON."""
         if (self.directory / "wandb.id").exists():  # begun by a release that ignored WANDB_PROJECT
             return "{}"
         is_named = self.config.name != Config.model_fields["name"].default

@@ -188,7 +188,7 @@ def _run_unfinished(
 ) -> None:
     """Run the points of `sweep` that have no valid result, and update their `run_dirs`.
 
-    The `skipped` points have just had their turn, so they do not start again if they have failed.
+    The `skipped` points have just been run, and are not retried if they have failed.
     """
     identities = {point.identity for point in skipped}
     points = [point for point in sweep.points if point.identity not in identities]

@@ -1,4 +1,4 @@
-"""The end of a sweep: its winner, and a config and a command that train the winner on Ray."""
+"""Reports the winner of a sweep, and writes a config that trains it on Ray."""
 
 import shlex
 from collections.abc import Iterator
