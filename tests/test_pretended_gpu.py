@@ -2,6 +2,8 @@
 
 import gc
 import threading
+import weakref
+from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,12 +30,13 @@ from decentral.codecs.encoding import count_pieces, encoding_for_mean
 from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.network import copy_queue
 from decentral.network.comm import PeerError
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import abort_groups, open_group
 from decentral.network.timeout import FixedTimeout
-from decentral.network.transport import Transport
+from decentral.network.transport import Transport, TransportError
 from decentral.runs.coordinator import Coordinator
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
@@ -41,6 +44,7 @@ from decentral.training.segment import Averaging, Segment
 from tests.helpers.bucketed_task import CONFIG
 from tests.helpers.pretended_gpu import (
     LAUNCHES,
+    Event,
     end_processes,
     held_bytes,
     needs_compiler,
@@ -543,6 +547,100 @@ def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_paramet
     for launches, actual in seen:
         assert launches == 3 * gossip + [("allreduce", size) for size in (*sizes, 2)]
         np.testing.assert_allclose(actual, x, 1e-9, 1e-12)
+
+
+@contextmanager
+def with_a_busy_gpu(rank):
+    """Yield a transport over gloo, and a semaphore whose release lets one copy finish."""
+    store, n = dist.distributed_c10d._get_default_store(), dist.get_world_size()
+    group = open_group(dist.PrefixStore("busy", store), rank, n, timedelta(seconds=20))
+    transport = Transport(group, "cuda", FixedTimeout(20.0), "gloo", owns_group=True)
+    del group
+    finished, copy, late = threading.Semaphore(0), torch.Tensor.copy_, []
+
+    def start_copy(buffer, source, non_blocking=False):
+        if threading.current_thread() is threading.main_thread() and is_side_stream():
+            late.append((buffer.zero_(), weakref.ref(source)))
+            return buffer
+        return copy(buffer, source)
+
+    def record(event, stream):
+        event.copies, late[:] = [*late], []
+
+    def synchronize(event):
+        assert threading.current_thread().name == copy_queue.THREAD_NAME
+        assert finished.acquire(timeout=20)
+        for buffer, source in event.copies:
+            copy(buffer, source())
+
+    default = torch.cuda.current_stream()
+    is_side_stream = lambda: torch.cuda.current_stream() is not default  # noqa: E731
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.Tensor, "copy_", start_copy)
+        patch.setattr(Event, "record", record)
+        patch.setattr(Event, "synchronize", synchronize)
+        yield transport, finished
+
+
+def sent_behind_the_gpu(rank):
+    store, other = dist.distributed_c10d._get_default_store(), 1 - rank
+    with with_a_busy_gpu(rank) as (transport, finished):
+        values = lambda k: torch.full((3,), 10.0 * k + rank, device="cuda")  # noqa: E731
+        received = transport.buffer(torch.Size([3, 3]), torch.float32)
+        waits()
+        exchanges = [transport.start_messages([(other, received[k]) for k in range(2)])]
+        exchanges += [transport.start_messages([], values(k), [other]) for k in (1, 2)]
+        exchanges.append(transport.start_sum_into(values(3), received[2]))
+        assert waits() == 0
+        finished.release(4 if rank else 3)
+        if rank:
+            exchanges.pop(0).wait()
+            store.set("has arrived", "")
+        else:  # its messages leave although it calls nothing, and the GPU is still busy
+            store.wait(["has arrived"], timedelta(seconds=20))
+            threading.Timer(0.1, finished.release).start()
+        (least,) = transport.start_minimum(values(4)).wait()  # must not overtake the sum
+        for exchange in exchanges:
+            exchange.wait()
+        return [*received[:, 0].tolist(), least[0].item()]
+
+
+def test_a_message_leaves_when_its_copy_has_finished_and_the_host_does_not_wait():
+    seen = run_on_gpus(2, sent_behind_the_gpu, backend="gloo")
+    assert seen == [[11, 21, 61, 40], [10, 20, 61, 40]]
+
+
+def closed_behind_the_gpu(rank):
+    store = dist.distributed_c10d._get_default_store()
+    with with_a_busy_gpu(rank) as (transport, finished):
+        x, total = torch.ones(3, device="cuda"), transport.buffer(torch.Size([3]), torch.float32)
+        dist.barrier()
+        exchange = transport.start_sum_into(x, total)
+        if rank:
+            finished.release()
+            with pytest.raises(TransportError, match=r"closed by peer|reset by peer|Broken pipe"):
+                exchange.wait()
+            store.set("has noticed", "")
+        else:
+            transport.close()
+            store.wait(["has noticed"], timedelta(seconds=30))
+            finished.release()
+
+
+def test_peers_notice_a_closed_transport_whose_gpu_is_still_busy():
+    run_on_gpus(2, closed_behind_the_gpu, backend="gloo")
+
+
+def after_a_failed_start(rank):
+    queue, started = copy_queue.CopyQueue(torch.device("cuda")), []
+    for start in lambda: 1 / 0, lambda: started.append(True):
+        with pytest.raises(RuntimeError, match="division by zero"):
+            queue.submit(start).result(20)
+    return started
+
+
+def test_no_queued_operation_starts_after_one_has_failed():
+    assert run_on_gpus(1, after_a_failed_start, backend="gloo") == [[]]
 
 
 def aborted_in_flight(rank, kind):

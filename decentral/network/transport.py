@@ -6,9 +6,10 @@
 import os
 import sys
 from collections.abc import Callable, Sequence
+from concurrent import futures
 from contextlib import suppress
 from datetime import timedelta
-from functools import cache
+from functools import cache, partial
 from multiprocessing.util import Finalize
 from typing import NamedTuple, ParamSpec
 
@@ -17,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decentral.network.comm import accumulation_dtype, all_finite, is_finite
+from decentral.network.copy_queue import CopyQueue
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp import gloo, pipelined
 from decentral.network.tcp.groups import connections_of, is_aborted, sends_from_host
@@ -58,7 +60,9 @@ class Transport:
     start and await them in the same order.
 
     With gloo, tensors on a GPU are sent from and received in pinned host memory. Host buffers are
-    reused, so a received tensor is valid only until the next exchange starts.
+    reused, so a received tensor is valid only until the next exchange starts. `start_messages` and
+    `start_sum_into` do not wait for the GPU: a `CopyQueue` hands their operations to gloo later. So
+    only this transport may use the group until they have been awaited.
 
     Args:
         group: The process group. Defaults to the default group.
@@ -101,6 +105,7 @@ class Transport:
         self._has_deadlines = self.in_host_memory or backend is not None
         self.needs_confirmation = self._has_deadlines and not self.in_host_memory
         self._copies_from_gpu = on_gpu and self.in_host_memory
+        self._queue: CopyQueue | None = None
         self._unused: dict[tuple[int, torch.dtype], list[Tensor]] = {}  # by size and dtype
         self._posted: dict[tuple[int, _Kind], Exchange] = {}  # receives posted in advance
         self._posted_headers: dict[int, Exchange] = {}
@@ -127,6 +132,7 @@ class Transport:
             repeats: Whether the same ranks will send such messages again. The next receives may
                 then be posted in advance, and no other code may use the group afterwards.
         """
+        self._flush_queue()
         sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
         messages = list(sent) if one_each else [sent] * len(send_to)
         kind = _Kind(sent.shape[1:] if one_each else sent.shape, sent.dtype, pieces)
@@ -162,14 +168,20 @@ class Transport:
         """Start receiving into the tensors of `incoming`, and sending `message` to some ranks.
 
         The received tensors must be parts of a `buffer`. Unless `in_host_memory` is set, the peers
-        must start the matching messages in one call too.
+        must start the matching messages in one call too. `message` must stay unchanged until the
+        exchange has been awaited.
         """
-        reusable = []
-        if message is not None and self._copies_from_gpu:
-            reusable.append(message := self._copy(message, message.dtype))
+        reusable, queue = [], self._open_queue()
+        if queue is not None and message is not None:
+            reusable.append(self.buffer(message.shape, message.dtype))
+            queue.copy(reusable[0], message)
+            message = reusable[0]
+        elif queue is not None:  # `to_device` may still be reading the reused buffers
+            queue.follow_current_stream()
         outgoing = [] if message is None else [(peer, message) for peer in send_to]
         timeout = self.timeout.start_exchange(sum(tensor.nbytes for _, tensor in incoming))
-        exchange = Exchange(self, [], reusable, timeout if self._has_deadlines else None)
+        timeout = timeout if self._has_deadlines else None
+        exchange = Exchange(self, [], reusable, timeout, queue=queue)
         _in_flight.add(exchange)
         if self.in_host_memory:
             for peer, tensor in incoming:
@@ -316,9 +328,15 @@ class Transport:
         return self._start_all_reduce(total, dist.ReduceOp.SUM, group or self.group, x.is_cuda)
 
     def start_sum_into(self, x: Tensor, total: Tensor) -> "Exchange":
-        """Start an all-reduce that sums `x` into `total`, which is a part of a `buffer`."""
-        self._fill(total, x)
-        return self._start_all_reduce(total, dist.ReduceOp.SUM, self.group, from_gpu=False)
+        """Start an all-reduce that sums `x` into `total`, which is a part of a `buffer`.
+
+        `x` must stay unchanged until the exchange has been awaited.
+        """
+        if (queue := self._open_queue()) is None:
+            self._fill(total, x)
+        else:
+            queue.copy(total, x)
+        return self._start_all_reduce(total, dist.ReduceOp.SUM, self.group, False, queue)
 
     def start_minimum(self, x: Tensor) -> "Exchange":
         """Start an all-reduce for the element-wise minimum of `x`."""
@@ -331,28 +349,39 @@ class Transport:
         operation: dist.ReduceOp.RedOpType,
         group: dist.ProcessGroup,
         from_gpu: bool,
+        queue: CopyQueue | None = None,
     ) -> "Exchange":
         """Start an all-reduce of `total` in place.
 
         `from_gpu` says that `total` was copied from a GPU tensor. If that copy is in host memory,
         it is valid only until the next exchange starts. Otherwise the caller owns the result.
+        `queue` is given if it is still filling `total`.
         """
+        if queue is None:
+            self._flush_queue()
         # The operation itself must have the timeout. If only the wait had one, the operation would
         # keep running, and the group could not be closed.
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp(operation)
         options.timeout = self.timeout.start_exchange(total.nbytes)
-        if self._owns_group:
-            group.set_timeout(options.timeout)
-        exchange = Exchange(self, [total], [total] if from_gpu and self.in_host_memory else [])
-        if self.finishes_at_exit:
+        reusable = [total] if from_gpu and self.in_host_memory else []
+        exchange = Exchange(self, [total], reusable, queue=queue)
+        if self.finishes_at_exit or queue is not None:
             _in_flight.add(exchange)
-        if self._pipelined is not None and group is self.group:
-            exchange.add(0, None, self._pipelined.start, group, total, operation, options.timeout)
-            return exchange
+        pipeline = self._pipelined if group is self.group else None
+
+        def start(part: Tensor) -> Work:
+            if queue is not None:  # the GPU has computed since the timeout was chosen
+                options.timeout = max(options.timeout, self.timeout.longest())
+            if self._owns_group:
+                group.set_timeout(options.timeout)
+            if pipeline is not None:
+                return pipeline.start(group, part, operation, options.timeout)
+            return group.allreduce([part], options)
+
         # gloo assigns consecutive collectives to its connections in turn.
-        for part in parts(total, self.connections if group is self.group else 1):
-            exchange.add(0, None, group.allreduce, [part], options)
+        for part in parts(total, self.connections if group is self.group and not pipeline else 1):
+            exchange.add(0, None, start, part)
         return exchange
 
     def broadcast(self, x: Tensor, root: int = 0) -> Tensor:
@@ -360,6 +389,7 @@ class Transport:
 
         All ranks must call this with tensors of the same shape.
         """
+        self._flush_queue()
         device = "cpu" if self.in_host_memory else self.device
         sent = x.to(device, copy=True, memory_format=torch.contiguous_format)
         options = dist.BroadcastOptions()
@@ -403,6 +433,9 @@ class Transport:
 
     def abandon_messages(self) -> None:
         """Abandon all of this transport's exchanges in flight, without waiting for them."""
+        if self._queue is not None:
+            self._queue.stop("this worker has stopped averaging")
+            self._queue = None
         self._posted.clear()
         self._posted_headers.clear()
         if self._pipelined is not None:
@@ -419,6 +452,20 @@ class Transport:
     def is_far(self) -> bool:
         """Whether workers are so distant that the group uses the pipelined all-reduce."""
         return self._pipelined is not None
+
+    def _open_queue(self) -> CopyQueue | None:
+        """Return the queue for messages from a GPU through gloo, or None if there are none."""
+        if self._queue is None and self._copies_from_gpu:
+            self._queue = CopyQueue(self.device)
+        return self._queue
+
+    def _flush_queue(self) -> None:
+        """Wait until the queued operations have started. gloo pairs operations by their order."""
+        if self._queue is not None:
+            self._queue.flush()
+            if (failure := self._queue.failure) is not None:
+                self.abandon_messages()
+                raise TransportError(None, failure)
 
     def _copy(self, x: Tensor, dtype: torch.dtype) -> Tensor:
         """Copy `x` into a buffer of `dtype`, on the device that the backend sends from."""
@@ -462,6 +509,7 @@ class Exchange:
         pieces: Number of consecutive pieces in which each message is sent.
         is_header: Whether this is the small check that precedes an exchange. Its duration does not
             affect the adaptive timeout.
+        queue: Starts the operations after its copies from the GPU. By default, they start at once.
     """
 
     def __init__(
@@ -472,9 +520,12 @@ class Exchange:
         timeout: timedelta | None = None,
         pieces: int = 1,
         is_header: bool = False,
+        queue: CopyQueue | None = None,
     ):
         # For each unfinished piece, its operations and their peers. A collective has the peer None.
-        self.works: list[list[tuple[int | None, Work]]] = [[] for _ in range(pieces)]
+        self.works: list[list[tuple[int | None, Work | futures.Future[Work]]]]
+        self.works = [[] for _ in range(pieces)]
+        self._queue = queue
         self.transport = transport
         self.received = received
         self._timeout = timeout
@@ -495,6 +546,9 @@ class Exchange:
         `number` is the index of the message piece that the operation belongs to. `peer` is the rank
         to report if the operation fails, or None if unknown.
         """
+        if self._queue is not None:
+            self.works[number].append((peer, self._queue.submit(partial(start, *args, **kwargs))))
+            return
         # A profiled operation that outlives its profiler writes into freed memory when it ends.
         if is_profiled := torch.autograd._profiler_enabled():
             torch.autograd._enable_record_function(False)
@@ -523,6 +577,8 @@ class Exchange:
             TransportError: If an operation fails or times out.
         """
         transport = self.transport
+        if self._queue is not None:  # until then the GPU computes, which is no wait for the peers
+            futures.wait([work for _, work in self.works[0] if isinstance(work, futures.Future)])
         if not self._waits and not self._is_header:
             self._waits = True
             transport.timeout.start_waiting()
@@ -532,6 +588,8 @@ class Exchange:
         while self.works[0]:
             peer, work = self.works[0].pop(0)
             try:
+                if isinstance(work, futures.Future):
+                    work = work.result()
                 work.wait(*([] if self._timeout is None else [self._timeout]))
                 if not transport.in_host_memory and is_aborted(transport.group):
                     raise RuntimeError("the group was aborted before the exchange had finished")

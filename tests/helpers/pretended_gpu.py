@@ -33,6 +33,7 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.fsdp._fully_shard import _fsdp_param
 
+from decentral.network import copy_queue
 from tests.helpers import processes
 
 SOURCE = Path(__file__).with_suffix(".cpp")
@@ -195,7 +196,7 @@ def _end_coalescing(group: dist.ProcessGroup, device: torch.device) -> "Work | N
 
 def _wait(*_: object) -> None:
     global _on_host
-    _on_host += 1
+    _on_host += threading.current_thread().name != copy_queue.THREAD_NAME  # it launches no kernels
 
 
 class Stream:
