@@ -13,6 +13,7 @@ from decentral.counter_random import hash64, shuffled
 from decentral.errors import UserError
 from decentral.evaluation.probe import plan_of
 from decentral.evaluation.scoring import Scores, Scoring, named_total
+from decentral.evaluation.single_process import single_process
 from decentral.experiment import Experiment
 from decentral.network.checksums import is_equal
 from decentral.records.run_directory import TRAIN_LOSS
@@ -122,6 +123,7 @@ def recalibration_batches(shards: Sequence[Tensor], seed: int) -> Tensor:
     return samples[order[: batches * batch]].reshape(batches, batch)
 
 
+@single_process()
 def recalibrated(
     model: FlatModel, task: Task, x: Tensor, buffers: Tensor, batches: Tensor
 ) -> Tensor:

@@ -13,6 +13,7 @@ from torch import Tensor
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.counter_random import hash64, shuffled
+from decentral.evaluation.single_process import single_process
 from decentral.tasks import Task, fetch
 from decentral.tasks.generators import seed_generators
 from decentral.training.flat_model import FlatModel
@@ -37,6 +38,7 @@ class Objective:
     buffers: Tensor
     parts: Sequence[WeightedSamples]
 
+    @single_process()
     def gradient(self, x: Tensor) -> Tensor:
         """Return the gradient [D] of the loss on the fixed samples, at the flat parameters `x`."""
         total = torch.zeros_like(x)
@@ -44,6 +46,7 @@ class Objective:
             self._add(total, torch.autograd.grad(loss, leaves, materialize_grads=True))
         return total
 
+    @single_process()
     def hessian_product(self, x: Tensor, v: Tensor) -> Tensor:
         """Return the Hessian of the loss at the flat parameters `x`, times the vector `v`, [D].
 

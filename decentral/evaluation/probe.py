@@ -36,6 +36,7 @@ from decentral.evaluation.scoring import (
     to_cpu,
     update,
 )
+from decentral.evaluation.single_process import checking_collectives, single_process
 from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.collation import Batch, Collated, require_target, size_of, target_of
@@ -81,7 +82,8 @@ def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) ->
     data, samples = _spread_samples(experiment, plan.batch_size)
     if len(samples):
         x = model.gather(model.x)
-        Scoring(experiment.task, plan, data, samples, False).of_model(model, x, model.b)
+        with checking_collectives():
+            Scoring(experiment.task, plan, data, samples, False).of_model(model, x, model.b)
 
 
 def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
@@ -100,18 +102,24 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     data, samples = _spread_samples(experiment, size)
     if not len(samples):  # a stream without a test set
         return EvaluationPlan(size)
-    with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
-        seed_generators(0)
-        trial = _Trial(task, model, model.cast(fetch(data, samples)))
-        with _LargestTensor(model, trial.batch) as largest:
-            trial.try_loss(may_train=not (config.diagnostics and config.diagnostics.of_the_model))
     count = max((len(indices) for _, indices in experiment.held_out.values()), default=0)
-    for name in task.all_metrics if count else ():
-        with _blaming(f"the metric {name} of {config.task.name} fails"), _RefusingOriginals(task):
-            trial.try_metric(name, count)
-    is_in_batch = trial.try_joining(
-        lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
-    )
+    with checking_collectives(), single_process():
+        with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
+            seed_generators(0)
+            trial = _Trial(task, model, model.cast(fetch(data, samples)))
+            with _LargestTensor(model, trial.batch) as largest:
+                trial.try_loss(
+                    may_train=not (config.diagnostics and config.diagnostics.of_the_model)
+                )
+        for name in task.all_metrics if count else ():
+            with (
+                _blaming(f"the metric {name} of {config.task.name} fails"),
+                _RefusingOriginals(task),
+            ):
+                trial.try_metric(name, count)
+        is_in_batch = trial.try_joining(
+            lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
+        )
     plan = trial.plan(size)
     check_distinct(plan.names)
     if not (config.record.batch_size or experiment.is_large or is_in_batch):

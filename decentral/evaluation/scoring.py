@@ -25,6 +25,7 @@ from decentral.evaluation.outputs import (
     prediction_of,
     with_cpu_metrics,
 )
+from decentral.evaluation.single_process import single_process
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.data import is_collated
 from decentral.tasks.generators import seed_generators
@@ -152,6 +153,7 @@ class Scoring:
         """Run the model `x` [D] and `buffers` [B] on some `batches`. See `total`."""
         return self._run(model, x.unsqueeze(0), buffers.unsqueeze(0), self._samples, batches)
 
+    @single_process()
     def _run(
         self, model: FlatModel, x: Tensor, buffers: Tensor, samples: Tensor, batches: range
     ) -> Scores:
@@ -238,6 +240,7 @@ class Scoring:
 
 
 @torch.no_grad()
+@single_process()
 def total(task: Task, parts: Sequence[Scores]) -> Tensor:
     """Combine the scores of all batches of a set, given in order, to float64 [names, m]."""
     first = parts[0]
