@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import torch
+from released.machines import make as machines
 from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
 
 import decentral
@@ -140,14 +141,33 @@ def test_run_takes_the_engine_as_a_flag(flag, tmp_path, capsys):
 SAMPLES = sorted((Path(__file__).parent / "released").glob("*.tar.xz"))
 
 
+def unpack(path, folder):
+    with tarfile.open(path) as archive:
+        # Debian 12 has Python 3.11.2, which does not know filters yet.
+        known = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
+        archive.extractall(folder, **known)
+    return folder
+
+
 @pytest.fixture(params=SAMPLES, ids=[path.name.partition(".")[0] for path in SAMPLES])
 def stored(request, tmp_path):
     """A folder with what a release has stored. released/make.py made it."""
-    with tarfile.open(request.param) as archive:
-        # Debian 12 has Python 3.11.2, which does not know filters yet.
-        known = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
-        archive.extractall(tmp_path, **known)
-    return tmp_path
+    return unpack(request.param, tmp_path)
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+@pytest.mark.parametrize("name", machines.RUNS)
+def test_workers_of_several_processes_keep_the_fragments_of_their_release(cluster, tmp_path, name):
+    """The second resume reads a checkpoint of this version, with the config of the first script."""
+    unpack(Path(machines.__file__).with_name("00c5504.tar.xz"), tmp_path)
+    decentral.resume(tmp_path / name, steps=machines.SAVED + 4)
+    with pytest.raises(decentral.UserError, match=r"keeps its ray\.fragments_per_shard"):
+        decentral.resume(tmp_path / name, steps=20, **{"ray.fragments_per_shard": False})
+    config = machines.config(name)
+    run = decentral.run(config, out=tmp_path / name, steps=machines.STEPS, auto_resume=True)
+    right = json.loads((tmp_path / "expected.json").read_text())[name]
+    assert [*run.metrics.loss] == pytest.approx(right, rel=1e-9)
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ quantizes or sparsifies the pseudo-gradient (compression.py):
 
 rules/outer_steps.py and sites/fragment.py decide when to do this and how to take the mean. Each
 chooses its own fragments and merge. Checkpoints and buckets depend on the fragment boundaries, so
-neither way of cutting may change.
+no way of cutting may change.
 """
 
 from collections.abc import Sequence
@@ -25,6 +25,25 @@ from decentral.training.interfaces import Outer
 def cut_evenly(size: int, count: int) -> list[slice]:
     """Return `count` near-equal slices of a flat model of `size`, ignoring tensor boundaries."""
     return [slice(n * size // count, (n + 1) * size // count) for n in range(count)]
+
+
+def cut_shard(sizes: Tensor, process: int, count: int) -> list[slice]:
+    """Return the slices of a process's flat shard that lie in each of `cut_evenly`'s fragments.
+
+    Args:
+        sizes: The number of elements of each tensor in each process, [tensors, processes]. Each
+            tensor is the concatenation of its shards.
+        process: The index of the process.
+        count: The number of fragments.
+    """
+    own = sizes[:, process]
+    starts = sizes.flatten().cumsum(0).view_as(sizes)[:, process] - own  # in the whole flat model
+
+    def own_before(place: int) -> int:
+        return int((place - starts).clamp(min=0).minimum(own).sum())
+
+    fragments = cut_evenly(int(sizes.sum()), count)
+    return [slice(own_before(each.start), own_before(each.stop)) for each in fragments]
 
 
 def cut_between_tensors(sizes: Sequence[int], count: int) -> list[slice]:

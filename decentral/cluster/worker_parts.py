@@ -9,6 +9,8 @@ import torch
 import torch.distributed as dist
 
 from decentral.algorithms.early_sending import why_not_early
+from decentral.algorithms.fragments import cut_shard
+from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.reader_data import picklable_data
 from decentral.cluster.replicated_model import (
@@ -52,6 +54,11 @@ def build_model(
         experiment.shard_optimizer(lambda parameter: own_shard(parameter).numel())
     if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
         experiment.task.loss.to(device)
+    rule = experiment.algorithm.rule
+    if processes > 1 and isinstance(rule, OuterSteps) and not config.ray.fragments_per_shard:
+        sizes = torch.zeros(len(model.shard.shapes), processes, dtype=torch.int64)
+        sizes[:, dist.get_rank()] = torch.tensor([s.numel() for s in model.shard.shapes.values()])
+        rule.slices = cut_shard(model.sum_shards(sizes), dist.get_rank(), rule.fragments)
     return model
 
 

@@ -117,6 +117,19 @@ def kept_consensus(experiment: Any, stored_format: int) -> dict[str, bool]:
     return {"record.exact_consensus": True} if was_exact and changes else {}
 
 
+def kept_fragments(experiment: Any, stored_format: int) -> dict[str, bool]:
+    """Return config overrides that keep the fragments of a worker's processes as up to 0.7.0.
+
+    Args:
+        experiment: The experiment that is resumed.
+        stored_format: The format number of the checkpoint.
+    """
+    config, fragments = experiment.config, getattr(experiment.algorithm.rule, "fragments", 1)
+    has_shards = config.engine == "ray" and config.ray.processes_per_worker > 1
+    differs = stored_format < 9 and has_shards and fragments != 1
+    return {"ray.fragments_per_shard": True} if differs else {}
+
+
 def dirichlet(labels: Tensor, workers: int, seed: int, *, alpha: float) -> list[Tensor]:
     """Return each worker's sample indices, with the Dirichlet label split of release 5bfc166.
 

@@ -458,6 +458,9 @@ class RayConfig(Keys):
     fsdp: bool = True
     """Whether these processes shard the model with FSDP. If false, each has the whole model, as in
     DDP, and steps and sends one shard of it; see docs/gpu_clusters.md."""
+    fragments_per_shard: bool | None = None
+    """Whether each of these processes cuts its own shard into equal `algorithm.fragments`, unlike
+    the simulator. Resuming sets this for runs that began with version 0.7 or earlier."""
     send_early: bool | Literal["auto"] = "auto"
     """Whether to send the model during the backward pass, if that gives the same result. `auto`
     does so unless all workers start on the CPUs of one machine."""

@@ -55,6 +55,7 @@ class Resumed(NamedTuple):
             experiment = build(load(self.config, {"optimizer.train_loss_module": False}))
         task_file.check_unchanged(self.directory, experiment, notify)
         kept = data.kept_extras(experiment, self.checkpoint.format)
+        kept |= data.kept_fragments(experiment, self.checkpoint.format)
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
             experiment.config = load(experiment.config, kept)
         self._announce_schedule(experiment, notify)
@@ -212,6 +213,8 @@ def _with_stored_keys(before: Config, config: Config) -> Config:
         stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
     if config.record.exact_consensus is None:
         stored["record.exact_consensus"] = before.record.exact_consensus
+    if config.ray.fragments_per_shard is None:
+        stored["ray.fragments_per_shard"] = before.ray.fragments_per_shard
     if config.task.name == "table" and "reading" not in config.task.options:
         stored["task.reading"] = before.task.options.get("reading")
     config = load(config, stored)
@@ -259,6 +262,7 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
         # Each process has saved its own shard of the model.
         | {"ray.processes_per_worker": config.ray.processes_per_worker}
         | {"ray.fsdp": config.ray.uses_fsdp}
+        | {"ray.fragments_per_shard": bool(config.ray.fragments_per_shard)}
         for config in (before, now)
     )
     for key, (kept, given) in changed_keys(old, new).items():

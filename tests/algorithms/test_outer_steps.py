@@ -10,6 +10,7 @@ import decentral
 from decentral import UserError
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
+from decentral.algorithms.fragments import cut_evenly, cut_shard
 from decentral.algorithms.outer import IsoLoCo, TorchOptimizer, with_equal_singular_values
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
@@ -19,6 +20,19 @@ from tests.helpers.processes import run_on_ranks
 def streaming(**options):
     defaults = {"period": 4, "fragments": 1, "delay": 0, "keep": 0.0}
     return PRESETS["streaming_diloco"](**defaults | options)
+
+
+@pytest.mark.parametrize("split", [torch.tensor_split, torch.chunk])
+@pytest.mark.parametrize("count", [1, 4, 7, 100])
+def test_a_shards_fragment_is_its_part_of_the_models_fragment(split, count):
+    places = torch.arange(62).split([35, 1, 6, 20])
+    tensors = [each.view(rows, -1) for each, rows in zip(places, [7, 1, 2, 4], strict=True)]
+    shards = [[*split(tensor, 3), tensor[:0], tensor[:0]][:3] for tensor in tensors]
+    sizes = torch.tensor([[shard.numel() for shard in each] for each in shards])
+    for process in range(3):
+        x = torch.cat([each[process].flatten() for each in shards])
+        for own, whole in zip(cut_shard(sizes, process, count), cut_evenly(62, count), strict=True):
+            assert x[own].equal(x[(whole.start <= x) & (x < whole.stop)])
 
 
 def threads_used(rank):

@@ -30,6 +30,7 @@ CASES = {
     "clipping": {"gradient.clip_norm": 0.3, "task.feature": "takes_model"},
     "overlap": {"algorithm.overlap": True, "record.exact_consensus": True},
     "gradients": {"algorithm": {"name": "parallel_sgd"}, "topology": None},
+    "fragments between neighbours": {"algorithm": {"name": "noloco", "period": 4, "fragments": 2}},
     "measurements": {
         "gradient.accumulate": 2,
         "norm_test": {"tolerance": 0.5, "every": 2, "max_accumulate": 5},
@@ -51,6 +52,20 @@ def test_machines_train_and_evaluate_as_simulated_workers(name):
     result, simulated = on_machines(config), decentral.run(config)
     assert_same_weights(result, simulated)
     assert_same_records(result.metrics, simulated.metrics)
+
+
+@pytest.mark.parametrize("fsdp", [False, True], ids=["replicated", "fsdp"])
+@pytest.mark.nightly_except("replicated")
+def test_machines_send_the_fragments_of_simulated_workers(quick, fsdp):
+    """Shards are unequal, and the first layer is so large that a process lacks some fragments."""
+    changes = {
+        "workers": 2,
+        "task": {"name": "digits", "batch_size": 6, "model": {"name": "mlp", "hidden": [7, 2]}},
+        "algorithm": {"name": "streaming_diloco", "period": 5, "fragments": 5, "delay": 2},
+        "ray": {"processes_per_worker": 3, "fsdp": fsdp, "cpus_per_worker": 0.75},
+    }
+    config = quick | changes
+    assert_same_weights(decentral.run(config, engine="ray"), decentral.run(config))
 
 
 def test_batch_norm_treats_the_processes_as_ddp_does_and_a_resume_cannot_shard_it(tmp_path):

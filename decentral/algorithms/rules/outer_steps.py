@@ -62,6 +62,8 @@ class OuterSteps(StepRule):
     source = "Douillard et al. 2025, arXiv 2501.18512"
     has_schedule = True
     sends_models = False
+    slices: list[slice] | None = None
+    """The place of each fragment in x, if x is a shard of the model. By default x is cut evenly."""
 
     def __init__(
         self,
@@ -154,7 +156,7 @@ class OuterSteps(StepRule):
                 fragment = self._fragment(replica.step, lag)
                 if fragment is None or replica.comm.failure is not None:
                     continue
-                if replica.x[self._places(replica, fragment)].numel():  # may be empty if tiny
+                if replica.x[self._places(replica, fragment)].numel():  # a shard may have none
                     act(replica, fragment)
 
     def _fragment(self, step: int, lag: int) -> int | None:
@@ -164,7 +166,7 @@ class OuterSteps(StepRule):
 
     def _places(self, replica: Replica, fragment: int) -> tuple[Any, slice]:
         """Return the index `(..., slice)` that selects part number `fragment` of the flat model."""
-        return ..., cut_evenly(replica.x.shape[-1], self.fragments)[fragment]
+        return ..., (self.slices or cut_evenly(replica.x.shape[-1], self.fragments))[fragment]
 
     def _outer_state(self, replica: Replica, fragment: int) -> dict[str, Tensor]:
         """Return views of the outer optimizer's state for `fragment`."""
