@@ -12,11 +12,14 @@ RUN apt-get update \
     && apt-get install -y --no-install-recommends g++ openssh-client rsync wget \
     && rm -rf /var/lib/apt/lists/*
 
+# The parts of Nvidia's driver that a container gets, and the folder in which GKE mounts them.
+ENV NVIDIA_DRIVER_CAPABILITIES=compute,utility LD_LIBRARY_PATH=/usr/local/nvidia/lib64
+
 WORKDIR /decentral
 # Install the dependencies with an empty package first, so that editing the code keeps this layer.
 COPY pyproject.toml constraints.txt ./
 RUN mkdir decentral configs topologies && touch decentral/__init__.py README.md LICENSE \
     && pip install --no-cache-dir --extra-index-url "${TORCH_INDEX}" -c constraints.txt \
-        -e '.[cluster,s3,transformers]'
+        -e '.[cluster,gcs,s3,transformers]'
 COPY . .
 RUN pip install --no-cache-dir --no-deps -e .

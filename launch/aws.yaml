@@ -13,6 +13,9 @@ metadata: # Ray reads nothing here; the names are used below
   machines: &machines 3 # beside the head
   machine: &machine
     InstanceType: m6i.xlarge # with four GPUs: g5.12xlarge; Ray finds the cards by itself
+    # README.md has the commands that find the AMI of your region, and create the instance profile.
+    ImageId: ami-REPLACE-ME # Ray's default has Ubuntu 18.04, and a driver for CUDA 11
+    IamInstanceProfile: {Name: decentral} # by default, only the head may use S3
     BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 140}}]
   image: &image ghcr.io/you/decentral:latest # of launch/Dockerfile
   # The EFS file system must admit NFS (port 2049) from the machines' network.
@@ -34,13 +37,18 @@ available_node_types:
 docker:
   image: *image
   container_name: decentral
-  run_options: ["--env=RAY_AUTH_MODE=token", "--volume=/shared:/shared"]
+  run_options:
+    - --env=RAY_AUTH_MODE=token
+    - --volume=/shared:/shared
+    # On a machine with GPUs, Ray selects Nvidia's runtime, which passes on only the GPUs named here.
+    - --env=NVIDIA_VISIBLE_DEVICES=all
 file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}
 initialization_commands:
   - command -v mount.nfs4 || { sudo apt-get update && sudo apt-get install -y nfs-common; }
   - *storage
 setup_commands: []
-head_setup_commands: [pip install -q boto3] # the head starts and ends the other machines
+# The head starts and ends the other machines. Naming aiobotocore keeps a botocore that s3fs accepts.
+head_setup_commands: [pip install -q -c /decentral/constraints.txt boto3 aiobotocore]
 head_start_ray_commands:
   - ray stop
   - ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml

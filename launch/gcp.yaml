@@ -6,7 +6,7 @@
 cluster_name: decentral
 provider:
   type: gcp
-  project_id: your-project
+  project_id: your-project # replace it below as well
   region: us-west1
   availability_zone: us-west1-a
 metadata: # Ray reads nothing here; the names are used below
@@ -19,8 +19,13 @@ metadata: # Ray reads nothing here; the names are used below
         type: PERSISTENT
         initializeParams:
           diskSizeGb: 100
+          # With GPUs, an image that has Nvidia's driver:
+          # projects/ubuntu-os-accelerator-images/global/images/family/ubuntu-accelerator-2204-amd64-with-nvidia-580
           sourceImage: projects/ubuntu-os-cloud/global/images/family/ubuntu-2204-lts
-    # With GPUs, an image that has Nvidia's driver and container toolkit, and these:
+    serviceAccounts: # Ray creates this account, but by default only the head may use buckets
+      - email: ray-autoscaler-sa-v1@your-project.iam.gserviceaccount.com
+        scopes: [https://www.googleapis.com/auth/cloud-platform]
+    # With GPUs, also these:
     # guestAccelerators:
     #   - {acceleratorType: projects/your-project/zones/us-west1-a/acceleratorTypes/nvidia-tesla-t4, acceleratorCount: 4}
     # scheduling: [{onHostMaintenance: TERMINATE}]
@@ -45,13 +50,26 @@ available_node_types:
 docker:
   image: *image
   container_name: decentral
-  run_options: ["--env=RAY_AUTH_MODE=token", "--volume=/shared:/shared"]
+  run_options:
+    - --env=RAY_AUTH_MODE=token
+    - --volume=/shared:/shared
+    # On a machine with GPUs, Ray selects Nvidia's runtime, which passes on only the GPUs named here.
+    - --env=NVIDIA_VISIBLE_DEVICES=all
 file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}
 initialization_commands:
   - command -v mount.nfs4 || { sudo apt-get update && sudo apt-get install -y nfs-common; }
   - *storage
   # Each command logs in anew, so the next one is of the group docker.
   - command -v docker || { curl -fsSL https://get.docker.com | sudo sh && sudo usermod -aG docker $USER; }
+  # With GPUs, Docker needs Nvidia's container toolkit.
+  - |
+    if nvidia-smi -L && ! docker info -f '{{.Runtimes}}' | grep -q nvidia-container-runtime; then
+      repository=https://nvidia.github.io/libnvidia-container key=/usr/share/keyrings/nvidia-container.asc
+      sudo curl -fsSL -o $key $repository/gpgkey &&
+      echo "deb [signed-by=$key] $repository/stable/deb/amd64 /" | sudo tee /etc/apt/sources.list.d/nvidia-container-toolkit.list &&
+      sudo apt-get update && sudo apt-get install -y nvidia-container-toolkit &&
+      sudo nvidia-ctk runtime configure --runtime=docker && sudo systemctl restart docker
+    fi
 setup_commands: []
 head_setup_commands: [pip install -q google-api-python-client] # it starts and ends the others
 head_start_ray_commands:

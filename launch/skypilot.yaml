@@ -13,7 +13,7 @@ resources:
 envs: # --env NAME=VALUE overrides these; those that are null must be given
   URL: null # of the run, the same at all sites
   SCRIPT: train.py # in the checkout; it gets the URL as its argument
-  EXTRAS: s3 # of decentral, such as s3,transformers
+  EXTRAS: s3 # of decentral, such as gcs,transformers
   AWS_ENDPOINT_URL: "" # if the server is not AWS
 secrets: # --secret NAME takes the value from your shell
   AWS_ACCESS_KEY_ID: null
@@ -25,5 +25,7 @@ setup: |
   set -e
   python3 -m venv .venv
   .venv/bin/pip install -q -c constraints.txt -e ".[$EXTRAS]"
+  # With a driver that is too old for this build of torch, the script would train on the CPU.
+  if nvidia-smi -L; then .venv/bin/python -c 'import torch; torch.cuda.init()'; fi
 run: |
   .venv/bin/python "$SCRIPT" "$URL"

@@ -17,7 +17,9 @@ spec:
           containers:
             - name: ray
               image: ghcr.io/you/decentral:latest
-              resources: # with GPUs, nvidia.com/gpu: "4" as well
+              # With four GPUs: {cpu: "32", memory: 128Gi, nvidia.com/gpu: "4"}
+              # The memory includes /dev/shm, which KubeRay mounts for Ray, NCCL and data readers.
+              resources:
                 requests: &resources {cpu: "4", memory: 8Gi}
                 limits: *resources
               volumeMounts: [{name: shared, mountPath: /shared}]

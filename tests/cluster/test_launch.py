@@ -520,6 +520,71 @@ def test_rays_launcher_takes_the_cluster(name):
         subprocess.run(["bash", "-nc", command], check=True)
 
 
+def cloud(name: str) -> tuple[dict, list[dict]]:
+    """Return a cloud's file, and the `node_config` of each kind of machine in it."""
+    cluster = yaml.safe_load((LAUNCH / f"{name}.yaml").read_text())
+    return cluster, [kind["node_config"] for kind in cluster["available_node_types"].values()]
+
+
+@pytest.mark.parametrize(("name", "extra"), [("aws", "s3"), ("gcp", "gcs")])
+def test_a_clouds_containers_get_the_gpus_and_the_package_for_its_buckets(name, extra):
+    assert "--env=NVIDIA_VISIBLE_DEVICES=all" in cloud(name)[0]["docker"]["run_options"]
+    dockerfile = (LAUNCH / "Dockerfile").read_text()
+    # Kubernetes would then show all GPUs of a node to a pod that has asked for none.
+    assert "NVIDIA_VISIBLE_DEVICES" not in dockerfile
+    (extras,) = re.findall(r"'\.\[(.*)\]'", dockerfile)
+    assert extra in extras.split(",")
+    assert f"\n{extra} = [" in (ROOT / "pyproject.toml").read_text()
+
+
+@pytest.mark.slow
+def test_all_machines_on_aws_have_an_image_and_the_profile_that_the_readme_creates(tmp_path):
+    """A shell function takes the place of the program `aws`, and prints its arguments."""
+    stub = 'aws() { printf "%s\\n" "$@" >> said; echo the-role; }\n'
+    script = stub + block("ray up", "create-instance-profile")
+    subprocess.run(["bash", "-ec", script], cwd=tmp_path, check=True, capture_output=True)
+    pairs = [*itertools.pairwise((tmp_path / "said").read_text().splitlines())]
+    trust, passing = (json.loads(value) for flag, value in pairs if flag.endswith("-document"))
+    assert trust["Statement"][0]["Principal"] == {"Service": "ec2.amazonaws.com"}
+    assert passing["Statement"] == [
+        {"Effect": "Allow", "Action": "iam:PassRole", "Resource": "the-role"}
+    ]
+    for machine in cloud("aws")[1]:
+        assert ("--instance-profile-name", machine["IamInstanceProfile"]["Name"]) in pairs
+        assert machine["ImageId"].startswith("ami-")  # otherwise Ray takes its old default
+
+
+def test_all_machines_on_gcp_have_the_service_account_that_ray_creates():
+    cluster, kinds = cloud("gcp")
+    email = f"ray-autoscaler-sa-v1@{cluster['provider']['project_id']}.iam.gserviceaccount.com"
+    for machine in kinds:
+        assert [account["email"] for account in machine["serviceAccounts"]] == [email]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("has_gpus", "runtimes", "installs"),
+    [(True, "runc", True), (False, "runc", False), (True, "nvidia-container-runtime", False)],
+)
+def test_gcp_installs_nvidias_toolkit_only_where_it_is_missing(has_gpus, runtimes, installs):
+    """Shell functions take the place of the programs. `sudo` only prints its arguments."""
+    (command,) = [c for c in cloud("gcp")[0]["initialization_commands"] if "nvidia" in c]
+    functions = {"nvidia-smi": str(has_gpus).lower(), "docker": f"echo {runtimes}"}
+    functions["sudo"] = '[ "$1" != tee ] || cat; echo "$*"'
+    script = "".join(f"{name}() {{ {body}; }}\n" for name, body in functions.items()) + command
+    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=True)
+    assert done.stdout.endswith("systemctl restart docker\n") if installs else not done.stdout
+
+
+@pytest.mark.parametrize("name", ["raycluster", "rayjob"])
+def test_the_pod_with_gpus_has_several_cpus_and_enough_memory_for_each(name):
+    text = (LAUNCH / f"kuberay/{name}.yaml").read_text()
+    (pod,) = map(yaml.safe_load, re.findall(r"# With four GPUs: (.*)", text))
+    gpus = int(pod["nvidia.com/gpu"])
+    assert int(pod["cpu"]) >= 4 * gpus
+    assert int(pod["memory"].removesuffix("Gi")) >= 16 * gpus
+
+
 def fields(required: str, **properties: dict) -> dict:
     return {
         "type": "object",
