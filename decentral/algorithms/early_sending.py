@@ -2,7 +2,8 @@
 
 from decentral.algorithms.algorithm import Algorithm
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
-from decentral.algorithms.rules.parallel import Parallel
+from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
+from decentral.codecs.quantization import Bits
 from decentral.config.schema import Config
 from decentral.optim.optimizers import needs_whole_parameters
 from decentral.training.rule import StepRule
@@ -15,7 +16,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
     step = _function_of(rule, "step")
     has_plain_mean = _function_of(rule, "average_gradient_") is StepRule.average_gradient_
     sends_models = step is AdaptThenCombine.step and rule.custom_gossip is None
-    sends_gradients = step is Parallel.step and has_plain_mean
+    sends_gradients = step is Parallel.step and (has_plain_mean or bool(gradient_bits(rule)))
     optimizers = [each.name for each in config.optimizer.each.values() if sends_models]
     clips_mean = sends_gradients and rule.averages_gradients
     clips_own = config.gradient.clip_before_average or not clips_mean
@@ -23,7 +24,7 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
     obstacles = {
         "ray.send_early is false": not ray.send_early,
         "algorithm.overlap sends during the next step": algorithm.overlap,
-        "the codec encodes whole messages": algorithm.quantized_bits or algorithm.wire,
+        "algorithm.wire encodes whole messages": algorithm.wire,
         f"{algorithm.name} has its own step rule": not (sends_models or sends_gradients),
         "gradient.clip_norm needs the whole gradient": config.gradient.clip_norm and clips_own,
         "loss scaling needs the whole gradient": config.gradient.autocast == "float16",
@@ -35,8 +36,15 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
         "weighting=samples scales whole models": config.weighting == "samples",
         "workers may skip steps": config.participation < 1 or config.pace == "by_speed",
         "FSDP reduces the gradient (see ray.fsdp)": ray.uses_fsdp,
+        "ray.compile computes all gradients in one operation": ray.compile,
     }
     return next((reason for reason, applies in obstacles.items() if applies), None)
+
+
+def gradient_bits(rule: object) -> Bits | None:
+    """Return the bits of a rule that averages gradients as `QuantizedParallel` does, or None."""
+    is_inherited = _function_of(rule, "average_gradient_") is QuantizedParallel.average_gradient_
+    return rule.bits if isinstance(rule, QuantizedParallel) and is_inherited else None
 
 
 def _function_of(rule: object, method: str) -> object:

@@ -17,6 +17,7 @@ from decentral.clock.gossip import GossipStep
 from decentral.clock.jitter import Variation
 from decentral.clock.links import RING, AllReduce, Links, Nodes
 from decentral.clock.timeline import Slice, Timeline
+from decentral.codecs.encoding import count_pieces
 from decentral.network.comm import Event, consecutive_groups
 from decentral.network.faults import Faults, MessageFaults
 from decentral.network.tcp.distance import halvings
@@ -63,7 +64,7 @@ class Clock:
             other, and around a ring unless workers need several connections. A run of such a
             release is resumed with this setting, so that all its steps have the same cost.
         sends_early: Whether buckets leave during the backward pass. False in a run that a release
-            before 0.7 has begun.
+            before 0.7 has begun, or before 0.8 if it has `bits`.
     """
 
     def __init__(
@@ -100,6 +101,7 @@ class Clock:
         self._variation = variation
         self._overlap = overlap
         self._early = early
+        self._second_stage = 1.0  # the share of the next exchange that has not been sent early
         # The last steps, and when the exchanges of each could start.
         self._computed: deque[tuple[int, np.ndarray]] = deque(maxlen=delay + 1)
         self._starts_late = starts_late
@@ -273,7 +275,7 @@ class Clock:
             self._computed.append((event.step, now if self._starts_late else self._exchange_from))
             self._add_to_timeline(event, "compute", now, self.now)
             return
-        (began, _), *later_buckets = self._departures(event)
+        (began, size), *later_buckets = self._departures(event)
         self._just_computed_s = None
         if self._overlap and self._exchange_from is not None:
             began = self._exchange_from
@@ -294,7 +296,7 @@ class Clock:
             self._first_began.setdefault(event.step, began)
             if len(self._first_began) > RECENT_STEPS:
                 del self._first_began[min(self._first_began)]
-            done = self._done(event, exchange, began, idle_from)
+            done = self._done(event._replace(size=size), exchange, began, idle_from)
             for ready, size in later_buckets:  # the link may have had to wait for any of them
                 rest = event._replace(size=size)
                 done = np.maximum(done, self._done(rest, exchange, ready, idle_from=ready))
@@ -327,14 +329,18 @@ class Clock:
         An exchange that starts after the step has a single bucket.
         """
         early, step_s = self._early, self._just_computed_s
-        may_split = self.sends_early and event.kind in ("neighbours", "everyone")
-        if early is None or step_s is None or not may_split:
+        share, self._second_stage = self._second_stage, 1.0
+        if early is None or step_s is None or not self.sends_early:
+            return [(self.now, round(share * event.size))]
+        may_split = event.kind in ("neighbours", "direct" if early.is_quantized else "everyone")
+        if not may_split or (self._are_distant and not early.at_any_distance):
             return [(self.now, event.size)]
-        if self._are_distant and not early.at_any_distance:
-            return [(self.now, event.size)]
-        return [
-            (self.now - left * step_s, round(rest * event.size)) for left, rest in early.buckets
-        ]
+        buckets = early.buckets
+        if event.kind == "direct" and count_pieces(len(self._members)) > 1:
+            latency_s = self._links.direct_s(0, self._members.tolist())
+            latency = np.divide(latency_s, step_s, out=np.zeros_like(step_s), where=step_s > 0)
+            buckets, self._second_stage = early.in_two_stages(latency), early.buckets[-1][1]
+        return [(self.now - left * step_s, round(rest * event.size)) for left, rest in buckets]
 
     def _done(
         self, event: Event, gossip: GossipStep | None, began: np.ndarray, idle_from: np.ndarray

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 import torch
 import torch.distributed as dist
 
-from decentral.algorithms.early_sending import why_not_early
+from decentral.algorithms.early_sending import gradient_bits, why_not_early
 from decentral.algorithms.fragments import cut_shard
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.cluster.asynchronous_peer import PeerReplica
@@ -117,7 +117,12 @@ class WorkerParts:
         number = torch.tensor(self.number, device=self.model.device)
         if not isinstance(rule, AsynchronousRule):
             kind = EarlyReplica if self._sends_early else SynchronousReplica
-            return experiment.replica(gradient, comm, number, kind=kind, scaling=gradient.scaling)
+            replica = experiment.replica(
+                gradient, comm, number, kind=kind, scaling=gradient.scaling
+            )
+            if isinstance(replica, EarlyReplica):
+                replica.gradient_bits = gradient_bits(rule)
+            return replica
         assert experiment.matchings is not None, "set for asynchronous methods"
         assert store is not None, "set for asynchronous methods"
         return PeerReplica(

@@ -173,16 +173,24 @@ class MergedChunk(Chunk):
 
 
 def model_encoding(
-    bits: Bits, shapes: tuple[tuple[int, ...], ...], unbiased: bool, x: Tensor, workers: int = 1
+    bits: Bits,
+    shapes: tuple[tuple[int, ...], ...],
+    unbiased: bool,
+    x: Tensor,
+    workers: int = 1,
+    start: int = 0,
 ) -> Encoding:
-    """Return the encoding of the flat model `x`: for a mean over `workers`, or else for gossip."""
-    chunks = split_model(bits, shapes, unbiased)
+    """Return the encoding of the flat model `x`: for a mean over `workers`, or else for gossip.
+
+    `shapes` lists the tensors to encode, which begin at the index `start` of `x`.
+    """
+    chunks = split_model(bits, shapes, unbiased, start)
     if not x.is_cpu and x.dim() == 1:  # a chunk of stacked workers is large enough already
         chunks = merge_chunks(chunks, count_pieces(workers), x.device)
     return encoding_for_mean(chunks, workers)
 
 
-@lru_cache(maxsize=16)
+@lru_cache(maxsize=64)
 def merge_chunks(chunks: tuple[Chunk, ...], pieces: int, device: torch.device) -> tuple[Chunk, ...]:
     """Merge the chunks of `split_model` to about GPU_CHUNK_SIZE, without changing the messages."""
     merged: list[list[Chunk]] = []
@@ -221,18 +229,17 @@ def split_into_messages(
 
 @lru_cache(maxsize=64)
 def split_model(
-    bits: Bits, shapes: tuple[tuple[int, ...], ...], unbiased: bool
+    bits: Bits, shapes: tuple[tuple[int, ...], ...], unbiased: bool, start: int = 0
 ) -> tuple[Chunk, ...]:
-    """Divide a flat model into chunks. See `Quantizer` for `unbiased`."""
-    return _split(shapes, bits, MODEL_CHUNK_SIZE, unbiased)
+    """Divide a flat model from the index `start` into chunks. See `Quantizer` for `unbiased`."""
+    return _split(shapes, bits, MODEL_CHUNK_SIZE, unbiased, start)
 
 
 def _split(
-    shapes: Sequence[tuple[int, ...]], bits: Bits, chunk_size: int, unbiased: bool
+    shapes: Sequence[tuple[int, ...]], bits: Bits, chunk_size: int, unbiased: bool, start: int = 0
 ) -> tuple[Chunk, ...]:
-    """Divide tensors of `shapes` into chunks of about `chunk_size` numbers."""
+    """Divide tensors of `shapes`, the first at `start`, into chunks of about `chunk_size`."""
     chunks: dict[Quantizer | _BFloat16, list[Chunk]] = {}
-    start = 0
     for shape in shapes:
         size = math.prod(shape)
         if size == 0:

@@ -183,8 +183,16 @@ def coordinator_state(content: State, latest: int) -> State:
     if content["format"] == 8:  # 00c5504, which measured nothing before an average
         unknown = {"consensus": [], "metrics": [], "has_metrics": False}
         monitors = [-1.0, 0.0, 0.0, 0.0]  # the time of the last record is unknown
+        if _has_bits(content.get("config")):  # it sent them only after the backward pass
+            content = content | {"sends_early": False}
         return content | {"format": latest, "before_average": unknown, "monitors": monitors}
     return content
+
+
+def _has_bits(config: Any) -> bool:
+    """Return whether a stored `config`, which has not been validated yet, sets algorithm.bits."""
+    algorithm = config.get("algorithm") if isinstance(config, dict) else None
+    return isinstance(algorithm, dict) and bool(algorithm.get("bits"))
 
 
 def _as_format_3(content: State) -> State:

@@ -45,6 +45,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 Terms = Sequence[tuple[float, Tensor]]  # the weight and the message of each neighbour
 SendPart = Callable[[slice], None]  # sends a range of a tensor, which must then stay unchanged
+Receive = Callable[[], list[Tensor] | None]  # waits for messages, and returns None on failure
 Partners = Literal["neighbours", "group", "everyone"]
 
 
@@ -85,6 +86,7 @@ class PeerComm(Comm):
         self.deferred: Callable[[], None] | None = None  # starts an exchange before all others
         self._parameters = 0  # the hash in headers
         self._purpose = "step"  # the current key of PURPOSES
+        self._is_in_parts = False
         self._calls = 0  # number of calls of `doing`
         self._occasion = (-1, "", 0)  # step, purpose and `_calls` at the last exchange
         self._checks: dict[Partners, Callable[[], None]] = {}  # header checks of that occasion
@@ -121,7 +123,23 @@ class PeerComm(Comm):
 
     def start_gossip(self, message: Tensor, step: int) -> Callable[[], Mix]:
         """Send `message` to the neighbours, and return a function that waits for their messages."""
-        self_weight, weights, receive = self._start_messages(message, step)
+        return self._gossip(message, *self._start_messages(message, step))
+
+    def start_gossip_in_parts(
+        self, message: Tensor, step: int, parts: Sequence[slice]
+    ) -> tuple[SendPart, Callable[[], Mix]]:
+        """Prepare `start_gossip` for a `message` whose `parts` become final one after the other.
+
+        Returns:
+            A function to call with each part in order, and a function that waits for all messages.
+        """
+        send, self_weight, weights, receive = self._start_messages_in_parts(message, step, parts)
+        return send, self._gossip(message, self_weight, weights, receive)
+
+    def _gossip(
+        self, message: Tensor, self_weight: float, weights: Sequence[float], receive: Receive
+    ) -> Callable[[], Mix]:
+        """Return a function that waits for the neighbours' messages, and returns their `Mix`."""
 
         def mix(
             received: list[Tensor] | None, decode: Decode, masks: bool = True
@@ -179,6 +197,18 @@ class PeerComm(Comm):
             A function to call with each part in order, and a function that waits and averages `x`.
             If any part fails to arrive, `x` stays unchanged.
         """
+        send, self_weight, weights, receive = self._start_messages_in_parts(x, step, parts)
+
+        def finish(local: Tensor) -> None:
+            if (received := receive()) is not None:
+                self._mix_(local, self_weight, [*zip(weights, received, strict=True)])
+
+        return send, finish
+
+    def _start_messages_in_parts(
+        self, x: Tensor, step: int, parts: Sequence[slice]
+    ) -> tuple[SendPart, float, list[float], Receive]:
+        """Prepare `_start_messages`. Return a function that sends a part, and then its results."""
         transport = self.transport
         self_weight, sources, targets = self._neighbours_in(self._mixing.matrix(step))
         received = {peer: transport.buffer(x.shape, x.dtype) for peer in sources}
@@ -189,17 +219,21 @@ class PeerComm(Comm):
             arguments = incoming, message, targets
             waits.append(self._start_part(step, "neighbours", transport.start_messages, *arguments))
 
-        def finish(local: Tensor) -> None:
-            if all(wait() is not None for wait in waits) and self._is_confirmed(step, "neighbours"):
-                self._count("neighbours", step, nbytes(x), len(targets) * nbytes(x))
-                self._mix_(local, self_weight, [(sources[p], received[p]) for p in sources])
-                transport.reuse(*received.values())
+        def send(part: slice) -> None:
+            start([] if transport.in_host_memory else [part], x[part])
+
+        def receive() -> list[Tensor] | None:
+            has_arrived = all(wait() is not None for wait in waits)
+            if not (has_arrived and self.is_confirmed(step, "neighbours")):
+                return None
+            self._count("neighbours", step, nbytes(x), len(targets) * nbytes(x))
+            transport.reuse(*received.values())
+            return [*received.values()]
 
         # gloo sends only to a posted receive. NCCL needs each receive together with its send.
-        if not transport.in_host_memory:
-            return lambda part: start([part], x[part]), finish
-        start(parts)
-        return lambda part: start([], x[part]), finish
+        if transport.in_host_memory:
+            start(parts)
+        return send, self_weight, [*sources.values()], receive
 
     def start_mean_in_parts(self, x: Tensor, step: int) -> tuple[SendPart, PendingMean]:
         """Prepare `start_mean` for an `x` whose parts become final in one order on all workers.
@@ -217,7 +251,7 @@ class PeerComm(Comm):
 
         def finish(into: Tensor | None = None) -> Tensor:
             has_arrived = all(wait() is not None for wait in waits)
-            has_arrived = has_arrived and self._is_confirmed(step, "everyone")
+            has_arrived = has_arrived and self.is_confirmed(step, "everyone")
             if not (has_arrived and all_finite(total := transport.to_device(received))):
                 # All workers have the same sum, so all repeat it without those that are not finite.
                 return self.start_mean(x, step)(into)
@@ -298,7 +332,7 @@ class PeerComm(Comm):
 
     def _start_messages(
         self, message: Tensor, step: int, pieces: int = 1
-    ) -> tuple[float, list[float], Callable[[], list[Tensor] | None]]:
+    ) -> tuple[float, list[float], Receive]:
         """Start exchanging `message` with the neighbours of `step`, in `pieces` pieces.
 
         Returns:
@@ -513,6 +547,22 @@ class PeerComm(Comm):
         """Send `message` to all workers; return a function that waits for all messages, [n, M]."""
         return self._start_direct(message, message, step, one_each=False)
 
+    @contextmanager
+    def in_parts(self) -> Iterator[None]:
+        """Treat the scatters and gathers that start in the context as parts of one exchange.
+
+        After the last part, the caller must call `is_confirmed` and `count_direct`.
+        """
+        self._is_in_parts = True
+        try:
+            yield
+        finally:
+            self._is_in_parts = False
+
+    def count_direct(self, size: int, step: int) -> None:
+        """Record that this worker has sent `size` bytes to each other worker."""
+        self._count("direct", step, size, (self.n - 1) * size)
+
     def _start_direct(self, sent: Tensor, local: Tensor, step: int, one_each: bool) -> Pending:
         """Start exchanging messages with every other worker.
 
@@ -530,7 +580,8 @@ class PeerComm(Comm):
         others = [(self.rank + shift) % self.n for shift in range(1, self.n)]
         start = self.transport.start_exchange
         sent = sent.roll(-self.rank, 0)[1:] if one_each else sent
-        wait = self._start(
+        is_part = self._is_in_parts
+        wait = (self._start_part if is_part else self._start)(
             step, "everyone", start, sent, others, others, one_each=one_each, repeats=True
         )
 
@@ -538,7 +589,8 @@ class PeerComm(Comm):
             received = wait()
             if received is None:
                 return local.expand(self.n, *local.shape)
-            self._count("direct", step, nbytes(local), len(others) * nbytes(local))
+            if not is_part:
+                self.count_direct(nbytes(local), step)
             answers = [local, *map(self.transport.to_device, received)]
             return torch.stack([answers[(worker - self.rank) % self.n] for worker in range(self.n)])
 
@@ -676,22 +728,22 @@ class PeerComm(Comm):
         start: Callable[P, Exchange],
         *args: P.args,
         **kwargs: P.kwargs,
-    ) -> Callable[[], list[Tensor] | None]:
+    ) -> Receive:
         """Start an exchange with `start(*args, **kwargs)`; return a function that waits for it.
 
         The function returns the received tensors, or None if this or an earlier exchange has
         failed. It first verifies that `partners` ("neighbours", "group" or "everyone") are at the
-        same step and purpose. With `partners=None` it skips that check and `_is_confirmed`.
+        same step and purpose. With `partners=None` it skips that check and `is_confirmed`.
         """
         wait = self._start_part(step, partners, start, *args, **kwargs)
 
         def confirmed() -> list[Tensor] | None:
             received = wait()
-            return received if partners is None or self._is_confirmed(step, partners) else None
+            return received if partners is None or self.is_confirmed(step, partners) else None
 
         return confirmed
 
-    def _is_confirmed(self, step: int, partners: Partners) -> bool:
+    def is_confirmed(self, step: int, partners: Partners) -> bool:
         """Return whether the results of the exchanges with `partners` so far may be used."""
         if self.failure is None and self.transport.needs_confirmation:
             peers = self._own_group if partners == "group" else None
@@ -707,8 +759,8 @@ class PeerComm(Comm):
         start: Callable[P, Exchange],
         *args: P.args,
         **kwargs: P.kwargs,
-    ) -> Callable[[], list[Tensor] | None]:
-        """Start one part of an exchange. Call `_is_confirmed` after all parts have arrived."""
+    ) -> Receive:
+        """Start one part of an exchange. Call `is_confirmed` after all parts have arrived."""
         check = None if partners is None else self._send_header(step, partners)
         exchange = self._unless_failed(step, start, *args, **kwargs)
 

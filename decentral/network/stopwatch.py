@@ -3,6 +3,9 @@
 The simulator has the simulated clock instead.
 """
 
+from collections.abc import Iterator
+from contextlib import contextmanager
+
 import torch
 
 from decentral.network.wall_clock import REAL_TIME, WallClock
@@ -32,6 +35,15 @@ class Stopwatch:
             self._mark()
         else:
             self._seconds += self._clock.now() - self._started
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Exclude the context from the measurement that is running."""
+        self.__exit__()
+        try:
+            yield
+        finally:
+            self.__enter__()
 
     def take(self) -> float:
         """Return the seconds measured since the last call, after waiting for the GPU if needed."""

@@ -5,6 +5,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from functools import partial
+from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -17,6 +18,8 @@ log = logging.getLogger(__name__)
 BUCKETS = 8  # for models between BUCKETS * MIN_BUCKET_BYTES and BUCKETS * MAX_BUCKET_BYTES
 MIN_BUCKET_BYTES = 2**18  # limits the overhead per message; this size takes 0.2 ms at 10 Gbit/s
 MAX_BUCKET_BYTES = 25 * 2**20  # as in DDP
+
+T = TypeVar("T")
 
 
 def bucket_bytes(model_bytes: float) -> float:
@@ -42,6 +45,15 @@ def split_buckets(sizes: Sequence[int], full: float | None = None) -> list[slice
             buckets.append(slice(start, stop))
             stop, size = start, 0
     return buckets
+
+
+def merge_buckets(buckets: Sequence[T]) -> list[Sequence[T]]:
+    """Group consecutive `buckets` into at most BUCKETS quantized messages.
+
+    Each call of the codec launches dozens of kernels, whatever the size of its message.
+    """
+    count = -(-len(buckets) // BUCKETS)
+    return [buckets[first : first + count] for first in range(0, len(buckets), count)]
 
 
 class GradientBuckets:

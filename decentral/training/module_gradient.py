@@ -246,7 +246,8 @@ class ModuleGradient:
         if self._on_range is not None and place.start < place.stop:
             self._store_parameters(bucket)
             self.reduction.finish_range_(self.value[place], self.batches.count)
-            self._on_range(place)
+            with self.stopwatch.paused():  # `on_range` may wait for other workers
+                self._on_range(place)
 
     def _range_of(self, bucket: slice) -> slice:
         """Return the range of the flat tensors that holds the parameters of `bucket`."""

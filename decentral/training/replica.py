@@ -442,7 +442,7 @@ class Replica:
             self.record(x)
         finish_buffers = self._start_buffers(self.averaging)
         if encoded is not None:
-            encoded.run(self.models(encodes=True))
+            self._run_average(encoded)
         finish_x = self._start_mix(x) if encoded is None else lambda target: None
 
         def finish() -> None:
@@ -462,6 +462,10 @@ class Replica:
                     self.x.copy_(new)
 
         return finish
+
+    def _run_average(self, average: ModelAverage) -> None:
+        """Run all stages of an encoded `average` of the models."""
+        average.run(self.models(encodes=True))
 
     def _start_buffers(self, averaging: Averaging) -> Callable[[], None]:
         """Start averaging the float buffers, and return a function that applies the result.

@@ -82,7 +82,7 @@ def test_distant_workers_send_early_only_over_nccl_and_groups_never(kind, gpus):
         {"gradient.autocast": "float16", "dtype": "float32", "task.widths": [300, 300, 300]},
         {"weighting": "samples"},
         {"ray.send_early": False},
-        {"algorithm.bits": 4},
+        {"ray.compile": True},
         {"task.widths": [300, 301]},
     ],
     ids=str,

@@ -1,5 +1,6 @@
 """Sending during the backward pass changes no result, also if a worker misbehaves."""
 
+from contextlib import ExitStack
 from itertools import count
 from unittest import mock
 
@@ -12,6 +13,7 @@ from decentral.algorithms.early_sending import why_not_early
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.network.peer import PeerComm
 from decentral.network.tcp import groups
 from decentral.network.transport import Transport
 from decentral.runs.coordinator import Coordinator
@@ -25,6 +27,7 @@ from tests.helpers.runs import assert_same_records
 pytestmark = pytest.mark.slow
 
 PARALLEL = {"algorithm": {"name": "parallel_sgd"}, "topology": None}
+BITS = {"algorithm.bits": 4}
 BY_TARGETS = {"gradient": {"mean_over": "targets", "clip_norm": 0.1, "accumulate": 2}}
 
 
@@ -32,13 +35,19 @@ def trained(rank, config, port):
     """Return the records, the local model, and the number of messages with a part of a tensor."""
     parts = count()
 
-    def counting(name):
-        start = getattr(Transport, name)
-        return mock.patch.object(Transport, name, lambda *given: (next(parts), start(*given))[1])
+    def counting(owner, name):
+        start = getattr(owner, name)
+        return mock.patch.object(owner, name, lambda *given: (next(parts), start(*given))[1])
 
     small_buckets = mock.patch.object(gradient_buckets, "MIN_BUCKET_BYTES", 1)
     pipeline = mock.patch.object(groups, "needs_pipeline", return_value=config.name == "pipelined")
-    with small_buckets, pipeline, counting("start_messages"), counting("start_sum_into"):
+    starts = (Transport, "start_messages"), (Transport, "start_sum_into"), (PeerComm, "in_parts")
+    with small_buckets, pipeline, ExitStack() as stack:
+        for start in starts:
+            stack.enter_context(counting(*start))
+        if config.name == "merged":
+            stack.enter_context(mock.patch.object(gradient_buckets, "BUCKETS", 3))
+            stack.enter_context(mock.patch.object(gradient_buckets, "MAX_BUCKET_BYTES", 8))
         worker = joined_worker(config, port, rank)
         records = [*Coordinator(worker._experiment, OneProcess(worker, config.workers)).run()]
     x = np.concatenate([worker._trained.x, worker._trained.buffers])
@@ -74,6 +83,18 @@ CASES = {
     "nan in a mean": {"task.feature": "nan", "task.at": 4},
     "nan among targets": PARALLEL | {"task.feature": "nan", "task.at": 3} | BY_TARGETS,
     "nan in a gradient": PARALLEL | {"task.feature": "nan", "task.at": 3},
+    "bits": BITS | {"task.feature": "batch_norm", "topology": "one_peer_exponential"},
+    "bits in merged buckets": BITS | {"name": "merged", "gradient.accumulate": 2},
+    "bits of two workers": BITS | {"workers": 2},
+    "bits and lost messages": BITS | {"faults": [{"kind": "lose", "probability": 0.4}]},
+    "bits of outer steps": {"algorithm": {"name": "diloco", "period": 3}, "topology": None} | BITS,
+    "bits and nan in gossip": BITS | {"task.feature": "nan", "task.at": 3},
+    "bits and nan in a mean": BITS | {"task.feature": "nan", "task.at": 4},
+    "bits of clipped gradients": PARALLEL | BITS | BY_TARGETS | {"task.feature": "batch_norm"},
+    "bits and nan in a gradient": PARALLEL | BITS | {"task.feature": "nan", "task.at": 3},
+    "bits and nan in two gradients": PARALLEL
+    | BITS
+    | {"task.feature": "nan", "task.at": 3, "workers": 2},
 }
 
 
@@ -87,7 +108,7 @@ def test_early_sending_changes_no_result(name):
 def test_a_random_config_gives_the_same_weights_with_and_without_early_sending(seed):
     unset = dict.fromkeys(["faults", "over", "gradient.autocast"]) | {"dtype": "float64"}
     # Most drawn configs have one of these, with which they take the plain path.
-    unset |= dict.fromkeys(f"algorithm.{k}" for k in ("bits", "overlap", "wire", "clip_changes"))
+    unset |= dict.fromkeys(f"algorithm.{k}" for k in ("overlap", "wire", "clip_changes"))
     unset |= dict.fromkeys(
         ["gradient.clip_norm", "norm_test", "network.overlap", "weighting", "participation", "pace"]
     )
@@ -112,7 +133,8 @@ PLAIN = {
     "clip_norm": {"gradient.clip_norm": 0.1},
     "gradient.clip_norm": PARALLEL | {"gradient": {"clip_norm": 0.1, "clip_before_average": True}},
     "clip_changes": {"algorithm.clip_changes": 1.01},
-    "codec": {"algorithm.bits": 4},
+    "wire": {"algorithm.wire": {"name": "bfloat16"}},
+    "ray.compile": {"ray.compile": True},
     "overlap": {"algorithm.overlap": True},
     "muon": {"optimizer": MUON},
     "lamb": {"optimizer": {"name": "lamb", "lr": 0.1}},
@@ -129,14 +151,17 @@ def test_what_needs_more_than_a_range_takes_the_plain_path_and_has_a_reason(reas
 @pytest.mark.system
 @pytest.mark.parametrize(
     ("changes", "at"),
-    [({}, 3), ({}, 4), (PARALLEL, 3), (PARALLEL | {"gradient": {"mean_over": "targets"}}, 3)],
-    ids=["gossip", "mean", "gradients", "targets"],
+    [
+        *(({}, 3), ({}, 4), (PARALLEL, 3), (PARALLEL | {"gradient": {"mean_over": "targets"}}, 3)),
+        *((BITS, 3), (BITS, 4), (PARALLEL | BITS, 3)),
+    ],
+    ids=["gossip", "mean", "gradients", "targets", "gossip bits", "mean bits", "gradient bits"],
 )
 @pytest.mark.nightly_except("gossip")
 def test_a_kill_during_the_backward_pass_ends_as_with_whole_messages(
     cluster, tmp_path, changes, at
 ):
-    config = load(CONFIG | changes, {"engine": "ray", "on_worker_failure": "shrink", "task.at": at})
+    config = load(CONFIG, changes | {"engine": "ray", "on_worker_failure": "shrink", "task.at": at})
     early, plain = (
         decentral.run(config, **{"ray.send_early": sends, "task.flag": f"{tmp_path}/{sends}"})
         for sends in (True, False)

@@ -5,6 +5,7 @@ the files that the point uses; an earlier release hashed their paths instead.
 """
 
 import os
+import re
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -124,15 +125,18 @@ def is_finished(path: Path) -> bool:
 def has_old_clock(path: Path) -> bool:
     """Return whether a release whose simulated times may differ wrote this finished run.
 
-    These are the releases before 0.5, and those before 0.7 if the model can fill several buckets.
+    These are the releases before 0.5. If the model can fill several buckets, they are also those
+    before 0.7, and those before 0.8 for a run with `bits` or `ray.compile`.
     """
-    max_bytes = 8 * read_summary(path).get("parameters", 0)  # in float64
-    new_key = b"send_early" if max_bytes > MIN_BUCKET_BYTES else b"codec_ms"
     try:
         with open_file(path / "config.yaml") as file:
-            return new_key not in file.read()  # a stored config has all keys of its release
+            config = file.read()
     except OSError:
         return False
+    new_key = b"codec_ms"
+    if 8 * read_summary(path).get("parameters", 0) > MIN_BUCKET_BYTES:  # in float64
+        new_key = b"mean_over" if re.search(rb"\bbits: \d|compile: true", config) else b"send_early"
+    return new_key not in config  # a stored config has all keys of its release
 
 
 def differences(path: Path, points: Sequence[Point]) -> list[str]:
