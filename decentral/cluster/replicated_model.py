@@ -7,9 +7,10 @@ gradient bucket to its owners. An optimizer that needs whole parameters is the e
 in the same order.
 """
 
-from collections import deque
+import math
 from collections.abc import Callable, Sequence
-from functools import cached_property
+from functools import cache, cached_property
+from itertools import chain
 
 import torch
 import torch.distributed as dist
@@ -71,21 +72,8 @@ class ReplicatedGradient(ModuleGradient):
             self._compare_modules()
         # A reduction normally overlaps with the next bucket's backward pass. On a CPU they compete
         # for the same cores, so wait for the reduction if other workers need its result.
-        max_in_flight = 0 if self.value.is_cpu and self._on_range is not None else 1
-        in_flight: deque[tuple[slice, Callable[[], None]]] = deque()
-
-        def finish(keep: int) -> None:
-            while len(in_flight) > keep:
-                bucket, wait = in_flight.popleft()
-                wait()
-                self._release(bucket)
-
-        def reduce(bucket: slice) -> None:
-            in_flight.append((bucket, self._start_reduction(bucket)))
-            finish(keep=max_in_flight)
-
-        self._buckets.backward(loss, reduce)
-        finish(keep=0)
+        overlaps = not self.value.is_cpu or self._on_range is None
+        self._backward_in_buckets(loss, self._start_reduction, overlaps)
 
     def _start_reduction(self, bucket: slice) -> Callable[[], None]:
         """Start a reduce-scatter of a bucket. Return a function that adds the mean to `value`."""
@@ -93,10 +81,9 @@ class ReplicatedGradient(ModuleGradient):
         for parameter in self._module.parameters[bucket]:
             gradient, parameter.grad = parameter.grad, None
             gradients.append(torch.zeros_like(parameter) if gradient is None else gradient)
-        sent, places, shards = _by_process([gradient.to_dense() for gradient in gradients])
-        copy_tensors(shards, places)
+        sent = torch.cat(_by_process([gradient.to_dense() for gradient in gradients]))
         # gloo's reduce-scatter is an all-reduce, which sends twice as much in many more rounds.
-        wait = _start_all_to_all(sent)
+        wait = _start_all_to_all(sent.view(dist.get_world_size(), -1))
 
         def finish() -> None:
             value = self.value[self._range_of(bucket)]
@@ -172,28 +159,36 @@ def stepping_whole_model(make: MakeOptimizer, model: ReplicatedModel) -> MakeOpt
 
 def own_shard(tensor: Tensor) -> Tensor:
     """Return a view of this process's shard of a parameter."""
-    return _shards(tensor)[dist.get_rank()]
+    tensor = tensor.detach() if tensor.dim() else tensor.detach().view(1)
+    rows, rank = _rows(len(tensor), dist.get_world_size()), dist.get_rank()
+    return tensor.narrow(0, sum(rows[:rank]), rows[rank])
 
 
-def _shards(tensor: Tensor) -> Sequence[Tensor]:
-    """Return a view of each process's shard. Checkpoints depend on this split."""
-    return torch.atleast_1d(tensor.detach()).tensor_split(dist.get_world_size())
+@cache
+def _rows(count: int, processes: int) -> tuple[int, ...]:
+    """Divide `count` rows among processes, as `tensor_split` does. Checkpoints depend on this."""
+    return tuple(count // processes + (rank < count % processes) for rank in range(processes))
 
 
-def _by_process(tensors: Sequence[Tensor]) -> tuple[Tensor, list[Tensor], list[Tensor]]:
-    """Allocate a matrix whose row p has room for process p's shards of `tensors`.
-
-    Returns:
-        The matrix, a view of it for each shard, and the corresponding views of `tensors`.
-    """
-    by_process = [*zip(*map(_shards, tensors), strict=True)]
-    sizes = [[shard.numel() for shard in shards] for shards in by_process]
-    rows = tensors[0].new_empty(len(sizes), max(map(sum, sizes)))
-    places = [
-        p for row, each in zip(rows, sizes, strict=True) for p in row[: sum(each)].split(each)
+@cache
+def _sizes(shapes: tuple[torch.Size, ...], processes: int) -> tuple[list[list[int]], list[int]]:
+    """Return the sizes of the shards of each tensor, and each process's total size."""
+    sizes = [
+        [rows * math.prod(shape[1:]) for rows in _rows(shape[0] if shape else 1, processes)]
+        for shape in shapes
     ]
-    shards = [shard for each in by_process for shard in each]
-    return rows, [place.view_as(s) for place, s in zip(places, shards, strict=True)], shards
+    return sizes, [*map(sum, zip(*sizes, strict=True))]
+
+
+def _by_process(tensors: Sequence[Tensor]) -> list[Tensor]:
+    """Return the flat shards of `tensors`, ordered by process, with padding to equal totals.
+
+    The shards of contiguous tensors are views.
+    """
+    sizes, totals = _sizes(tuple(tensor.shape for tensor in tensors), dist.get_world_size())
+    shards = [t.reshape(-1).split_with_sizes(each) for t, each in zip(tensors, sizes, strict=True)]
+    shards.append(tuple(tensors[0].new_empty(max(totals) - total) for total in totals))
+    return [*chain.from_iterable(zip(*shards, strict=True))]
 
 
 def _start_all_to_all(rows: Tensor) -> Callable[[], Tensor]:
@@ -209,15 +204,20 @@ def _start_all_to_all(rows: Tensor) -> Callable[[], Tensor]:
     return wait
 
 
+@torch.no_grad()
 def _gather_into(x: Tensor, tensors: Sequence[Tensor]) -> None:
     """Fill the whole parameters `tensors` from each process's flat shard `x`."""
-    stop = len(x)
+    stop, processes = len(x), dist.get_world_size()
     for bucket in split_buckets([tensor.nbytes for tensor in tensors], MAX_BUCKET_BYTES):
-        rows, places, shards = _by_process(tensors[bucket])
-        count, rank = bucket.stop - bucket.start, dist.get_rank()
-        size = sum(shard.numel() for shard in shards[rank * count : (rank + 1) * count])
-        sent = torch.empty_like(rows)
+        _, totals = _sizes(tuple(tensor.shape for tensor in tensors[bucket]), processes)
+        size = totals[dist.get_rank()]
+        sent = x.new_empty(processes, max(totals))
         sent[:, :size] = x[stop - size : stop]
-        dist.all_to_all_single(rows, sent)  # one round, where gloo's all-gather has one per process
-        copy_tensors(places, shards)
+        wait = _start_all_to_all(sent)  # one round, where gloo's all-gather has one per process
+        dense = [tensor.contiguous() for tensor in tensors[bucket]]
+        shards = _by_process(dense)
+        torch.split_with_sizes_copy(wait().view(-1), [*map(Tensor.numel, shards)], out=shards)
+        for tensor, filled in zip(tensors[bucket], dense, strict=True):
+            if filled is not tensor:  # such as a convolution's weight in channels_last
+                tensor.copy_(filled)
         stop -= size

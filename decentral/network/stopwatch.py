@@ -55,9 +55,9 @@ class Stopwatch:
         seconds, self._seconds = self._seconds, 0.0
         return seconds
 
-    def reset(self) -> None:
-        """Discard the measurements, without waiting for the GPU."""
-        self._marks, self._seconds = [], 0.0
+    def reset(self, seconds: float = 0.0) -> None:
+        """Replace the measurements by `seconds`, without waiting for the GPU."""
+        self._marks, self._seconds = [], seconds
 
     def _mark(self) -> None:
         """Record a CUDA event at the start or the end of a measurement."""

@@ -55,7 +55,7 @@ class EarlyReplica(SynchronousReplica):
             step(place)
             send(place)
 
-        with gradient.releasing(step_and_send):
+        with gradient.releasing(step_and_send, comm.transport.stopwatch):
             self.gradient()
         step.finish()
 
@@ -69,7 +69,7 @@ class EarlyReplica(SynchronousReplica):
         else:
             tensors = self.models()._replace(x=value, anchor=value[:0])
             send = self._start_quantized(MeanInParts, self.gradient_bits, tensors, comm)
-        with self._gradient.releasing(send):
+        with self._gradient.releasing(send, comm.transport.stopwatch):
             return super().mean_gradient(with_buffers)
 
     @property

@@ -3,7 +3,9 @@
 import contextlib
 import itertools
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -14,6 +16,7 @@ from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
 from decentral.tasks.target_counts import nonzero
 from decentral.tasks.task import WithLoss, model_and_loss
+from decentral.training.background import Background
 from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors, local
 from decentral.training.gradient_buckets import GradientBuckets
 from decentral.training.gradients import Reduction, gradient_variance
@@ -105,6 +108,7 @@ class ModuleGradient:
         ranges = map(self._range_of, self._buckets.buckets)
         self.ranges = [place for place in ranges if place.start < place.stop]
         self._on_range: Callable[[slice], None] | None = None
+        self._background: Background | None = None
 
     @property
     def sampler(self) -> Sampler:
@@ -124,16 +128,24 @@ class ModuleGradient:
             return self._gradient(step)
 
     @contextlib.contextmanager
-    def releasing(self, on_range: Callable[[slice], None]) -> Iterator[None]:
+    def releasing(
+        self, on_range: Callable[[slice], None], waits: Stopwatch | None = None
+    ) -> Iterator[None]:
         """Call `on_range` with each of `ranges` once it is final in `value` and in `parameters`.
 
         That happens during the last backward pass of a call, and `on_range` may modify the range.
+        A GPU continues the pass while `on_range` waits for other workers. A CPU does so only if the
+        caller passes `waits`, the stopwatch of these waits: `on_range` then runs in a thread.
         """
         self._on_range = on_range
+        # The OpenMP threads of two callers would wait for each other by spinning.
+        if waits is not None and self.value.is_cpu and torch.get_num_threads() == 1:
+            self._background = Background(waits)
         try:
-            yield
+            with self._background or contextlib.nullcontext():
+                yield
         finally:
-            self._on_range = None
+            self._on_range = self._background = None
 
     def _gradient(self, step: int) -> Tensor:
         """Store the mean gradient of `step`'s micro-batches in `value`, and return the loss."""
@@ -230,15 +242,47 @@ class ModuleGradient:
     def _last_backward(self, loss: Tensor) -> None:
         """Run a backward pass, after which `value` has the gradients of all passes so far."""
 
-        def collect(bucket: slice) -> None:
+        def collect(bucket: slice) -> Callable[[], None]:
             copy_gradients(self._module.parameters[bucket], self._gradient_views[bucket])
-            self._release(bucket)
+            return lambda: None
 
         if self._on_range is None:
             loss.backward()
             collect(self._all)
         else:
-            self._buckets.backward(loss, collect)
+            self._backward_in_buckets(loss, collect, overlaps=False)
+
+    def _backward_in_buckets(
+        self, loss: Tensor, start: Callable[[slice], Callable[[], None]], overlaps: bool
+    ) -> None:
+        """Run a backward pass, and collect and release each bucket as soon as it is final.
+
+        Args:
+            loss: The loss to differentiate.
+            start: Starts copying a bucket's gradients to `value`. It returns a function that waits.
+            overlaps: Whether to wait only after the next bucket's backward pass.
+        """
+        background = self._background
+        in_flight: deque[Callable[[], None]] = deque()
+
+        @torch.no_grad()
+        def release(bucket: slice, wait: Callable[[], None]) -> None:
+            wait()
+            self._release(bucket)
+
+        def finish(keep: int) -> None:
+            # A release may wait for other workers, which is not computing.
+            with self.stopwatch.paused() if self._on_range else contextlib.nullcontext():
+                while len(in_flight) > keep:
+                    in_flight.popleft()()
+
+        def begin(bucket: slice) -> None:
+            rest = partial(release, bucket, start(bucket))
+            in_flight.append(rest if background is None else background.start(rest))
+            finish(keep=int(overlaps or background is not None))
+
+        self._buckets.backward(loss, begin)
+        finish(keep=0)
 
     def _release(self, bucket: slice) -> None:
         """Within `releasing`, complete the range of a bucket whose gradients are in `value`."""
@@ -246,8 +290,7 @@ class ModuleGradient:
         if self._on_range is not None and place.start < place.stop:
             self._store_parameters(bucket)
             self.reduction.finish_range_(self.value[place], self.batches.count)
-            with self.stopwatch.paused():  # `on_range` may wait for other workers
-                self._on_range(place)
+            self._on_range(place)
 
     def _range_of(self, bucket: slice) -> slice:
         """Return the range of the flat tensors that holds the parameters of `bucket`."""
