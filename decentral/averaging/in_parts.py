@@ -102,7 +102,8 @@ class MeanInParts:
     """
 
     def __init__(self, bits: Bits, models: Models, ranges: Sequence[slice], comm: PeerComm):
-        self._bits, self._models, self._comm = bits, models, comm
+        self._bits: Bits = bits
+        self._models, self._comm = models, comm
         self._parts = _Parts(bits, models, ranges, comm.n)
         self._stages: list[Stages] = []
 

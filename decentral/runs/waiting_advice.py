@@ -7,9 +7,13 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Any
 
+from decentral.algorithms.early_sending import why_not_early
 from decentral.algorithms.selection import choose_algorithm, choose_topology
+from decentral.clock.backward import backward_share
 from decentral.config.reading import load
+from decentral.config.schema import Config
 from decentral.experiment import Experiment
+from decentral.network.comm import all_reduce_bytes
 from decentral.tasks.data import in_memory
 from decentral.training.segment import Report
 from decentral.validation import config_errors, method_errors, refuse, task_errors, weighting_errors
@@ -18,6 +22,8 @@ MAX_WAITING_SHARE = 0.2
 WARM_UP_STEPS = 10
 MIN_STEPS, MIN_SECONDS = 20, 5.0  # measured after the warm-up, before any advice
 MIN_QUANTIZED_BYTES = 2**16  # the time of a smaller message is mostly latency
+BITS = 4
+QUANTIZED_GRADIENTS = {"algorithm": "parallel_sgd", "algorithm.bits": BITS}
 
 
 class WaitingAdvice:
@@ -32,6 +38,7 @@ class WaitingAdvice:
         self._steps = 0
         self._total_s = self._waiting_s = self._network_s = 0.0
         self._busy_s: dict[int, float] = {}
+        self._first_bytes = self._bytes = 0  # sent by all workers, until the warm-up's end and now
 
     def observe(self, steps: int, report: Report, machines: Mapping[int, str]) -> str | None:
         """Count a report, and return the advice if it is due.
@@ -49,8 +56,10 @@ class WaitingAdvice:
         if self._warm_up_steps < WARM_UP_STEPS or not self._has_exchanged:
             self._warm_up_steps += steps
             self._has_exchanged |= any(event.kind != "compute" for event in report.events)
+            self._first_bytes = report.bytes_sent
             return None
         self._steps += steps
+        self._bytes = report.bytes_sent
         self._total_s += (wait_s + busy_s).mean()
         self._waiting_s += wait_s.mean()
         self._network_s += wait_s[busy_s.argmax()]  # the slowest worker waits for no slower one
@@ -68,12 +77,33 @@ class WaitingAdvice:
                 f"{waiting}, mostly for slower workers. Worker {slowest} is the slowest;"
                 " check its machine and its data loading"
             )
+        by_purpose = _remedies(self._experiment, machines, self._hides_gradients(len(machines)))
         remedies = [
             f"{purpose}, set " + " ".join(f"{key}={value}".lower() for key, value in keys.items())
-            for purpose, keys in _remedies(self._experiment, machines).items()
-            if _accepts(self._experiment, keys)
+            for purpose, keys in by_purpose.items()
+            if _with_keys(self._experiment, keys)
         ]
         return ". ".join([waiting, *remedies, "See docs/gpu_clusters.md"])
+
+    def _hides_gradients(self, workers: int) -> bool:
+        """Estimate whether the run would hardly wait if it averaged quantized gradients instead.
+
+        The speed of the links follows from the bytes that the run has sent, and from its waits.
+        """
+        experiment, sent = self._experiment, self._bytes - self._first_bytes
+        config, algorithm = experiment.config, experiment.algorithm
+        other = _with_keys(experiment, QUANTIZED_GRADIENTS)
+        if other is None or sent <= 0 or not algorithm.rule.plain_average:
+            return False
+        busy_s = self._total_s - self._waiting_s
+
+        def hidden_s(config: Config) -> float:
+            is_late = why_not_early(config, choose_algorithm(config))
+            return 0.0 if is_late else backward_share(config) * busy_s
+
+        sending_s = self._network_s + (busy_s if algorithm.overlap else hidden_s(config))
+        gradients = self._steps * all_reduce_bytes(experiment.parameters * BITS // 8, workers)
+        return sending_s * gradients / sent - hidden_s(other) < MAX_WAITING_SHARE * busy_s
 
 
 class LoadingAdvice:
@@ -99,17 +129,27 @@ class LoadingAdvice:
         message = f"loading data takes {self._data_s / self._total_s:.0%} of the training time"
         readers = self._experiment.config.ray.readers
         for more in max(4, 2 * readers), 1:  # a stream has at most one reader
-            if more > readers and _accepts(self._experiment, {"ray.readers": more}):
+            if more > readers and _with_keys(self._experiment, {"ray.readers": more}):
                 return f"{message}. To load batches ahead on spare cores, set ray.readers={more}"
         return message
 
 
-def _remedies(experiment: Experiment, machines: Mapping[int, str]) -> dict[str, dict[str, Any]]:
-    """Return the keys that shorten waits and that the run lacks, by purpose, best first."""
+def _remedies(
+    experiment: Experiment, machines: Mapping[int, str], hides_gradients: bool
+) -> dict[str, dict[str, Any]]:
+    """Return the keys that shorten waits and that the run lacks, by purpose, best first.
+
+    If the backward pass `hides_gradients` that are quantized, their average costs neither time nor
+    loss. Then `overlap` is not worth its loss.
+    """
     config, algorithm, ray = experiment.config, experiment.algorithm, experiment.config.ray
     remedies: dict[str, dict[str, Any]] = {}
-    if not algorithm.quantized_bits and experiment.message_size >= MIN_QUANTIZED_BYTES:
-        remedies["To send less"] = {"algorithm.bits": 4}
+    is_large = experiment.message_size >= MIN_QUANTIZED_BYTES
+    if hides_gradients := hides_gradients and is_large:
+        remedies["To train as DDP does, probably with little waiting"] = QUANTIZED_GRADIENTS
+    if is_large and not algorithm.quantized_bits:
+        purpose = f"To keep {algorithm.name} and send less" if hides_gradients else "To send less"
+        remedies[purpose] = {"algorithm.bits": BITS}
     sharing, *other_counts = {*Counter(machines.values()).values()}
     is_fixed = config.min_workers is None and len(machines) == config.workers
     may_merge = is_fixed and ray.processes_per_worker == 1 and experiment.task.shards is None
@@ -124,13 +164,16 @@ def _remedies(experiment: Experiment, machines: Mapping[int, str]) -> dict[str, 
         if ray.gpus_per_worker:
             keys["ray.gpus_per_worker"] = ray.gpus_per_worker * sharing
         remedies["To send one model for each machine"] = keys
-    if not algorithm.overlap:
-        remedies["To hide the wait, at some cost in accuracy"] = {"algorithm.overlap": True}
+    if not (algorithm.overlap or hides_gradients):
+        cost = "some cost in accuracy"
+        if config.optimizer.name != "sgd":
+            cost = "a cost in loss that can be high with adaptive optimizers"
+        remedies[f"To hide the wait, at {cost}"] = {"algorithm.overlap": True}
     return remedies
 
 
-def _accepts(experiment: Experiment, keys: Mapping[str, Any]) -> bool:
-    """Return whether the run's config is still valid with `keys`."""
+def _with_keys(experiment: Experiment, keys: Mapping[str, Any]) -> Config | None:
+    """Return the run's config with `keys`, or None if it would not be valid."""
     try:
         config = load(experiment.config, keys)
         algorithm = choose_algorithm(config)
@@ -139,5 +182,5 @@ def _accepts(experiment: Experiment, keys: Mapping[str, Any]) -> bool:
         refuse(config_errors(config, algorithm, choose_topology(config, algorithm)))
         refuse(task_errors(config, experiment.task))
     except Exception:  # a custom method or topology may raise anything; advice must not end a run
-        return False
-    return True
+        return None
+    return config

@@ -53,6 +53,49 @@ def test_a_step_ends_when_its_last_bucket_has_arrived(method, gbps, batches):
     assert step_s(LAYERED | config, **changes) == pytest.approx(sent_s + latencies * LATENCY_S)
 
 
+def two_stages_s(sizes, byte_s, latency_s):
+    """Play through a quantized mean on one link: each bucket is sent, and then the previous one."""
+    now, free, arrivals = STEP_S / 3, 0.0, []
+
+    def send(size):
+        nonlocal free
+        free = max(free, now) + size * byte_s
+        return free + latency_s
+
+    for k, size in enumerate(sizes):
+        now += STEP_S * 2 / 3 * size / sum(sizes)
+        arrivals.append(send(size))
+        if k:
+            now = max(now, arrivals[k - 1])
+            send(sizes[k - 1])
+    now = max(now, arrivals[-1])
+    return send(sizes[-1])
+
+
+@pytest.mark.parametrize(("size", "latency_s"), [(10**5, 0), (10**3, 0), (1, 0.008)])
+@pytest.mark.parametrize(("count", "merged"), [(5, [1] * 5), (20, [3] * 6 + [2])])
+def test_a_quantized_mean_sends_both_stages_in_buckets(count, merged, size, latency_s):
+    experiment, bandwidth = build(load(PARALLEL, {"algorithm.bits": 4})), 1e8
+    early = early_sending(experiment.config, experiment.algorithm, [25 * 2**20] * count)
+    clock = Clock(np.full(3, STEP_S), latency_s, bandwidth, early=early)
+    clock.advance(Event("compute", 0, 0))
+    for _ in range(2):
+        clock.advance(Event("direct", 0, count * size))
+    expected = two_stages_s([n * size for n in merged], 2 / bandwidth, latency_s)
+    assert clock.time_s == pytest.approx(expected, rel=1e-4)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"workers": 2}, {"algorithm": {"name": "gossip_pga", "period": 4}, "topology": "ring"}],
+)
+def test_a_quantized_message_of_one_stage_leaves_as_others_do(changes):
+    config = load(PARALLEL, changes | {"algorithm.bits": 4, "network.bandwidth_gbps": 0.01})
+    sending_s = step_s(config, **AFTER) - STEP_S - LATENCY_S
+    expected = queued_s(BUCKETS, sending_s / BUCKETS.sum()) + LATENCY_S
+    assert step_s(config) == pytest.approx(expected, rel=1e-4)
+
+
 @pytest.mark.parametrize("bandwidth", [1e8, 8e8, 1e9, 1e10])
 def test_any_bucket_can_determine_the_end(bandwidth):
     experiment, sizes = build(load(PARALLEL)), [n * 10**6 for n in (3, 3, 3, 8, 1)]
@@ -99,16 +142,18 @@ def test_an_explicit_overlap_hides_nothing_or_the_whole_backward_pass():
     assert step_s(config, **{"network.overlap": True}) == pytest.approx(plain_s - STEP_S * 2 / 3)
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_a_resumed_run_keeps_its_clock(is_old, tmp_path):
-    config = PARALLEL | {"checkpoint": {"every": 2}}
+@pytest.mark.parametrize(
+    ("number", "bits", "is_old"), [(9, 4, False), (8, None, False), (8, 4, True), (7, None, True)]
+)
+def test_a_resumed_run_keeps_its_clock(number, bits, is_old, tmp_path):
+    config = load(PARALLEL, {"checkpoint.every": 2, "algorithm.bits": bits})
     decentral.run(config, out=tmp_path, steps=2)
-    if is_old:
-        as_format(tmp_path, 7)
+    if number < 9:
+        as_format(tmp_path, number)
     for steps in (4, 6):
         decentral.run(config, out=tmp_path, steps=steps, auto_resume=True)
     steps_s = np.diff([row["sim_time_s"] for row in rows_of(tmp_path)])[-4:]
-    assert steps_s == pytest.approx(step_s(PARALLEL, **(AFTER if is_old else {})))
+    assert steps_s == pytest.approx(step_s(config, **(AFTER if is_old else {})))
 
 
 @pytest.mark.parametrize(
@@ -140,6 +185,15 @@ def test_a_sweep_recognizes_runs_that_could_not_send_early(widths, differs, tmp_
     stored = tmp_path / "config.yaml"
     stored.write_text(stored.read_text().replace("send_early: auto", ""))
     assert has_old_clock(tmp_path) == differs
+
+
+@pytest.mark.parametrize("changes", [{}, {"algorithm.bits": 4}, {"ray.compile": True}], ids=str)
+def test_a_sweep_recognizes_runs_whose_bits_or_compiled_model_had_another_clock(changes, tmp_path):
+    decentral.run(PARALLEL, out=tmp_path, steps=1, **changes)
+    assert not has_old_clock(tmp_path)
+    stored = tmp_path / "config.yaml"
+    stored.write_text(stored.read_text().replace("mean_over: batches", ""))
+    assert has_old_clock(tmp_path) == bool(changes)
 
 
 def test_a_sweep_does_not_reuse_a_run_that_sends_at_another_time():

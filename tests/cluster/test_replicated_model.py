@@ -32,6 +32,7 @@ CASES = {
     "gradients": {"algorithm": {"name": "parallel_sgd"}, "topology": None},
     "fragments between neighbours": {"algorithm": {"name": "noloco", "period": 4, "fragments": 2}},
     "measurements": {
+        "task.feature": "strided",
         "gradient.accumulate": 2,
         "norm_test": {"tolerance": 0.5, "every": 2, "max_accumulate": 5},
         "diagnostics": {"every": 4, "gradient_norms": {"batches": 2}},
@@ -66,6 +67,15 @@ def test_machines_send_the_fragments_of_simulated_workers(quick, fsdp):
     }
     config = quick | changes
     assert_same_weights(decentral.run(config, engine="ray"), decentral.run(config))
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("method", [{}, CASES["gradients"] | {"gradient.clip_norm": 0.3}], ids=str)
+def test_quantized_shards_give_the_same_result_during_and_after_the_backward_pass(method):
+    config = load(CONFIG, method | {"algorithm.bits": 4})
+    early, late = on_machines(config), on_machines(config, **{"ray.send_early": False})
+    assert_same_weights(early, late)
+    assert early.metrics.bytes_sent.equals(late.metrics.bytes_sent)
 
 
 def test_batch_norm_treats_the_processes_as_ddp_does_and_a_resume_cannot_shard_it(tmp_path):

@@ -4,6 +4,7 @@ import re
 import time
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 
 import numpy as np
 import pytest
@@ -30,6 +31,8 @@ CONFIG = {
     "network": {"compute_ms": 1},
 }
 BITS, OVERLAP = "algorithm.bits=4", "algorithm.overlap=true"
+GRADIENTS = ["algorithm=parallel_sgd", BITS]
+CLIPPED = {"gradient.clip_norm": 1, "topology": "one_peer_exponential"}
 
 
 @pytest.fixture(autouse=True)
@@ -95,7 +98,32 @@ def test_a_slow_worker_is_named_in_place_of_keys():
     ],
 )
 def test_only_keys_that_the_run_accepts_and_lacks_are_named(keys, expected):
-    assert advised(keys=keys) == expected
+    assert advised(share=lambda step: 0.95, keys=keys) == expected
+
+
+@pytest.mark.parametrize(
+    ("keys", "share", "fits"),
+    [
+        (CLIPPED, 0.7, True),  # gradients need 3/16 of the 2.3 steps, within the backward pass
+        (CLIPPED, 0.85, False),  # and not 3/16 of 5.7 steps
+        (CLIPPED | {"ray.compile": True}, 0.7, False),  # nothing is hidden
+        ({"algorithm": {"name": "local_sgd", "period": 20}, "topology": None}, 0.3, False),
+    ],
+)
+def test_quantized_gradients_replace_overlap_if_the_backward_pass_hides_them(keys, share, fits):
+    words = advised(share=lambda step: share, keys=keys)
+    assert words == ([*GRADIENTS, BITS] if fits else [BITS, OVERLAP])
+
+
+def test_the_keys_for_quantized_gradients_give_a_valid_run():
+    algorithm = build(load(CONFIG, parse_overrides(GRADIENTS))).algorithm
+    assert (algorithm.name, algorithm.quantized_bits) == ("parallel_sgd", 4)
+
+
+def test_an_adaptive_optimizer_is_warned_of_the_cost_of_overlap():
+    for name in ("sgd", "adamw"):
+        (message,) = messages(lambda step: 0.95, keys={"optimizer.name": name}).values()
+        assert ("can be high" in message) == (name == "adamw")
 
 
 def test_a_tiny_model_is_not_advised_to_quantize(monkeypatch):
@@ -104,12 +132,13 @@ def test_a_tiny_model_is_not_advised_to_quantize(monkeypatch):
 
 
 def test_workers_that_share_machines_are_advised_to_merge_with_the_same_batch_and_gpus():
-    words = advised(nodes="abab", keys={"ray.gpus_per_worker": 1})
+    slow = partial(advised, share=lambda step: 0.95)
+    words = slow(nodes="abab", keys={"ray.gpus_per_worker": 1})
     config = build(load(CONFIG, parse_overrides(words))).config
     assert (config.workers, config.task.batch_size, config.ray.gpus_per_worker) == (2, 64, 2)
     assert (config.ray.processes_per_worker, config.ray.fsdp) == (2, False)
-    assert advised(nodes="aaab") == [BITS, OVERLAP]
-    assert advised(nodes="abab", keys={"ray.gpus_per_worker": 0.5}) == [BITS, OVERLAP]
+    assert slow(nodes="aaab") == [BITS, OVERLAP]
+    assert slow(nodes="abab", keys={"ray.gpus_per_worker": 0.5}) == [BITS, OVERLAP]
 
 
 class Slow(torch.utils.data.Dataset):
