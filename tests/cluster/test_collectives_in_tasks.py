@@ -37,7 +37,8 @@ def contrastive(output, target):
         from torch.distributed.nn.functional import all_gather  # a late import, as in a task's file
 
         first, target = dist.get_rank() * len(target), torch.cat(all_gather(target))
-    return nn.functional.cross_entropy(output @ target.T, first + torch.arange(len(output)))
+    own = first + torch.arange(len(output), device=output.device)
+    return nn.functional.cross_entropy(output @ target.T, own)
 
 
 def storing(kind):
