@@ -1,16 +1,17 @@
 """Quantized averages whose messages leave in parts, during the backward pass.
 
-A record of the codec does not depend on the rest of its message, so the results are those of
-models.py and `QuantizedParallel`. Nothing is applied until all parts have arrived. Only the last
-part can be a marker, because only then is it known whether the whole tensor is finite.
+A record of the codec does not depend on the rest of its message, so the parts are joined into the
+messages of models.py and `QuantizedParallel`. Nothing is applied until all parts have arrived. Only
+the last part can be a marker, because only then is it known whether the whole tensor is finite.
 training/early_replica.py calls this module.
 """
 
 import math
 from bisect import bisect_left
-from collections.abc import Callable, Iterator, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import accumulate, pairwise
+from itertools import accumulate, chain, pairwise
 
 import torch
 from torch import Tensor
@@ -24,9 +25,9 @@ from decentral.averaging.encoded import (
     mean_stages,
     weighted_mean,
 )
-from decentral.averaging.models import Models, correct_by_gossip_
-from decentral.codecs.chunks import model_encoding
-from decentral.codecs.encoding import Encoding, ordered_mean
+from decentral.averaging.models import Models, QuantizedGossip
+from decentral.codecs.chunks import Chunk, model_encoding, split_model
+from decentral.codecs.encoding import Encoding, count_pieces, ordered_mean
 from decentral.codecs.quantization import Bits
 from decentral.network.peer import PeerComm
 
@@ -42,21 +43,21 @@ class _Parts:
 
     Attributes:
         encodings: The encoding of each part, by the start of its range.
-        whole: The encoding of the concatenated parts.
+        whole: The encoding of the messages that `join` returns.
     """
 
     def __init__(self, bits: Bits, models: Models, ranges: Sequence[slice], workers: int):
-        self._x, self._anchor = models.x, models.anchor
-        starts = [0, *accumulate(map(math.prod, models.shapes))]
+        x, unbiased = models.x, workers > 1
+        self._x, self._anchor, self._pieces = x, models.anchor, count_pieces(workers)
+        self.whole = model_encoding(bits, models.shapes, unbiased, x)
         self.encodings: dict[int, Encoding] = {}
+        self._chunks: list[Sequence[Chunk]] = []  # of each part, before a GPU merges them
+        starts = [0, *accumulate(map(math.prod, models.shapes))]
         for place in ranges:
-            shapes = models.shapes[
-                bisect_left(starts, place.start) : bisect_left(starts, place.stop)
-            ]
-            encoding = model_encoding(bits, shapes, workers > 1, self._x, workers, place.start)
-            self.encodings[place.start] = encoding
-        chunks = [chunk for each in self.encodings.values() for chunk in each.parts]
-        self.whole = Encoding(chunks, self.encodings[0].pieces)
+            tensors = slice(bisect_left(starts, place.start), bisect_left(starts, place.stop))
+            shapes, start = models.shapes[tensors], place.start
+            self.encodings[start] = model_encoding(bits, shapes, unbiased, x, workers, start)
+            self._chunks.append(split_model(bits, shapes, unbiased, start))
 
     def encode(self, place: slice) -> Tensor:
         """Return the message for the range `place`."""
@@ -68,19 +69,37 @@ class _Parts:
         message = encoding.encode_parts(values)
         return message if place.start else marked_(message, is_unsound(self._x), NOT_FINITE)
 
+    def join(self, messages: Sequence[Tensor]) -> Tensor:
+        """Return the whole message that the parts' `messages` form. It decodes in fewer calls.
+
+        A whole message has the records of one codec after another, and is not cut into pieces.
+        """
+        records = defaultdict(list)
+        for chunks, message in zip(self._chunks[::-1], messages[::-1], strict=True):
+            blocks = message.split([chunk.piece_bytes(self._pieces) for chunk in chunks], dim=-1)
+            for chunk, block in zip(chunks, blocks, strict=True):
+                whole = block if self._pieces == 1 else block.flatten()[: chunk.piece_bytes(1)]
+                records[chunk.codec].append(whole)
+        return torch.cat([*chain.from_iterable(records.values())], dim=-1)
+
 
 class GossipInParts:
     """`QuantizedGossip`. Call `send` with each of `ranges` in order, and then `finish`."""
 
     def __init__(self, bits: Bits, models: Models, ranges: Sequence[slice], comm: PeerComm):
-        self._models = models
+        self._average, self._models = QuantizedGossip(bits), models
         self._parts = parts = _Parts(bits, models, ranges, workers=1)
-        sizes = (sum(c.piece_bytes(1) for c in each.parts) for each in parts.encodings.values())
-        ends = [*accumulate(sizes)]
-        places = [slice(start, stop) for start, stop in pairwise([0, *ends])]
+        sizes = [sum(c.piece_bytes(1) for c in each.parts) for each in parts.encodings.values()]
+        places = [slice(start, stop) for start, stop in pairwise([0, *accumulate(sizes)])]
         self._places = dict(zip(parts.encodings, places, strict=True))
-        self._message = models.x.new_empty(ends[-1], dtype=torch.uint8)
-        self._send, self._wait = comm.start_gossip_in_parts(self._message, models.step, places)
+        self._message = models.x.new_empty(sum(sizes), dtype=torch.uint8)
+
+        def join(message: Tensor) -> Tensor:
+            whole = parts.join(message.split(sizes))
+            return marked_(whole, has_marker(message, NOT_FINITE), NOT_FINITE)
+
+        arguments = self._message, models.step, places, join
+        self._send, self._wait = comm.start_gossip_in_parts(*arguments)
 
     def send(self, place: slice) -> None:
         """Send the range `place` of the model to the neighbours."""
@@ -91,7 +110,7 @@ class GossipInParts:
         """Wait for all parts, and update the model unless an exchange has failed. Return True."""
         received = self._wait()
         if self._models.comm.failure is None:
-            correct_by_gossip_(self._models, self._parts.whole, received)
+            self._average.apply(self._models, self._message, received)
         return True
 
 
@@ -138,19 +157,19 @@ class MeanInParts:
         if has_marker(received[-1], NOT_FINITE).any():
             return False
         self._count()
+        message = self._parts.join(received)
+        del received
+        if count_pieces(comm.n) > 1:
+            means = whole.decode(message)
+        else:
+            means = whole.means(message, weighted_mean(comm, None, masks=False))
         if not models.anchor.numel():
-            whole.write(self._means(received), models.x)
+            whole.write(means, models.x)
             return True
-        for chunk, mean in zip(whole.parts, self._means(received), strict=True):
+        for chunk, mean in zip(whole.parts, means, strict=True):
             chunk.write(whole.read(chunk, models.anchor) + mean, models.anchor)
         models.x.copy_(models.anchor)
         return True
-
-    def _means(self, received: Sequence[Tensor]) -> Iterator[Tensor]:
-        """Yield the mean of each chunk, given the last stage's messages of each part."""
-        mean = weighted_mean(self._comm, None, masks=False)
-        for encoding, messages in zip(self._parts.encodings.values(), received, strict=True):
-            yield from encoding.means(messages, mean)
 
     def _count(self) -> None:
         """Count the traffic as the simulator does. The parts have a little more padding."""

@@ -41,7 +41,7 @@ from decentral.codecs.encoding import Compressor, Encoding, Whole, encoding_for_
 from decentral.codecs.quantization import Bits
 from decentral.compat.programs import moved_names
 from decentral.network.checksums import is_equal
-from decentral.network.comm import Averaging, Comm, Decode, Mix, Pending, is_finite
+from decentral.network.comm import Averaging, Comm, Mix, Pending, is_finite
 
 MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
 
@@ -133,29 +133,16 @@ class QuantizedGossip(ModelAverage):
         return _encode_difference(models, model_encoding(self.bits, models.shapes, False, models.x))
 
     def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
-        encoding = model_encoding(self.bits, models.shapes, False, models.x)
-        correct_by_gossip_(models, encoding, received)
-
-
-def correct_by_gossip_(models: Models, encoding: Encoding, received: Mix) -> None:
-    """Add W q - q to x, where q are the quantized differences in the `received` messages."""
-    x = models.x
-    dtype = torch.promote_types(x.dtype, torch.float32)
-    markers = received(lambda m: has_marker(m, NOT_FINITE).unsqueeze(-1).to(dtype), False)
-    masks, is_replaced = _any(torch.cat(markers), models.is_replaced)
-    if is_replaced:
-        return
-
-    def values(decode: Decode, message: Tensor) -> Tensor:
-        q = decode(message).to(dtype)
-        if masks:  # of a message that was sent in parts, only the last part is the marker
-            q.masked_fill_(has_marker(message, NOT_FINITE).unsqueeze(-1), torch.nan)
-        return q
-
-    for part, decode in zip(encoding.parts, encoding.decoders(), strict=True):
-        local, mixed = received(partial(values, decode), masks)
-        model = encoding.read(part, models.anchor) + mixed if masks else None
-        part.write(_corrected(encoding.read(part, x), local, mixed, model), x)
+        encoding, x = model_encoding(self.bits, models.shapes, False, models.x), models.x
+        dtype = torch.promote_types(x.dtype, torch.float32)
+        markers = received(lambda m: has_marker(m, NOT_FINITE).unsqueeze(-1).to(dtype), False)
+        masks, is_replaced = _any(torch.cat(markers), models.is_replaced)
+        if is_replaced:
+            return
+        for part, decode in zip(encoding.parts, encoding.decoders(), strict=True):
+            local, mixed = received(lambda m, decode=decode: decode(m).to(dtype), masks)
+            model = encoding.read(part, models.anchor) + mixed if masks else None
+            part.write(_corrected(encoding.read(part, x), local, mixed, model), x)
 
 
 @dataclass

@@ -26,6 +26,7 @@ from decentral.network.comm import (
     accumulation_dtype,
     all_finite,
     all_reduce_bytes,
+    identity,
     masked_average,
     nbytes,
     summed_bytes,
@@ -123,28 +124,35 @@ class PeerComm(Comm):
 
     def start_gossip(self, message: Tensor, step: int) -> Callable[[], Mix]:
         """Send `message` to the neighbours, and return a function that waits for their messages."""
-        return self._gossip(message, *self._start_messages(message, step))
+        return self._gossip(message, *self._start_messages(message, step), join=identity)
 
     def start_gossip_in_parts(
-        self, message: Tensor, step: int, parts: Sequence[slice]
+        self, message: Tensor, step: int, parts: Sequence[slice], join: Decode
     ) -> tuple[SendPart, Callable[[], Mix]]:
         """Prepare `start_gossip` for a `message` whose `parts` become final one after the other.
+
+        `join` converts each complete message, including the worker's own, before it is decoded.
 
         Returns:
             A function to call with each part in order, and a function that waits for all messages.
         """
         send, self_weight, weights, receive = self._start_messages_in_parts(message, step, parts)
-        return send, self._gossip(message, self_weight, weights, receive)
+        return send, self._gossip(message, self_weight, weights, receive, join)
 
     def _gossip(
-        self, message: Tensor, self_weight: float, weights: Sequence[float], receive: Receive
+        self,
+        message: Tensor,
+        self_weight: float,
+        weights: Sequence[float],
+        receive: Receive,
+        join: Decode,
     ) -> Callable[[], Mix]:
         """Return a function that waits for the neighbours' messages, and returns their `Mix`."""
 
         def mix(
-            received: list[Tensor] | None, decode: Decode, masks: bool = True
+            sent: Tensor, received: list[Tensor] | None, decode: Decode, masks: bool = True
         ) -> tuple[Tensor, Tensor]:
-            local = decode(message)
+            local = decode(sent)
             local = local.to(accumulation_dtype(local.dtype))
             if received is None:
                 return local, local.clone()
@@ -153,7 +161,8 @@ class PeerComm(Comm):
 
         def finish() -> Mix:
             received = receive()
-            return partial(mix, received and [*map(self.transport.to_device, received)])
+            received = received and [join(self.transport.to_device(each)) for each in received]
+            return partial(mix, join(message), received)
 
         return finish
 
