@@ -95,6 +95,7 @@ MORE_RESULTS = {
     "language_models_million",
     "lost_workers_compared",
     "lost_workers_hosts",
+    "ray_train_tuning_transformer",
 }
 
 

@@ -1,24 +1,20 @@
-"""The job of beside_ray_train.py: a small ResNet whose layers are padded by sleep, and its data."""
+"""A small ResNet whose convolutions are padded by sleep, and the images that it learns."""
 
-import time
+from functools import partial
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-import decentral
+from benchmarks.networks.whole_job_programs.padding import padded
 
-HOSTS, PROCESSES = 4, 2
-BATCH = 16  # of one process
 BLOCKS, WIDTH = 4, 64
-SGD = {"momentum": 0.9, "nesterov": True, "weight_decay": 5e-4}
 
 
 class PaddedLayer(nn.Module):
-    """A convolution with BatchNorm that takes at least `seconds` to train, two thirds backward."""
+    """A convolution with BatchNorm that takes at least `seconds` to train."""
 
     def __init__(self, inputs: int, outputs: int, stride: int, seconds: float):
         super().__init__()
@@ -28,24 +24,7 @@ class PaddedLayer(nn.Module):
         self.seconds = seconds
 
     def forward(self, x: Tensor) -> Tensor:
-        if not (self.seconds and self.training and torch.is_grad_enabled()):
-            return self._compute(x, self.weight)
-        deadline = time.monotonic() + self.seconds / 3
-
-        def begin_backward(_: Tensor) -> None:
-            nonlocal deadline
-            deadline = time.monotonic() + 2 * self.seconds / 3
-
-        def pad(_: Tensor | None = None) -> None:
-            time.sleep(max(0, deadline - time.monotonic()))
-
-        # The view's hook runs before the parameter's, so no gradient is sent before the deadline.
-        weight = self.weight.view_as(self.weight)
-        weight.register_hook(pad)
-        y = self._compute(x, weight)
-        y.register_hook(begin_backward)
-        pad()
-        return y
+        return padded(partial(self._compute, x), self.weight, self.seconds * self.training)
 
     def _compute(self, x: Tensor, weight: Tensor) -> Tensor:
         return self.norm(functional.conv2d(x, weight, stride=self.stride, padding=1))
@@ -84,21 +63,3 @@ def prepare_images(file: Path, folder: Path) -> None:
             x = functional.avg_pool2d(images, 2).contiguous() / 64 - 2
             sets.append((x, torch.from_numpy(arrays[f"{part}_y"]).long()))
     torch.save(sets, folder / "data.pt")
-
-
-def task(workers: int, seed: int, folder: str, step_s: float) -> "decentral.Task":
-    train, test = torch.load(f"{folder}/data.pt", mmap=True)
-    return decentral.Task(resnet(step_s, seed), functional.cross_entropy, train, test)
-
-
-def config(algorithm: dict[str, Any], lr: float, steps: int, **options: Any) -> dict[str, Any]:
-    """Return the keys that simulated and real runs share. `options` are those of `task`."""
-    return {
-        "workers": HOSTS,
-        "steps": steps,
-        "task": {"name": f"{__name__}:task", "batch_size": PROCESSES * BATCH, **options},
-        "algorithm": algorithm,
-        "topology": "one_peer_exponential" if algorithm["name"] == "gossip_pga" else None,
-        "optimizer": {"name": "sgd", "lr": lr, **SGD},
-        "lr_schedule": {"name": "polynomial", "total_iters": steps},
-    }

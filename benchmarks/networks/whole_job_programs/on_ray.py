@@ -1,4 +1,4 @@
-"""Train, evaluate and save the padded ResNet with Ray Train or `decentral.run`.
+"""Train, evaluate and save the model of a job with Ray Train or `decentral.run`.
 
 The only argument is a JSON object with the arguments of `train`.
 """
@@ -6,36 +6,47 @@ The only argument is a JSON object with the arguments of `train`.
 import json
 import sys
 import time
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
-from torch.nn.functional import cross_entropy
 
 import decentral
-from benchmarks.networks.whole_job_programs import resnet
+from benchmarks.networks.whole_job_programs.jobs import HOSTS, JOBS, PROCESSES
+
+OPTIMIZERS = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}
 
 
-def ddp_loop(job: dict[str, Any]) -> None:
+def rate_factor(step: int, warmup: int, steps: int) -> float:
+    """Return the factor of a linear warm-up that is followed by a linear decay to zero."""
+    return (step + 1) / warmup if step < warmup else (steps - step) / (steps - warmup)
+
+
+def ddp_loop(run: dict[str, Any]) -> None:
     """Train one process of DDP on the batches in batches.pt."""
-    config, rank, size = job["config"], dist.get_rank(), dist.get_world_size()
-    folder = config["task"]["folder"]
+    config, rank, size = run["config"], dist.get_rank(), dist.get_world_size()
+    job, folder = JOBS[config["task"]["job"]], config["task"]["folder"]
     (x, y), test = torch.load(f"{folder}/data.pt", mmap=True)
-    model = resnet.resnet(config["task"]["step_s"])
+    model = job.model(config["task"]["step_s"], 0)
     # A broadcast of BatchNorm's statistics would delay each forward pass.
     ddp = torch.nn.parallel.DistributedDataParallel(
-        model, bucket_cap_mb=job["bucket_mb"], broadcast_buffers=False
+        model, bucket_cap_mb=run["bucket_mb"], broadcast_buffers=False
     )
-    if job["fp16"]:
+    if run["fp16"]:
         ddp.register_comm_hook(None, fp16_compress_hook)
-    optimizer = torch.optim.SGD(model.parameters(), config["optimizer"]["lr"], **resnet.SGD)
-    schedule = torch.optim.lr_scheduler.PolynomialLR(optimizer, config["steps"])
-    host, place = divmod(rank, resnet.PROCESSES)
+    options = dict(config["optimizer"])
+    optimizer = OPTIMIZERS[options.pop("name")](model.parameters(), fused=True, **options)
+    factor = partial(rate_factor, warmup=config["lr_schedule"]["warmup"], steps=config["steps"])
+    schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
+    host, place = divmod(rank, PROCESSES)
     began = time.time()
-    for batch in torch.load(f"{folder}/batches.pt")[:, host, place :: resnet.PROCESSES]:
-        cross_entropy(ddp(x[batch]), y[batch]).backward()
+    for batch in torch.load(f"{folder}/batches.pt")[:, host, place::PROCESSES]:
+        job.loss(ddp(x[batch]), y[batch]).backward()
+        if job.clip_norm:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), job.clip_norm)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
@@ -44,11 +55,11 @@ def ddp_loop(job: dict[str, Any]) -> None:
         for buffer in filter(torch.is_floating_point, model.buffers()):
             dist.all_reduce(buffer.div_(size))
         x, y = (tensor[rank::size] for tensor in test)
-        loss = cross_entropy(model.eval()(x), y, reduction="sum") / len(test[1])
+        loss = job.loss(model.eval()(x), y) * len(y) / len(test[1])
         dist.all_reduce(loss)
     if rank == 0:
-        torch.save(model.state_dict(), f"{job['out']}/model.pt")
-        write_result(job["out"], loss=loss.item(), began=began, training_s=training_s)
+        torch.save(model.state_dict(), f"{run['out']}/model.pt")
+        write_result(run["out"], loss=loss.item(), began=began, training_s=training_s)
 
 
 def write_result(out: str, **result: float) -> None:
@@ -64,12 +75,12 @@ def train(config: dict[str, Any], out: str, ddp: dict[str, Any] | None) -> None:
         ray.train.torch.TorchTrainer(
             ddp_loop,
             train_loop_config={"config": config, "out": out, **ddp},
-            scaling_config=ray.train.ScalingConfig(num_workers=resnet.HOSTS * resnet.PROCESSES),
+            scaling_config=ray.train.ScalingConfig(num_workers=HOSTS * PROCESSES),
             run_config=ray.train.RunConfig(storage_path=out),
         ).fit()
         return
     keys = {"address": "auto", "fsdp": False}
-    keys |= {"processes_per_worker": resnet.PROCESSES, "cpus_per_worker": resnet.PROCESSES}
+    keys |= {"processes_per_worker": PROCESSES, "cpus_per_worker": PROCESSES}
     run, called = decentral.run, time.time()
     summary = run(config, out=f"{out}/run", engine="ray", ray=keys).summary
     parts = summary["time"]
