@@ -22,7 +22,7 @@ from decentral.network.copy_queue import CopyQueue
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp import gloo, pipelined
 from decentral.network.tcp.groups import connections_of, is_aborted, sends_from_host
-from decentral.network.tcp.messages import CONFIRMATION, HEADER, cut, first_tag, parts
+from decentral.network.tcp.messages import BARRIER, CONFIRMATION, HEADER, cut, first_tag, parts
 from decentral.network.timeout import AdaptiveTimeout
 
 P = ParamSpec("P")
@@ -284,18 +284,31 @@ class Transport:
         Args:
             peers: The ranks that were sent to and received from, or the group of a collective.
         """
-        timeout = self.timeout.longest()
-        exchange = Exchange(self, [], [], timeout, is_header=True)
-        if isinstance(peers, tuple):
-            for peer in peers[0]:
-                exchange.add(0, peer, self.group.send, [torch.zeros(1)], peer, CONFIRMATION)
-            for peer in peers[1]:
-                exchange.add(0, peer, self.group.recv, [torch.zeros(1)], peer, CONFIRMATION)
-        else:
-            options = dist.AllreduceOptions()
-            options.timeout = timeout
-            exchange.add(0, None, peers.allreduce, [torch.zeros(1)], options)
+        if not isinstance(peers, tuple):
+            self._barrier(peers)
+            return
+        exchange = Exchange(self, [], [], self.timeout.longest(), is_header=True)
+        for peer in peers[0]:
+            exchange.add(0, peer, self.group.send, [torch.zeros(1)], peer, CONFIRMATION)
+        for peer in peers[1]:
+            exchange.add(0, peer, self.group.recv, [torch.zeros(1)], peer, CONFIRMATION)
         exchange.wait()
+
+    def _barrier(self, group: dist.ProcessGroup) -> None:
+        """Wait until all n processes of `group` have called this, in ceil(log2 n) rounds.
+
+        This is a dissemination barrier. In round k, each process notifies the rank 2^k after its
+        own. It has then heard, directly or through others, from the 2^(k+1) - 1 ranks before it.
+        """
+        rank, n = group.rank(), group.size()
+        distances = [2**k for k in range((n - 1).bit_length())]
+        exchange = Exchange(self, [], [], self.timeout.longest(), len(distances), is_header=True)
+        # No peer is named in an error, because a silent peer may only be waiting for another.
+        for k, distance in enumerate(distances):
+            exchange.add(k, None, group.recv, [torch.zeros(1)], (rank - distance) % n, BARRIER)
+        for distance in distances:
+            exchange.add(-1, None, group.send, [torch.zeros(1)], (rank + distance) % n, BARRIER)
+            exchange.wait()
 
     def start_sum(
         self,

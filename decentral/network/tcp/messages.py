@@ -6,7 +6,8 @@ from collections.abc import Sequence
 from torch import Tensor
 
 HEADER = 2**10  # the tag of headers
-CONFIRMATION = HEADER + 2  # the tag of `Transport.confirm`
+CONFIRMATION = HEADER + 2  # the tag of `Transport.confirm` between neighbours
+BARRIER = HEADER + 3  # the tag of `Transport.confirm` after a collective
 MIN_BYTES = 2**14  # per connection, when a message is split across several
 
 
