@@ -20,6 +20,7 @@ PACKAGE = Path(decentral.__file__).parent
 ALLOWED = {
     "validation.py": "the base class of norms",
     "cluster/local_head.py": "starts a cluster that only this user can reach",
+    "cluster/nccl_setup.py": "the GPUs with which Ray was started, with a fallback",
     "codecs/chunks.py": "copies many tensors at once",
     "runs/shared_tensors.py": "pytree",
     "runs/state_files.py": "pytree",

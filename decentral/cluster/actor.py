@@ -9,6 +9,7 @@ import ray
 import torch
 import torch.distributed as dist
 
+from decentral.cluster.nccl_setup import show_gpus_of_node
 from decentral.cluster.shipping import DriverContext
 from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
@@ -45,6 +46,7 @@ class Place(NamedTuple):
         processes: The number of processes of the worker.
         threads: The number of torch threads of this process.
         allows_nccl: Whether the worker's processes may communicate through NCCL.
+        has_nccl_peers: Whether the worker communicates with other workers through NCCL.
     """
 
     incarnation: str
@@ -52,6 +54,7 @@ class Place(NamedTuple):
     processes: int
     threads: int
     allows_nccl: bool = True
+    has_nccl_peers: bool = False
 
     @property
     def name(self) -> str:
@@ -70,6 +73,7 @@ class ProcessActor:
         driver: The driver's paths and environment variables.
 
     Attributes:
+        has_nccl_group: Whether the worker has several processes, which communicate through NCCL.
         state: Any value that the functions called by the driver keep between calls.
     """
 
@@ -82,6 +86,9 @@ class ProcessActor:
         self._store = store
         self._watched = connect_to_watcher((store[0], watcher), place.incarnation)
         self.device = "cuda" if ray.get_gpu_ids() else "cpu"
+        self.has_nccl_group = self.device == "cuda" and place.allows_nccl and place.processes > 1
+        if self.has_nccl_group or place.has_nccl_peers:
+            show_gpus_of_node()
         self.state: Any = None
         self._channel: ControlChannel | None = None
 
@@ -118,7 +125,7 @@ class ProcessActor:
         os.environ |= {
             "RANK": str(place.process),
             "WORLD_SIZE": str(place.processes),
-            # Ray shows a process only its own GPUs.
+            # The process's own GPU is the first that it sees.
             "LOCAL_RANK": "0" if self.device == "cuda" else str(place.process),
             "LOCAL_WORLD_SIZE": str(place.processes),
         }
@@ -130,7 +137,7 @@ class ProcessActor:
         others = map(str, range(place.processes))
         use_interface_of(address, lambda: all(nodes.get(p).decode() == address for p in others))
         uses_nccl = self.device == "cuda" and place.allows_nccl
-        if uses_nccl and place.processes > 1:
+        if self.has_nccl_group:
             # After an error, torch must end the process without aborting NCCL first. An abort lets
             # the step continue with memory that never arrived, and send that to other workers.
             os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"

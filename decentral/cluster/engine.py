@@ -584,7 +584,8 @@ def _needs_of(experiment: Experiment) -> Needs:
 
     For an asynchronous method the policy is always "stop", because its set of workers is fixed.
     """
-    needs = needs_of(experiment.config)
+    config = experiment.config
+    needs = replace(needs_of(config), has_nccl_peers=config.ray.peer_backend == "nccl")
     must_stop = experiment.algorithm.rule.asynchronous
     return replace(needs, on_failure="stop") if must_stop else needs
 

@@ -48,6 +48,7 @@ class Needs:
         resources: Custom Ray resources per process.
         variables: The names of the environment variables that workers get from the driver.
         allows_nccl: Whether the processes of a worker may communicate through NCCL.
+        has_nccl_peers: Whether workers communicate with each other through NCCL.
     """
 
     workers: int
@@ -60,6 +61,7 @@ class Needs:
     resources: Mapping[str, float] = field(default_factory=dict)
     variables: Sequence[str] = ()
     allows_nccl: bool = True
+    has_nccl_peers: bool = False
 
 
 class ProcessDied(Exception):
@@ -197,7 +199,8 @@ class RayProcesses:
         scheduling strategy.
         """
         needs = self._needs
-        place = Place(incarnation, *local_rank, max(1, int(needs.cpus)), needs.allows_nccl)
+        threads = max(1, int(needs.cpus))
+        place = Place(incarnation, *local_rank, threads, needs.allows_nccl, needs.has_nccl_peers)
         return (
             ray.remote(ProcessActor)
             .options(  # pyright: ignore

@@ -93,7 +93,7 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
     process.connect()
     keep_freed_memory()
     experiment, other_weights = process.state = build_again(parts.unpickle())
-    if process.device == "cuda" and process.place.processes > 1 and process.place.allows_nccl:
+    if process.has_nccl_group:
         try:  # NCCL starts at its first collective, whose error would be blamed on the task
             dist.all_reduce(torch.zeros(1, device="cuda"))
         except RuntimeError as error:

@@ -1,6 +1,10 @@
 """Runs on a Ray cluster whose workers have the pretended GPU, and whose driver has none."""
 
+import os
+from pathlib import Path
+
 import pytest
+import ray
 import torch
 from torch import nn
 
@@ -88,6 +92,34 @@ def test_a_task_that_fails_on_the_worker_is_refused_before_anything_is_written(t
     with pytest.raises(UserError, match="fails on its first batch"):  # without cudnn.benchmark
         decentral.run(ON_GPUS, out=tmp_path / "run", **{"task.name": f"{__name__}:only_for_gpus"})
     assert not (tmp_path / "run/config.yaml").exists()
+
+
+def noting_gpus(workers, seed, folder: str, flag: str, at: int = 0):
+    if torch.cuda.is_available():  # only on workers
+        (own,), visible = ray.get_gpu_ids(), os.environ["CUDA_VISIBLE_DEVICES"]
+        Path(folder, f"gpus-{os.getpid()}").write_text(f"{own} {visible}")
+    return bucketed_task.task(workers, seed, at=at, flag=flag)
+
+
+@pytest.mark.parametrize(
+    ("changes", "processes", "count"),
+    [
+        ({"task.at": 3, "on_worker_failure": "replace", "steps": 400}, 3, 4),
+        (MACHINES, 4, 4),
+        (MACHINES | {"ray.backend": "gloo"}, 4, 1),
+        ({"ray.gpus_per_worker": 0.5}, 2, 1),
+    ],
+    ids=["replaced", "machines", "gloo", "fractions"],
+)
+@pytest.mark.nightly
+def test_nccl_sees_all_gpus_and_the_first_is_the_own(tmp_path, changes, processes, count):
+    task = {"name": f"{__name__}:noting_gpus", "folder": str(tmp_path), "flag": f"{tmp_path}/flag"}
+    decentral.run(ON_GPUS, **changes, **{f"task.{key}": value for key, value in task.items()})
+    seen = [file.read_text().replace(",", " ").split() for file in tmp_path.glob("gpus-*")]
+    assert len(seen) == processes
+    for own, *visible in seen:
+        assert visible[0] == own
+        assert len(visible) == len({*visible}) == count
 
 
 def without_nccl(workers, seed):
