@@ -344,6 +344,12 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
         )
     if config.ray.sizes is not None:
         yield "ray.sizes: only the workers of decentral launch can have different sizes; remove it"
+    if config.engine == "ray" and config.ray.backend == "nccl" != config.ray.peer_backend:
+        yield (
+            "ray.backend: nccl requires a whole GPU for each process of each worker; set"
+            f" ray.gpus_per_worker={config.ray.processes_per_worker} without ray.cpu_workers, or"
+            " ray.backend=auto"
+        )
     if config.engine == "sim" and config.sim.device == "cuda" and not torch.cuda.is_available():
         yield "sim.device: this machine has no CUDA device; set sim.device=cpu"
     if config.pace == "by_speed":

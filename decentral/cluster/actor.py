@@ -9,7 +9,7 @@ import ray
 import torch
 import torch.distributed as dist
 
-from decentral.cluster.nccl_setup import show_gpus_of_node
+from decentral.cluster.nccl_setup import order_communicators, show_gpus_of_node
 from decentral.cluster.shipping import DriverContext
 from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
@@ -141,6 +141,8 @@ class ProcessActor:
             # After an error, torch must end the process without aborting NCCL first. An abort lets
             # the step continue with memory that never arrived, and send that to other workers.
             os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "3"
+            if place.has_nccl_peers:
+                order_communicators()
         dist.init_process_group(
             "cpu:gloo,cuda:nccl" if uses_nccl else "gloo",
             store=dist.PrefixStore(place.incarnation, store),

@@ -473,12 +473,13 @@ class RayEngine(Engine):
         if nodes > 1 and not is_hidden and (reason := why_not_early(experiment.config, algorithm)):
             notify(f"messages leave only after the backward pass, because {reason}")
         if config.gpus_per_worker and config.peer_backend == "gloo" and config.backend == "auto":
-            reason = "some workers share a GPU"
+            reason, advice = "some workers share a GPU", ""
             if config.cpu_workers:
                 reason = "some workers have no GPU"
             elif config.processes_per_worker > 1:
                 reason = "workers have several processes"
-            notify(f"{reason}, so all exchange through gloo and host memory, not NCCL")
+                advice = "; for RDMA, try ray.backend=nccl"
+            notify(f"{reason}, so all exchange through gloo and host memory, not NCCL{advice}")
         self._rendezvous(range(count))
 
     def _try_on_first_worker(self) -> None:

@@ -1,11 +1,15 @@
-"""Prepares a worker's process for NCCL. `ProcessActor` calls this before CUDA starts."""
+"""Prepares a worker's process for NCCL. `ProcessActor` calls this before NCCL starts."""
 
 import os
 
 import ray
+import torch.cuda.nccl
 from ray._private.worker import global_worker
 
+from decentral.errors import NodeError
+
 VISIBLE = "CUDA_VISIBLE_DEVICES"
+ORDERS_SINCE = (2, 26)  # the first NCCL that has NCCL_LAUNCH_ORDER_IMPLICIT
 
 
 def show_gpus_of_node() -> None:
@@ -17,6 +21,7 @@ def show_gpus_of_node() -> None:
 
     NCCL identifies GPUs by their bus id, so the order may differ between processes. With the own
     GPU first, "cuda" and "cuda:0" remain that GPU in every thread, also in the user's code.
+    CUDA reads the variable only once, so call this before it starts.
     """
     own = os.environ.get(VISIBLE, "").split(",")
     # Only this private attribute has the devices with which Ray was started on the node.
@@ -27,3 +32,21 @@ def show_gpus_of_node() -> None:
     count = next(int(node["Resources"]["GPU"]) for node in ray.nodes() if node["NodeID"] == here)
     gpus = map(str, (at_start.get("GPU") or range(count))[:count])
     os.environ[VISIBLE] = ",".join(dict.fromkeys([*own, *gpus]))
+
+
+def order_communicators() -> None:
+    """Make NCCL start the kernels of all its communicators in the order of the host's calls.
+
+    A process that uses NCCL both within its worker and between workers could otherwise deadlock.
+    All processes must make these calls in one order, and never from two threads at once.
+
+    Raises:
+        NodeError: If this NCCL cannot order its communicators.
+    """
+    if (version := torch.cuda.nccl.version()[:2]) < ORDERS_SINCE:
+        found, needed = (".".join(map(str, each)) for each in (version, ORDERS_SINCE))
+        raise NodeError(
+            f"has NCCL {found}, but ray.backend=nccl requires {needed} for workers of several"
+            " processes; install a torch build with a newer NCCL, or set ray.backend=auto"
+        )
+    os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"

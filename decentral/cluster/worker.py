@@ -389,7 +389,8 @@ class ClusterWorker:
         """
         if self._experiment.config.ray.peer_backend == "nccl":
             # NCCL opens its connections at the first collective; point to point needs them.
-            comm.mean(torch.zeros(1, device=self._model.device), self.steps, counted=False)
+            # All name step 0, because a new worker does not know the step yet.
+            comm.mean(torch.zeros(1, device=self._model.device), 0, counted=False)
         sampler = self._parts.sampler(assignment.members)
         if self._replica is None:
             self._build(sampler, comm, self._rendezvous.store_of(assignment))

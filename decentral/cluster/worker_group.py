@@ -51,7 +51,7 @@ def needs_of(config: Config) -> Needs:
         config.min_workers or 1,
         {name: need / ray.processes_per_worker for name, need in (ray.resources or {}).items()},
         ray.env or (),
-        ray.backend == "auto",
+        ray.backend != "gloo",
     )
 
 

@@ -469,8 +469,10 @@ class RayConfig(Keys):
     and processes above."""
     cpu_workers: Count = 0
     """The number of workers without a GPU. The other workers have `gpus_per_worker`."""
-    backend: Literal["auto", "gloo"] = "auto"
-    """`auto` uses NCCL between GPUs where it can; `gloo` sends everything through host memory."""
+    backend: Literal["auto", "gloo", "nccl"] = "auto"
+    """`auto` uses NCCL within a worker, and between workers of one process with their own GPUs.
+    `nccl` also uses it between workers of several processes (experimental). `gloo` sends everything
+    through host memory."""
     compile: bool = False
     """Whether `torch.compile` compiles the model."""
     readers: Annotated[int, Field(ge=0, le=MAX_READERS)] = 0
@@ -487,11 +489,10 @@ class RayConfig(Keys):
 
     @property
     def peer_backend(self) -> Literal["nccl", "gloo"]:
-        """The backend between workers: NCCL if each worker is one process with its own GPU."""
-        has_own_gpu = (
-            self.gpus_per_worker >= 1 and not self.cpu_workers and self.processes_per_worker == 1
-        )
-        return "nccl" if has_own_gpu and self.backend == "auto" else "gloo"
+        """The backend between workers: NCCL requires that each process has its own GPU."""
+        has_own_gpu = self.gpus_per_worker >= self.processes_per_worker and not self.cpu_workers
+        by_default = self.backend == "auto" and self.processes_per_worker == 1
+        return "nccl" if has_own_gpu and (by_default or self.backend == "nccl") else "gloo"
 
     @property
     def uses_fsdp(self) -> bool:

@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 import ray
 import torch
+import torch.distributed as dist
 from torch import nn
 
 import decentral
@@ -23,6 +24,7 @@ pytestmark = [pytest.mark.system, pretended_gpu.needs_compiler]
 
 ON_GPUS = load(CONFIG, {"engine": "ray", "ray.gpus_per_worker": 1, "workers": 2})
 MACHINES = {"ray.gpus_per_worker": 2, "ray.processes_per_worker": 2, "ray.fsdp": False}
+OVER_NCCL = MACHINES | {"ray.backend": "nccl"}
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -33,8 +35,14 @@ def gpus(alone):
 
 @pytest.mark.parametrize(
     "changes",
-    [{"workers": 3, "task.at": 3}, {"workers": 3, "task.at": 4}, MACHINES | {"task.at": 3}],
-    ids=["gossip", "mean", "machines"],
+    [
+        {"workers": 3, "task.at": 3},
+        {"workers": 3, "task.at": 4},
+        MACHINES | {"task.at": 3},
+        OVER_NCCL | {"task.at": 3},
+        OVER_NCCL | {"task.at": 4},
+    ],
+    ids=["gossip", "mean", "machines", "nccl-gossip", "nccl-mean"],
 )
 @pytest.mark.nightly
 def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path, changes):
@@ -101,25 +109,84 @@ def noting_gpus(workers, seed, folder: str, flag: str, at: int = 0):
     return bucketed_task.task(workers, seed, at=at, flag=flag)
 
 
+def noting(folder):
+    task = {"name": f"{__name__}:noting_gpus", "folder": str(folder), "flag": f"{folder}/killed"}
+    return {f"task.{key}": value for key, value in task.items()}
+
+
+def numbers_of_visible_gpus(folder):
+    """Return the number for each process, after checking that its own GPU is the first."""
+    seen = [file.read_text().replace(",", " ").split() for file in folder.glob("gpus-*")]
+    assert all(own == first for own, first, *_ in seen)
+    return [len({*gpus}) for gpus in seen]
+
+
 @pytest.mark.parametrize(
-    ("changes", "processes", "count"),
+    ("changes", "expected"),
     [
-        ({"task.at": 3, "on_worker_failure": "replace", "steps": 400}, 3, 4),
-        (MACHINES, 4, 4),
-        (MACHINES | {"ray.backend": "gloo"}, 4, 1),
-        ({"ray.gpus_per_worker": 0.5}, 2, 1),
+        (MACHINES, [4] * 4),
+        (MACHINES | {"ray.backend": "gloo"}, [1] * 4),
+        ({"ray.gpus_per_worker": 0.5}, [1] * 2),
     ],
-    ids=["replaced", "machines", "gloo", "fractions"],
+    ids=["machines", "gloo", "fractions"],
 )
 @pytest.mark.nightly
-def test_nccl_sees_all_gpus_and_the_first_is_the_own(tmp_path, changes, processes, count):
-    task = {"name": f"{__name__}:noting_gpus", "folder": str(tmp_path), "flag": f"{tmp_path}/flag"}
-    decentral.run(ON_GPUS, **changes, **{f"task.{key}": value for key, value in task.items()})
-    seen = [file.read_text().replace(",", " ").split() for file in tmp_path.glob("gpus-*")]
-    assert len(seen) == processes
-    for own, *visible in seen:
-        assert visible[0] == own
-        assert len(visible) == len({*visible}) == count
+def test_only_processes_that_use_nccl_see_the_other_gpus(tmp_path, changes, expected):
+    decentral.run(ON_GPUS, **changes, **noting(tmp_path))
+    assert numbers_of_visible_gpus(tmp_path) == expected
+
+
+@pytest.mark.parametrize("changes", [{}, OVER_NCCL], ids=["workers", "machines"])
+@pytest.mark.nightly_except("workers")
+def test_a_replacement_joins_over_nccl_and_sees_all_gpus(tmp_path, changes):
+    def stop_when_replaced(progress):
+        if progress.metrics.get("workers_lost") and not progress.metrics["workers_waiting"]:
+            progress.stop()
+
+    keys = {"task.at": 3, "on_worker_failure": "replace", "steps": 20_000, "optimizer.lr": 0}
+    config = load(ON_GPUS, changes | keys | noting(tmp_path))
+    result = decentral.run(config, callbacks=[stop_when_replaced])
+    assert result.summary["final"]["workers_waiting"] == 0
+    assert numbers_of_visible_gpus(tmp_path) == [4] * 3 * config.ray.processes_per_worker
+    assert_same_weights(result, decentral.run(ON_GPUS, engine="sim", **{"optimizer.lr": 0}))
+
+
+def one_kernel_at_a_time(workers, seed, flag: str):
+    """Finish each NCCL operation before the next starts, so that differing orders deadlock."""
+
+    def serial(start):
+        def finished(*arguments, **options):
+            if (work := start(*arguments, **options)) is not None:
+                work.wait()
+            if isinstance(work, pretended_gpu.Work):  # gloo's messages can be awaited only once
+                work._works.clear()
+            if "send" in dict(pretended_gpu.LAUNCHES):
+                Path(flag).touch()
+            return work
+
+        return finished
+
+    if torch.cuda.is_available():  # only on workers
+        assert os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
+        dist.all_to_all_single = serial(dist.all_to_all_single)
+        for name in "allreduce", "_end_coalescing":
+            setattr(dist.ProcessGroup, name, serial(getattr(dist.ProcessGroup, name)))
+    return bucketed_task.task(workers, seed)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"algorithm.overlap": True}, {"ray.send_early": False}],
+    ids=["buckets", "overlap", "whole"],
+)
+@pytest.mark.nightly_except("buckets")
+def test_machines_over_nccl_launch_in_one_order_and_equal_the_simulator(tmp_path, changes):
+    config, sent = load(ON_GPUS, changes), tmp_path / "sent through NCCL"
+    task = {"task.name": f"{__name__}:one_kernel_at_a_time", "task.flag": str(sent)}
+    result = decentral.run(config, **OVER_NCCL, **task)
+    assert sent.exists()
+    assert not result.summary["failures"]
+    assert_same_weights(result, decentral.run(config, engine="sim"))
 
 
 def without_nccl(workers, seed):

@@ -5,8 +5,11 @@ from types import SimpleNamespace
 
 import pytest
 import ray
+import torch
 
+import decentral
 from decentral.cluster import nccl_setup
+from decentral.errors import NodeError, UserError
 
 
 @pytest.mark.parametrize(
@@ -31,3 +34,17 @@ def test_a_process_sees_its_own_gpus_and_then_those_of_ray(
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", before)
     nccl_setup.show_gpus_of_node()
     assert os.environ["CUDA_VISIBLE_DEVICES"] == after
+
+
+def test_an_nccl_that_cannot_order_its_communicators_is_refused(monkeypatch):
+    monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 25, 1))
+    with pytest.raises(NodeError, match=r"has NCCL 2\.25, .* requires 2\.26 .* ray\.backend=auto"):
+        nccl_setup.order_communicators()
+
+
+@pytest.mark.parametrize(
+    "gpus", [{}, {"gpus_per_worker": 0.5}, {"gpus_per_worker": 1, "cpu_workers": 1}]
+)
+def test_nccl_is_refused_unless_each_process_has_its_own_gpu(quick, gpus):
+    with pytest.raises(UserError, match="nccl requires a whole GPU for each process"):
+        decentral.run(quick | {"engine": "ray", "ray": {"backend": "nccl", **gpus}})

@@ -126,6 +126,9 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
 def test_all_workers_choose_one_backend():
     assert RayConfig(gpus_per_worker=1).peer_backend == "nccl"
     assert RayConfig(gpus_per_worker=2).peer_backend == "nccl"
+    machine = {"gpus_per_worker": 2, "processes_per_worker": 2}
+    assert RayConfig(**machine, backend="nccl").peer_backend == "nccl"
+    assert RayConfig(**machine).peer_backend == "gloo"
     for shared in (
         RayConfig(),
         RayConfig(gpus_per_worker=0.5),

@@ -166,6 +166,7 @@ def pretend() -> None:
     os.environ["LOCAL_RANK"] = "0"  # its GPU
     for name in ("alloc_storage", "free_storage"):  # FSDP resizes memory that torch knows as CUDA's
         setattr(_fsdp_param, name, lambda tensor: None)
+    torch.UntypedStorage.cpu = _storage_on_host  # for `torch.save`
     torch.cuda.nccl.version = lambda: (2, 27, 3)
     warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
     distributed_c10d._NCCL_AVAILABLE = True
@@ -177,6 +178,14 @@ def pretend() -> None:
     group._start_coalescing = _start_coalescing
     group.abort = lambda self: _aborted(self).set()
     group._end_coalescing = _end_coalescing
+
+
+def _storage_on_host(storage: torch.UntypedStorage) -> torch.UntypedStorage:
+    if storage.device.type == "cpu":
+        return storage
+    copy = torch.UntypedStorage(storage.nbytes())
+    ctypes.memmove(copy.data_ptr(), storage.data_ptr(), storage.nbytes())
+    return copy
 
 
 def _aborted(group: dist.ProcessGroup) -> threading.Event:

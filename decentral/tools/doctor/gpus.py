@@ -45,6 +45,8 @@ OPTIONS: dict[str, tuple[dict[str, Any], float]] = {
     "with overlap": ({"algorithm.overlap": True}, 1e-8),
     "with float16": ({"dtype": "float32", "gradient.autocast": "float16"}, 0.02),
 }
+TWO_PROCESSES = {"ray.processes_per_worker": 2, "ray.fsdp": False}
+TWO_GPUS = TWO_PROCESSES | {"ray.gpus_per_worker": 2}
 ADDRESS = r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b"
 
 Status = Literal["passed", "failed", "not shown"]
@@ -69,14 +71,18 @@ class GpuChecks:
         total = sum(self._gpus)
         share = {"gpus_per_worker": min(1, total / 2), "cpus_per_worker": 0, "send_early": True}
         keys = {"workers": min(max(total, 2), MAX_WORKERS), "engine": "ray"}
-        self._config = load(
-            CONFIG | keys | {"ray": share | config.model_dump(include={"backend", "env"})}
-        )
+        # `nccl` differs from `auto` only for workers of several processes, which have own checks.
+        chosen = {"backend": "gloo" if config.backend == "gloo" else "auto", "env": config.env}
+        self._config = load(CONFIG | keys | {"ray": share | chosen})
+        self._pairs = min(sum(gpus // 2 for gpus in self._gpus), MAX_WORKERS // 2)
         self.checks: dict[str, Callable[[], Outcome]] = {
             **{name: partial(self._compare, *option) for name, option in OPTIONS.items()},
             "a machine as a worker": self._compare_machines,
-            "a killed worker, then a resume": self._kill_and_resume,
+            "a killed worker, then a resume": partial(self._kill_and_resume, {}),
             "a step beside DDP": self._time_step,
+            "machines over NCCL": partial(self._over_nccl, partial(self._compare, tolerance=1e-8)),
+            "a killed machine over NCCL": partial(self._over_nccl, self._kill_and_resume),
+            "a step over NCCL beside gloo": partial(self._over_nccl, self._time_backends),
         }
 
     def describe(self) -> dict[str, str]:
@@ -119,16 +125,23 @@ class GpuChecks:
         return "passed" if error <= tolerance else "failed", details
 
     def _compare_machines(self) -> Outcome:
-        keys = {"ray.processes_per_worker": 2, "ray.fsdp": False}
-        if any(self._gpus):
-            if not (pairs := sum(gpus // 2 for gpus in self._gpus)):
-                return "not shown", "needs a machine with two GPUs"
-            keys |= {"workers": min(pairs, MAX_WORKERS // 2), "ray.gpus_per_worker": 2}
-        return self._compare(keys, 1e-8)
+        if not any(self._gpus):
+            return self._compare(TWO_PROCESSES, 1e-8)
+        if not self._pairs:
+            return "not shown", "needs a machine with two GPUs"
+        return self._compare(TWO_GPUS | {"workers": self._pairs}, 1e-8)
 
-    def _kill_and_resume(self) -> Outcome:
+    def _over_nccl(self, check: Callable[[dict[str, Any]], Outcome]) -> Outcome:
+        """Call `check` with the keys of workers that have two GPUs and `ray.backend=nccl`."""
+        if self._config.ray.backend == "gloo":
+            return "not shown", "the config sets ray.backend=gloo"
+        if self._pairs < 2:
+            return "not shown", "needs two workers with two GPUs each"
+        return check(TWO_GPUS | {"workers": self._pairs, "ray.backend": "nccl"})
+
+    def _kill_and_resume(self, keys: dict[str, Any]) -> Outcome:
         """Kill a worker at the learning rate 0, at which any change of a weight is corruption."""
-        keys = {"optimizer.lr": 0, "task.kill_at": 5, "on_worker_failure": "shrink"}
+        keys = keys | {"optimizer.lr": 0, "task.kill_at": 5, "on_worker_failure": "shrink"}
         # The working directory is the most likely one to be shared by all machines.
         shared = os.getcwd() if len(self._nodes) > 1 and os.access(".", os.W_OK) else None
         with tempfile.TemporaryDirectory(prefix="decentral-", dir=shared) as out:
@@ -145,12 +158,20 @@ class GpuChecks:
             return "not shown", f"{details}; the resume needs a folder that all machines share"
         return "passed", details
 
-    def _time_step(self) -> Outcome:
-        config = self._config
+    def _step_seconds(self, keys: dict[str, Any]) -> float:
         width, batch_size = TIMED_SIZE[any(self._gpus)]
-        keys = {"task.width": width, "task.batch_size": batch_size, "dtype": "float32"}
+        keys = keys | {"task.width": width, "task.batch_size": batch_size, "dtype": "float32"}
         times = self._train(keys | {"steps": WARM_UP_STEPS + TIMED_STEPS}).metrics["time_s"]
-        step_s = (times.iloc[-1] - times.iloc[0]) / TIMED_STEPS
+        return (times.iloc[-1] - times.iloc[0]) / TIMED_STEPS
+
+    def _time_backends(self, keys: dict[str, Any]) -> Outcome:
+        nccl_s, gloo_s = (self._step_seconds(keys | {"ray.backend": b}) for b in ("nccl", "auto"))
+        details = f"{nccl_s * 1e3:.1f} ms with ray.backend=nccl, and {gloo_s * 1e3:.1f} ms without"
+        return "passed", f"{details}, for {self._pairs} workers with two GPUs each"
+
+    def _time_step(self) -> Outcome:
+        config, step_s = self._config, self._step_seconds({})
+        width, batch_size = TIMED_SIZE[any(self._gpus)]
         needs = Needs(
             1,
             [config.workers],
