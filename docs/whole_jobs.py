@@ -8,7 +8,12 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 DOCS = Path(__file__).parent
-PARTS = {"start": "#bbbbbb", "training": "#0077bb", "end": "#555555"}
+FP16 = "DDP, fp16 hook"
+JOBS = {
+    "beside_ray_train_transformer": "Transformer on 4 hosts x 2; sending takes 2.4 steps",
+    "beside_ray_train": "ResNet on 4 hosts x 2; sending takes 0.82 steps",
+}
+NAMES = {"gossip_pga": "Gossip-PGA", "local_sgd": "Local SGD", "parallel_sgd": "averaged gradients"}
 CURVES = {
     "gossip_pga": ("Gossip-PGA, 2 bits, overlap", "#882255", "-"),
     "local_sgd": ("Local SGD, 2 bits, overlap", "#ddaa33", "-"),
@@ -23,15 +28,22 @@ def read_runs(benchmark: str) -> dict[str, Any]:
 
 
 def draw_times(panel: Axes, runs: dict[str, Any]) -> None:
-    left = [0.0] * len(runs)
-    for part, colour in PARTS.items():
-        seconds = [run["parts_s"][part] for run in runs.values()]
-        bars = panel.barh([*runs], seconds, left=left, color=colour, label=part)
-        left = [a + b for a, b in zip(left, seconds, strict=True)]
-    panel.bar_label(bars, [f" loss {run['loss']:.3f}" for run in runs.values()], fontsize=9)
-    panel.set(xlim=(0, 1.3 * max(left)), ylim=(len(runs) - 0.5, -1.4))
-    panel.set_title("ResNet on 4 hosts x 2, padded by sleep", fontsize=10, loc="left")
-    panel.legend(frameon=False, fontsize=9, ncols=len(PARTS), loc="upper left")
+    """Draw each row's training to the right of zero, and its start to the left."""
+    names = [
+        NAMES.get(name, name) + "".join(rest) for name, *rest in (m.partition(",") for m in runs)
+    ]
+    times = [run["parts_s"] for run in runs.values()]
+    panel.barh(names, [-each["start"] for each in times], color="#bbbbbb", label="start")
+    bars = panel.barh(
+        names, [each["training"] for each in times], color="#0077bb", label="training"
+    )
+    reference = runs[FP16]["parts_s"]["training"]
+    labels = [
+        f" {reference / run['parts_s']['training']:.2f}x, loss {run['loss']:.3f}"
+        for run in runs.values()
+    ]
+    panel.bar_label(bars, labels, fontsize=9)
+    panel.invert_yaxis()
 
 
 def draw_curves(panel: Axes, runs: dict[str, Any]) -> None:
@@ -40,18 +52,30 @@ def draw_curves(panel: Axes, runs: dict[str, Any]) -> None:
         panel.plot(*zip(*run["curve"], strict=True), dashes, color=colour, label=label)
         panel.plot(run["seconds"], run["loss"], "o", color=colour)
     panel.plot([], [], "o", color="black", label="test loss of the saved model")
-    panel.set(ylabel="training loss", xlim=0)
+    panel.set(xlabel="seconds since the command", ylabel="training loss", xlim=0)
     panel.set_title("MiniLM on 2 hosts, 100 Mbit/s", fontsize=10, loc="left")
     panel.legend(frameon=False, fontsize=9)
 
 
 def main() -> None:
-    figure = Figure(figsize=(10, 3.2), layout="constrained")
-    times, curves = figure.subplots(1, 2)
-    draw_times(times, read_runs("beside_ray_train"))
-    draw_curves(curves, read_runs("whole_job"))
+    figure = Figure(figsize=(11, 4), layout="constrained")
+    results = {job: read_runs(job) for job in JOBS}
+    panels = figure.subplot_mosaic(
+        [[job, "curves"] for job in JOBS],
+        height_ratios=[*map(len, results.values())],
+        width_ratios=(5, 4),
+    )
+    times = [run["parts_s"] for runs in results.values() for run in runs.values()]
+    start, training = (max(each[part] for each in times) for part in ("start", "training"))
+    for job, title in JOBS.items():
+        draw_times(panels[job], results[job])
+        panels[job].set_xlim(-1.05 * start, 1.5 * training)
+        panels[job].set_title(title, fontsize=10, loc="left")
+    lowest = panels[[*JOBS][-1]]
+    lowest.set_xlabel("seconds since the first step; speed-up of the training over the fp16 hook")
+    lowest.legend(frameon=False, fontsize=9, loc="lower right")
+    draw_curves(panels["curves"], read_runs("whole_job"))
     for panel in figure.axes:
-        panel.set_xlabel("seconds since the command")
         panel.spines[["top", "right"]].set_visible(False)
     figure.savefig(DOCS / "whole_jobs.png", dpi=130)
 
