@@ -40,6 +40,7 @@ from decentral.network.transport import Transport, TransportError
 from decentral.runs.coordinator import Coordinator
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.language_models import model_copies
+from decentral.training import gradient_buckets
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.bucketed_task import CONFIG
 from tests.helpers.pretended_gpu import (
@@ -547,6 +548,40 @@ def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_paramet
     for launches, actual in seen:
         assert launches == 3 * gossip + [("allreduce", size) for size in (*sizes, 2)]
         np.testing.assert_allclose(actual, x, 1e-9, 1e-12)
+
+
+def quantized_in_buckets(rank, config, port):
+    """Return the host's waits for the GPU in each backward pass, and the final model."""
+    backward, counts = torch.Tensor.backward, []
+
+    def counting(loss):
+        waits()
+        backward(loss)
+        counts.append(waits())
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(gradient_buckets, "MIN_BUCKET_BYTES", 1)
+        patch.setattr(gradient_buckets, "MAX_BUCKET_BYTES", 8)
+        worker = joined_worker(config, port, rank, "cuda")
+        patch.setattr(torch.Tensor, "backward", counting)
+        worker.run([Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
+    return counts, worker._trained.x.cpu().numpy()
+
+
+@pytest.mark.parametrize("backend", ["gloo", "auto"])
+@pytest.mark.nightly_except("gloo")
+def test_quantized_buckets_leave_a_gpu_with_the_results_of_whole_messages(backend):
+    changes = {"engine": "ray", "ray.gpus_per_worker": 1, "ray.backend": backend}
+    config = load(CONFIG, changes | {"algorithm.bits": 4})
+    with hosting(3, 2) as ports:
+        early, late = (
+            run_on_gpus(3, quantized_in_buckets, load(config, sends), port, backend="gloo")
+            for sends, port in zip(({}, {"ray.send_early": False}), ports, strict=True)
+        )
+    for (counts, x), (_, expected) in zip(early, late, strict=True):
+        np.testing.assert_array_equal(x, expected)
+        # The first pass verifies the buckets. NCCL's deadline needs a wait in a global average.
+        assert not any(counts[1 : 4 if backend == "gloo" else 3])
 
 
 @contextmanager

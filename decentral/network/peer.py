@@ -587,9 +587,9 @@ class PeerComm(Comm):
         # Messages leave in this order. If all workers began with worker 0, the last worker's link
         # would be idle until the end, and the exchange would take twice as long.
         others = [(self.rank + shift) % self.n for shift in range(1, self.n)]
-        start = self.transport.start_exchange
-        sent = sent.roll(-self.rank, 0)[1:] if one_each else sent
         is_part = self._is_in_parts
+        start = partial(self.transport.start_exchange, is_queued=is_part)
+        sent = sent.roll(-self.rank, 0)[1:] if one_each else sent
         wait = (self._start_part if is_part else self._start)(
             step, "everyone", start, sent, others, others, one_each=one_each, repeats=True
         )

@@ -118,6 +118,7 @@ class Transport:
         one_each: bool = False,
         pieces: int = 1,
         repeats: bool = False,
+        is_queued: bool = False,
     ) -> "Exchange":
         """Start sending `message` to some ranks, and receiving tensors like it from others.
 
@@ -131,9 +132,13 @@ class Transport:
                 piece at a time.
             repeats: Whether the same ranks will send such messages again. The next receives may
                 then be posted in advance, and no other code may use the group afterwards.
+            is_queued: Whether to return without waiting for the GPU, as `start_messages` does.
         """
-        self._flush_queue()
-        sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
+        if (queue := self._open_queue() if is_queued else None) is not None:
+            queue.copy(sent := self.buffer(message.shape, message.dtype), message)
+        else:
+            self._flush_queue()
+            sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
         messages = list(sent) if one_each else [sent] * len(send_to)
         kind = _Kind(sent.shape[1:] if one_each else sent.shape, sent.dtype, pieces)
         timeout = self.timeout.start_exchange(sent.nbytes)
@@ -149,17 +154,17 @@ class Transport:
         # Receives first: gloo announces a receive to the other end in the same queue as it sends
         # data. Behind a large message, the two directions would run one after the other.
         receives = [
-            self._posted.pop((p, kind), None) or self._receive(p, kind) for p in receive_from
+            self._posted.pop((p, kind), None) or self._receive(p, kind, queue) for p in receive_from
         ]
         received = [message for each in receives for message in each.received]
         reusable = [*received, sent] if self._copies_from_gpu else received
-        exchange = Exchange(self, [], reusable, timeout, pieces)
+        exchange = Exchange(self, [], reusable, timeout, pieces, queue=queue)
         _in_flight.add(exchange)
         for posted in receives:
             exchange.adopt(posted)
         self._post(exchange, self.group.send, outgoing, kind)
         if repeats and self._posts_ahead(kind):
-            self._posted |= {(peer, kind): self._receive(peer, kind) for peer in receive_from}
+            self._posted |= {(p, kind): self._receive(p, kind, queue) for p in receive_from}
         return exchange
 
     def start_messages(
@@ -203,10 +208,10 @@ class Transport:
         is_small = kind.dtype == torch.uint8 and kind.shape.numel() <= MAX_POSTED_BYTES
         return is_distant or (self._owns_group and is_small)
 
-    def _receive(self, peer: int, kind: "_Kind") -> "Exchange":
+    def _receive(self, peer: int, kind: "_Kind", queue: CopyQueue | None) -> "Exchange":
         """Start receiving the next message from `peer`. `kind` is its shape, dtype and pieces."""
         message = self.buffer(kind.shape, kind.dtype)
-        exchange = Exchange(self, [message], [], pieces=kind.pieces)
+        exchange = Exchange(self, [message], [], pieces=kind.pieces, queue=queue)
         self._post(exchange, self.group.recv, [(peer, message)], kind)
         return exchange
 
