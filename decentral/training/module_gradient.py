@@ -108,7 +108,7 @@ class ModuleGradient:
         ranges = map(self._range_of, self._buckets.buckets)
         self.ranges = [place for place in ranges if place.start < place.stop]
         self._on_range: Callable[[slice], None] | None = None
-        self._background: Background | None = None
+        self._waits: Stopwatch | None = None
 
     @property
     def sampler(self) -> Sampler:
@@ -134,18 +134,14 @@ class ModuleGradient:
         """Call `on_range` with each of `ranges` once it is final in `value` and in `parameters`.
 
         That happens during the last backward pass of a call, and `on_range` may modify the range.
-        A GPU continues the pass while `on_range` waits for other workers. A CPU does so only if the
-        caller passes `waits`, the stopwatch of these waits: `on_range` then runs in a thread.
+        A GPU continues its queued work while `on_range` waits for other workers. On a CPU with one
+        thread, `on_range` runs in a second thread if `waits`, the stopwatch of its waits, is given.
         """
-        self._on_range = on_range
-        # The OpenMP threads of two callers would wait for each other by spinning.
-        if waits is not None and self.value.is_cpu and torch.get_num_threads() == 1:
-            self._background = Background(waits)
+        self._on_range, self._waits = on_range, waits
         try:
-            with self._background or contextlib.nullcontext():
-                yield
+            yield
         finally:
-            self._on_range = self._background = None
+            self._on_range = self._waits = None
 
     def _gradient(self, step: int) -> Tensor:
         """Store the mean gradient of `step`'s micro-batches in `value`, and return the loss."""
@@ -262,7 +258,10 @@ class ModuleGradient:
             start: Starts copying a bucket's gradients to `value`. It returns a function that waits.
             overlaps: Whether to wait only after the next bucket's backward pass.
         """
-        background = self._background
+        background = None
+        # With more threads, the OpenMP teams of both callers would wait for each other by spinning.
+        if self._waits is not None and self.value.is_cpu and torch.get_num_threads() == 1:
+            background = Background(self._waits)
         in_flight: deque[Callable[[], None]] = deque()
 
         @torch.no_grad()
@@ -281,8 +280,9 @@ class ModuleGradient:
             in_flight.append(rest if background is None else background.start(rest))
             finish(keep=int(overlaps or background is not None))
 
-        self._buckets.backward(loss, begin)
-        finish(keep=0)
+        with background or contextlib.nullcontext():
+            self._buckets.backward(loss, begin)
+            finish(keep=0)
 
     def _release(self, bucket: slice) -> None:
         """Within `releasing`, complete the range of a bucket whose gradients are in `value`."""

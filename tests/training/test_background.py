@@ -4,8 +4,12 @@ import threading
 
 import pytest
 
+from decentral.config.reading import load
+from decentral.experiment import build
 from decentral.network.stopwatch import Stopwatch
 from decentral.training.background import Background
+from decentral.training.module_gradient import ModuleGradient
+from tests.helpers.layered import LAYERED
 from tests.helpers.manual_clock import ManualClock
 
 
@@ -30,3 +34,16 @@ def test_an_exception_reaches_the_caller_and_the_thread_ends():
     with pytest.raises(ZeroDivisionError), (background := Background(Stopwatch())):
         background.start(lambda: 1 / 0)()
     assert not [each for each in threading.enumerate() if each.name.startswith("buckets")]
+
+
+def test_buckets_are_released_in_the_thread_and_a_wait_after_the_pass_is_counted():
+    experiment, clock, threads = build(load(LAYERED)), ManualClock(), []
+    gradient = ModuleGradient(experiment.flat_model(), experiment.task, experiment.sampler([0]))
+    waits = Stopwatch(clock=clock)
+    with gradient.releasing(lambda _: threads.append(threading.current_thread()), waits):
+        gradient(0)
+        with waits:  # as for the mean of parallel_sgd
+            clock.sleep(10**6)
+    assert len(threads) == 3
+    assert threading.current_thread() not in threads
+    assert waits.take() >= 10**6
