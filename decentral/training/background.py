@@ -1,37 +1,44 @@
 """Runs the steps and exchanges of gradient buckets beside the backward pass of a CPU worker."""
 
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from contextlib import contextmanager
 
 from decentral.network.stopwatch import Stopwatch
 
+Job = Callable[[], None]
+
 
 class Background:
-    """A context with one thread, which runs functions in the order in which they are started.
+    """One thread, which runs functions in the order in which they are started.
 
-    Args:
-        waits: Within the context, it measures only how long the caller waits for these functions.
-            Their own waits delay nobody, because the caller computes meanwhile.
+    All steps use the same thread, because each new thread would keep its own freed memory.
     """
 
-    def __init__(self, waits: Stopwatch):
-        self._waits = waits
-        self._caller_waits = Stopwatch()
-        self._thread = ThreadPoolExecutor(1, thread_name_prefix="buckets")
+    def __init__(self) -> None:
+        self._thread = futures.ThreadPoolExecutor(1, thread_name_prefix="buckets")
 
-    def __enter__(self) -> None:
-        self._earlier_s = self._waits.take()
+    @contextmanager
+    def running(self, waits: Stopwatch) -> Iterator[Callable[[Job], Job]]:
+        """Yield a function that starts a job, and returns a function that waits for that job.
 
-    def __exit__(self, *_: object) -> None:
-        self._thread.shutdown(cancel_futures=True)
-        self._waits.reset(self._earlier_s + self._caller_waits.take())
+        No job outlives the context. Within it, `waits` measures only how long the caller waits for
+        jobs. Their own waits delay nobody, because the caller computes meanwhile.
+        """
+        earlier_s, caller_waits = waits.take(), Stopwatch()
+        started: list[futures.Future[None]] = []
 
-    def start(self, function: Callable[[], None]) -> Callable[[], None]:
-        """Start `function`, and return a function that waits for it and raises its exception."""
-        future = self._thread.submit(function)
+        def start(job: Job) -> Job:
+            started.append(future := self._thread.submit(job))
 
-        def wait() -> None:
-            with self._caller_waits:
-                future.result()
+            def wait() -> None:
+                with caller_waits:
+                    future.result()
 
-        return wait
+            return wait
+
+        try:
+            yield start
+        finally:
+            futures.wait([future for future in started if not future.cancel()])
+            waits.reset(earlier_s + caller_waits.take())

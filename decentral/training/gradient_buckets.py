@@ -80,6 +80,11 @@ class GradientBuckets:
         self._is_verified = False
         self._releases_at_end = not releases_early or len(self.buckets) == 1
 
+    @property
+    def releases_early(self) -> bool:
+        """Whether the next pass is expected to release buckets before it has ended."""
+        return self._is_verified and not self._releases_at_end
+
     def backward(self, loss: Tensor, release: Callable[[slice], None]) -> None:
         """Call `loss.backward()`, and `release` once for each bucket, with autograd disabled.
 

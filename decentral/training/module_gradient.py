@@ -109,6 +109,7 @@ class ModuleGradient:
         self.ranges = [place for place in ranges if place.start < place.stop]
         self._on_range: Callable[[slice], None] | None = None
         self._waits: Stopwatch | None = None
+        self._background = Background()
 
     @property
     def sampler(self) -> Sampler:
@@ -258,10 +259,11 @@ class ModuleGradient:
             start: Starts copying a bucket's gradients to `value`. It returns a function that waits.
             overlaps: Whether to wait only after the next bucket's backward pass.
         """
-        background = None
+        background = contextlib.nullcontext()
         # With more threads, the OpenMP teams of both callers would wait for each other by spinning.
-        if self._waits is not None and self.value.is_cpu and torch.get_num_threads() == 1:
-            background = Background(self._waits)
+        has_one_thread = self.value.is_cpu and torch.get_num_threads() == 1
+        if self._waits is not None and has_one_thread and self._buckets.releases_early:
+            background = self._background.running(self._waits)
         in_flight: deque[Callable[[], None]] = deque()
 
         @torch.no_grad()
@@ -277,10 +279,10 @@ class ModuleGradient:
 
         def begin(bucket: slice) -> None:
             rest = partial(release, bucket, start(bucket))
-            in_flight.append(rest if background is None else background.start(rest))
-            finish(keep=int(overlaps or background is not None))
+            in_flight.append(rest if in_thread is None else in_thread(rest))
+            finish(keep=int(overlaps or in_thread is not None))
 
-        with background or contextlib.nullcontext():
+        with background as in_thread:
             self._buckets.backward(loss, begin)
             finish(keep=0)
 
