@@ -599,7 +599,7 @@ def with_a_busy_gpu(rank):
             return buffer
         return copy(buffer, source)
 
-    def record(event, stream):
+    def record(event, stream=None):
         event.copies, late[:] = [*late], []
 
     def synchronize(event):
@@ -643,6 +643,25 @@ def sent_behind_the_gpu(rank):
 def test_a_message_leaves_when_its_copy_has_finished_and_the_host_does_not_wait():
     seen = run_on_gpus(2, sent_behind_the_gpu, backend="gloo")
     assert seen == [[11, 21, 61, 40], [10, 20, 61, 40]]
+
+
+def scattered_behind_the_gpu(rank):
+    with with_a_busy_gpu(rank) as (transport, finished):
+        comm, seen = PeerComm(None, transport), []
+        for step in range(2):  # the second step uses receives that were posted in advance
+            rows = torch.arange(2, dtype=torch.uint8, device="cuda")[:, None] + 10 * rank + step
+            waits()
+            with comm.in_parts():
+                pending = [comm.start_scatter(rows + k, step) for k in (0, 100)]
+            assert waits() == 0
+            finished.release(2)
+            seen += [(wait().flatten() - rank).tolist() for wait in pending]
+        return seen
+
+
+def test_the_parts_of_a_quantized_mean_start_without_a_wait_for_the_gpu():
+    expected = [[0, 10], [100, 110], [1, 11], [101, 111]]
+    assert run_on_gpus(2, scattered_behind_the_gpu, backend="gloo") == [expected] * 2
 
 
 def closed_behind_the_gpu(rank):
