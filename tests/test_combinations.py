@@ -183,6 +183,7 @@ REFUSED = {
     "workers: .* cannot change with ad_psgd": gossip("ad_psgd") | {"min_workers": 2},
     "sim.device: this machine has no CUDA": {"sim.device": "cuda"},
     "ray.sizes: only the workers of": {"ray.sizes": [1, 1, 1, 2]},
+    "ray.backend: nccl requires a whole GPU": SHARED | {"ray.backend": "nccl"},
     "ray.cpu_workers: needs GPUs for the other": {"ray.cpu_workers": 1},
     "ray.cpu_workers: .* which is 4; got 4": {"ray": {"cpu_workers": 4, "gpus_per_worker": 1}},
     "ray.cpu_workers: cannot be used when the number of workers may change": {
