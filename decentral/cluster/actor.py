@@ -47,6 +47,7 @@ class Place(NamedTuple):
         threads: The number of torch threads of this process.
         allows_nccl: Whether the worker's processes may communicate through NCCL.
         has_nccl_peers: Whether the worker communicates with other workers through NCCL.
+        shares_gpus: Whether the process sees the other GPUs of its node if it uses NCCL.
     """
 
     incarnation: str
@@ -55,6 +56,7 @@ class Place(NamedTuple):
     threads: int
     allows_nccl: bool = True
     has_nccl_peers: bool = False
+    shares_gpus: bool = True
 
     @property
     def name(self) -> str:
@@ -87,7 +89,7 @@ class ProcessActor:
         self._watched = connect_to_watcher((store[0], watcher), place.incarnation)
         self.device = "cuda" if ray.get_gpu_ids() else "cpu"
         self.has_nccl_group = self.device == "cuda" and place.allows_nccl and place.processes > 1
-        if self.has_nccl_group or place.has_nccl_peers:
+        if place.shares_gpus and (self.has_nccl_group or place.has_nccl_peers):
             show_gpus_of_node()
         self.state: Any = None
         self._channel: ControlChannel | None = None

@@ -49,6 +49,7 @@ class Needs:
         variables: The names of the environment variables that workers get from the driver.
         allows_nccl: Whether the processes of a worker may communicate through NCCL.
         has_nccl_peers: Whether workers communicate with each other through NCCL.
+        shares_gpus: Whether a process that uses NCCL also sees the other GPUs of its node.
     """
 
     workers: int
@@ -62,6 +63,7 @@ class Needs:
     variables: Sequence[str] = ()
     allows_nccl: bool = True
     has_nccl_peers: bool = False
+    shares_gpus: bool = True
 
 
 class ProcessDied(Exception):
@@ -200,7 +202,8 @@ class RayProcesses:
         """
         needs = self._needs
         threads = max(1, int(needs.cpus))
-        place = Place(incarnation, *local_rank, threads, needs.allows_nccl, needs.has_nccl_peers)
+        nccl = needs.allows_nccl, needs.has_nccl_peers, needs.shares_gpus
+        place = Place(incarnation, *local_rank, threads, *nccl)
         return (
             ray.remote(ProcessActor)
             .options(  # pyright: ignore

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 import ray
@@ -45,8 +46,10 @@ class Driver:
                 handle.is_last = True
                 handle.call(train, shipped)
 
+            # A user's loop may select the GPU `rank % device_count()`, so it sees only its own.
+            needs = replace(needs_of(config), shares_gpus=False)
             self._worker_group = WorkerGroup(
-                needs_of(config), expected, begin, notify, lambda: remedy, stays_connected
+                needs, expected, begin, notify, lambda: remedy, stays_connected
             )
             stack.callback(self._worker_group.close)
             self._stack = stack.pop_all()

@@ -136,6 +136,16 @@ def test_only_processes_that_use_nccl_see_the_other_gpus(tmp_path, changes, expe
     assert numbers_of_visible_gpus(tmp_path) == expected
 
 
+def visible_gpus(worker):
+    return os.environ["CUDA_VISIBLE_DEVICES"].split(",")
+
+
+@pytest.mark.nightly
+def test_a_launched_process_sees_only_its_own_gpu():
+    (visible,) = decentral.launch(visible_gpus, workers=1, gpus_per_worker=2)
+    assert len(visible) == 1
+
+
 @pytest.mark.parametrize("changes", [{}, OVER_NCCL], ids=["workers", "machines"])
 @pytest.mark.nightly_except("workers")
 def test_a_replacement_joins_over_nccl_and_sees_all_gpus(tmp_path, changes):
