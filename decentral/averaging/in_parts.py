@@ -70,9 +70,9 @@ class _Parts:
         return message if place.start else marked_(message, is_unsound(self._x), NOT_FINITE)
 
     def join(self, messages: Sequence[Tensor]) -> Tensor:
-        """Return the whole message that the parts' `messages` form. It decodes in fewer calls.
+        """Combine the `messages` of all parts into one message, which is faster to decode.
 
-        A whole message has the records of one codec after another, and is not cut into pieces.
+        The result has its records grouped by codec, and is not cut into pieces.
         """
         records = defaultdict(list)
         for chunks, message in zip(self._chunks[::-1], messages[::-1], strict=True):
@@ -84,7 +84,7 @@ class _Parts:
 
 
 class GossipInParts:
-    """`QuantizedGossip`. Call `send` with each of `ranges` in order, and then `finish`."""
+    """Runs `QuantizedGossip` in parts. Call `send` with each of `ranges`, and then `finish`."""
 
     def __init__(self, bits: Bits, models: Models, ranges: Sequence[slice], comm: PeerComm):
         self._average, self._models = QuantizedGossip(bits), models
@@ -107,7 +107,11 @@ class GossipInParts:
         self._send(self._places[place.start])
 
     def finish(self) -> bool:
-        """Wait for all parts, and update the model unless an exchange has failed. Return True."""
+        """Wait for all parts, and update the model unless an exchange has failed.
+
+        Returns:
+            Always True. Unlike a mean, gossip never has to be repeated with whole messages.
+        """
         received = self._wait()
         if self._models.comm.failure is None:
             self._average.apply(self._models, self._message, received)
@@ -129,7 +133,7 @@ class MeanInParts:
     def send(self, place: slice) -> None:
         """Start the first stage for the range `place`, and the second stage for the previous one.
 
-        So the link has a part to send while this worker waits for the previous part.
+        This order keeps the link busy while the worker waits for the previous part.
         """
         encoding, step = self._parts.encodings[place.start], self._models.step
         reduce = partial(encoding.reduce, mean=ordered_mean)

@@ -29,10 +29,13 @@ class EarlySending(NamedTuple):
     is_quantized: bool = False
 
     def in_two_stages(self, latency: np.ndarray) -> list[tuple[np.ndarray, float]]:
-        """Return `buckets` for all of a quantized mean except its last bucket's second stage.
+        """Return the schedule of a quantized mean, in the format of `buckets`.
 
-        After it has sent a bucket, a worker waits for the first stage of the previous bucket, and
-        sends its second stage. `latency` is that of a message, as a share of each worker's step.
+        After scattering a bucket, a worker waits for the scatter of the previous bucket, and starts
+        its all-gather. The schedule includes all these messages except the final all-gather.
+
+        Args:
+            latency: The latency of a message, as a fraction of each worker's step time, [n].
         """
         lefts, rests = zip(*self.buckets, strict=True)
         delayed = [np.full_like(latency, lefts[0])]

@@ -93,7 +93,7 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
     process.connect()
     keep_freed_memory()
     if not gc.get_freeze_count():
-        gc.freeze()  # a collection of the imported modules would stall all workers for 0.15 s
+        gc.freeze()  # scanning the imported modules takes 0.15 s, and would stall all workers
     experiment, other_weights = process.state = build_again(parts.unpickle())
     if process.has_nccl_group:
         try:  # NCCL starts at its first collective, whose error would be blamed on the task

@@ -217,7 +217,11 @@ class PeerComm(Comm):
     def _start_messages_in_parts(
         self, x: Tensor, step: int, parts: Sequence[slice]
     ) -> tuple[SendPart, float, list[float], Receive]:
-        """Prepare `_start_messages`. Return a function that sends a part, and then its results."""
+        """Prepare to exchange `x` with the neighbours of `step`, one part at a time.
+
+        Returns:
+            A function that sends one of `parts`, followed by the values of `_start_messages`.
+        """
         transport = self.transport
         self_weight, sources, targets = self._neighbours_in(self._mixing.matrix(step))
         received = {peer: transport.buffer(x.shape, x.dtype) for peer in sources}

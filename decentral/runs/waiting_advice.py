@@ -38,7 +38,7 @@ class WaitingAdvice:
         self._steps = 0
         self._total_s = self._waiting_s = self._network_s = 0.0
         self._busy_s: dict[int, float] = {}
-        self._first_bytes = self._bytes = 0  # sent by all workers, until the warm-up's end and now
+        self._first_bytes = self._bytes = 0  # total traffic after the warm-up, and now
 
     def observe(self, steps: int, report: Report, machines: Mapping[int, str]) -> str | None:
         """Count a report, and return the advice if it is due.
@@ -88,7 +88,7 @@ class WaitingAdvice:
     def _hides_gradients(self, workers: int) -> bool:
         """Estimate whether the run would hardly wait if it averaged quantized gradients instead.
 
-        The speed of the links follows from the bytes that the run has sent, and from its waits.
+        The bandwidth is estimated from the run's traffic and waiting time. Latency is ignored.
         """
         experiment, sent = self._experiment, self._bytes - self._first_bytes
         config, algorithm = experiment.config, experiment.algorithm
@@ -96,14 +96,12 @@ class WaitingAdvice:
         if other is None or sent <= 0 or not algorithm.rule.plain_average:
             return False
         busy_s = self._total_s - self._waiting_s
-
-        def hidden_s(config: Config) -> float:
-            is_late = why_not_early(config, choose_algorithm(config))
-            return 0.0 if is_late else backward_share(config) * busy_s
-
-        sending_s = self._network_s + (busy_s if algorithm.overlap else hidden_s(config))
+        backward_s = backward_share(config) * busy_s
+        hidden_s = 0.0 if why_not_early(config, algorithm) else backward_s
+        sending_s = self._network_s + (busy_s if algorithm.overlap else hidden_s)
         gradients = self._steps * all_reduce_bytes(experiment.parameters * BITS // 8, workers)
-        return sending_s * gradients / sent - hidden_s(other) < MAX_WAITING_SHARE * busy_s
+        available_s = 0.0 if why_not_early(other, choose_algorithm(other)) else backward_s
+        return sending_s * gradients / sent - available_s < MAX_WAITING_SHARE * busy_s
 
 
 class LoadingAdvice:
@@ -139,8 +137,8 @@ def _remedies(
 ) -> dict[str, dict[str, Any]]:
     """Return the keys that shorten waits and that the run lacks, by purpose, best first.
 
-    If the backward pass `hides_gradients` that are quantized, their average costs neither time nor
-    loss. Then `overlap` is not worth its loss.
+    `hides_gradients` says whether quantized gradients could be sent within the backward pass. They
+    are then suggested instead of `overlap`, which costs more accuracy.
     """
     config, algorithm, ray = experiment.config, experiment.algorithm, experiment.config.ray
     remedies: dict[str, dict[str, Any]] = {}

@@ -10,7 +10,7 @@ Job = Callable[[], None]
 
 
 class Background:
-    """One thread, which runs functions in the order in which they are started.
+    """A background thread that runs jobs in the order of submission.
 
     All steps use the same thread, because each new thread would keep its own freed memory.
     """
@@ -22,8 +22,11 @@ class Background:
     def running(self, waits: Stopwatch) -> Iterator[Callable[[Job], Job]]:
         """Yield a function that starts a job, and returns a function that waits for that job.
 
-        No job outlives the context. Within it, `waits` measures only how long the caller waits for
-        jobs. Their own waits delay nobody, because the caller computes meanwhile.
+        On exit, pending jobs are cancelled and the running job is awaited.
+
+        Args:
+            waits: The stopwatch of the worker's waiting time. Within the context, it counts only
+                the time for which the caller is blocked, not the waits inside the jobs.
         """
         earlier_s, caller_waits = waits.take(), Stopwatch()
         started: list[futures.Future[None]] = []

@@ -135,8 +135,11 @@ class ModuleGradient:
         """Call `on_range` with each of `ranges` once it is final in `value` and in `parameters`.
 
         That happens during the last backward pass of a call, and `on_range` may modify the range.
-        A GPU continues its queued work while `on_range` waits for other workers. On a CPU with one
-        thread, `on_range` runs in a second thread if `waits`, the stopwatch of its waits, is given.
+
+        Args:
+            on_range: The callback. It may wait for other workers.
+            waits: The stopwatch that measures those waits. If it is given, a single-threaded CPU
+                worker runs `on_range` in a background thread, so that the pass continues.
         """
         self._on_range, self._waits = on_range, waits
         try:
@@ -260,7 +263,7 @@ class ModuleGradient:
             overlaps: Whether to wait only after the next bucket's backward pass.
         """
         background = contextlib.nullcontext()
-        # With more threads, the OpenMP teams of both callers would wait for each other by spinning.
+        # With more threads, two OpenMP thread pools would compete for the cores by spinning.
         has_one_thread = self.value.is_cpu and torch.get_num_threads() == 1
         if self._waits is not None and has_one_thread and self._buckets.releases_early:
             background = self._background.running(self._waits)
@@ -272,7 +275,7 @@ class ModuleGradient:
             self._release(bucket)
 
         def finish(keep: int) -> None:
-            # A release may wait for other workers, which is not computing.
+            # A release may wait for other workers, which must not count as compute time.
             with self.stopwatch.paused() if self._on_range else contextlib.nullcontext():
                 while len(in_flight) > keep:
                     in_flight.popleft()()
