@@ -333,6 +333,7 @@ def _execute(
             config, notify, out, None if resumed is None else resumed.checkpoint.step, auto_resume
         )
     output.writer.warnings = warnings
+    output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
     with (
         closing(output),
         forked_generators(config.sim.device),

@@ -75,6 +75,11 @@ def is_before_0_6(stored_format: int) -> bool:
     return stored_format < 7
 
 
+def is_before_0_7(stored_format: int) -> bool:
+    """Return whether release 0.6 or an earlier one wrote checkpoints of this format."""
+    return stored_format < 8
+
+
 def is_same_object_name(stored: str, given: str) -> bool:
     """Compare the names of two objects, without the attributes that have changed since 0.5."""
     changed = r" (accuracy=top1|(remembers|of_place|common)=\([^)]*\)?|keeps=\S*\.\.\.[^)]*\))"
@@ -112,7 +117,7 @@ def kept_consensus(experiment: Any, stored_format: int) -> dict[str, bool]:
         stored_format: The format number of the checkpoint.
     """
     algorithm = experiment.algorithm
-    was_exact = stored_format < 8 and algorithm.bits is None and not algorithm.overlap
+    was_exact = is_before_0_7(stored_format) and algorithm.bits is None and not algorithm.overlap
     changes = experiment.config.record.exact_consensus is None and experiment.estimates_consensus
     return {"record.exact_consensus": True} if was_exact and changes else {}
 

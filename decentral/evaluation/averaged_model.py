@@ -18,9 +18,11 @@ from decentral.experiment import Experiment
 from decentral.network.checksums import is_equal
 from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Task, fetch
-from decentral.tasks.generators import seed_generators
+from decentral.tasks.generators import forked_generators, seed_generators
+from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.flat_model import FlatModel
+from decentral.training.module_copies import copy_module
 from decentral.training.synchronous import SynchronousReplica
 from decentral.training.weighting import start_weighted_mean
 
@@ -92,6 +94,16 @@ def averaged_metrics(
     scorings = scorings_of(experiment).items()
     scores = {prefix: [each.run(model, x, buffers, each.batches)] for prefix, each in scorings}
     return columns_of(experiment.task, scores)
+
+
+def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> dict[str, float]:
+    """Evaluate a copy of a trained `module` in this process, on the held-out set `prefix`."""
+    config, task = experiment.config, experiment.task
+    device = config.sim.device if config.engine == "sim" else "cpu"
+    model = FlatModel(copy_module(module), experiment.dtype, device, config.gradient.autocast)
+    scoring = Scoring(task, plan_of(experiment), *experiment.held_out[prefix])
+    with forked_generators(device), restoring(loss=task.loss):
+        return scoring.of_model(model, model.x, model.b)
 
 
 def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: Tensor) -> Tensor:

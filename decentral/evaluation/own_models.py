@@ -49,13 +49,15 @@ def own_metrics(
     return metrics
 
 
-def columns(metrics: Mapping[str, Sequence[float]], directions: Directions) -> dict[str, float]:
+def columns(
+    metrics: Mapping[str, Sequence[float]], directions: Directions, with_losses: bool = False
+) -> dict[str, float]:
     """Summarize each per-worker metric as its mean, `NAME_workers`, and its worst, `NAME_worst`.
 
-    Losses are included only if there are no other metrics.
+    Losses are included if `with_losses` is set, or if there are no other metrics.
     """
     names = [name for name in metrics if name != "workers"]
-    names = [name for name in names if not name.endswith(LOSSES)] or names
+    names = [name for name in names if with_losses or not name.endswith(LOSSES)] or names
     result = {}
     for name in names:
         values = metrics[name]

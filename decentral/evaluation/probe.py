@@ -46,7 +46,7 @@ from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbe
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
 from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
-from decentral.tasks.weights import Alignment, Compared, WeightedMeans, find_alignment
+from decentral.tasks.weights import Alignment, Compared, WeightedMeans, find_alignment, loss_factors
 from decentral.training.flat_model import FlatModel
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
@@ -122,11 +122,14 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         )
     plan = trial.plan(size)
     check_distinct(plan.names)
+    of_batches = []
     if not (config.record.batch_size or experiment.is_large or is_in_batch):
         larger = _batch_size(size, largest.nbytes // len(samples), data)
         try:
             with _blaming(f"{config.task.name} fails on {larger} samples of its evaluation"):
-                if not _depends_on_batch(experiment, plan, model, min(larger, 2 * size)):
+                if _depends_on_batch(experiment, plan, model, min(larger, 2 * size)):
+                    of_batches = _batch_warnings(experiment, size, larger, count)
+                else:
                     try_batch(experiment, replace(plan, batch_size=larger), model)
                     plan = replace(plan, batch_size=larger, limits_memory=False)
         except UserError as error:  # keep the training batch, unless a sample is unreadable
@@ -144,7 +147,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             " layers such as dropout and norms"
         )
     messages += augmentation_warnings(task, data, samples) if count else ()
-    messages += [*trial.warnings(), *validation_warnings(experiment)]
+    messages += [*trial.warnings(), *validation_warnings(experiment), *of_batches]
     plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
     return replace(plan, warnings=tuple(messages))
 
@@ -163,6 +166,19 @@ def _depends_on_batch(
 
     rounding = max(1e-4, 2 * torch.finfo(model.base_dtype or model.dtype).eps)
     return not math.isclose(loss(plan.batch_size), loss(other), rel_tol=rounding)
+
+
+def _batch_warnings(experiment: Experiment, size: int, larger: int, count: int) -> list[str]:
+    """Return a warning that the loss is evaluated in batches of `size` instead of `larger`."""
+    samples = max(count, len(experiment.train_samples))  # of the largest evaluated set
+    if (larger := min(larger, samples)) == min(size, samples):
+        return []
+    return [
+        f"the loss depends on its batch or on random numbers, so it is evaluated as a mean over"
+        f" batches of {size} samples, as in training; confirm that with record.batch_size={size}."
+        f" For a loss such as RMSE, which should see as many samples as possible at once, set"
+        f" record.batch_size={larger}"
+    ]
 
 
 def _batch_size(training: int, sample_bytes: int, data: Data) -> int:
@@ -208,6 +224,8 @@ class _Trial:
         self._compared: list[Compared] = []
         self._alignment: Alignment | None = None
         self._is_sequence = False  # whether the output has scores for each of a sample's targets
+        self._head = 0
+        self._scores_positions = False
         self._warnings: list[str] = []
 
     def plan(self, batch_size: int) -> EvaluationPlan:
@@ -224,6 +242,8 @@ class _Trial:
             on_cpu=tuple(self._on_cpu),
             entries=self._entries,
             alignment=self._alignment,
+            head=self._head,
+            scores_positions=self._scores_positions,
         )
 
     def warnings(self) -> Iterator[str]:
@@ -236,7 +256,8 @@ class _Trial:
                 seen = [c.target for c in self._compared if c.target.shape == self._target.shape]
                 is_unclear = bool(seen) and not any(t.equal(self._target.to(t)) for t in seen)
             elif metric is top1:
-                is_unclear = alignment is None and len(self._compared) != 1
+                is_unclear = alignment is None and len(self._compared) != 1 and not self._has_heads
+                yield from self._accuracy_warnings()
             else:
                 is_unclear = alignment is None and self._is_sequence and gets_aligned(metric)
                 if alignment is not None and alignment.shift and not gets_aligned(metric):
@@ -249,6 +270,40 @@ class _Trial:
                     f"the metric {name} gets the unchanged targets, but the loss may shift or"
                     " change them; if so, pass your own function for that metric"
                 )
+
+    def _accuracy_warnings(self) -> Iterator[str]:
+        """Yield a warning if the default accuracy leaves out some of the scores or positions."""
+        calls = self._compared
+        if self._has_heads:
+            yield (
+                f"the loss has {len(calls)} cross entropies, and the accuracy uses the scores of"
+                f" number {len(calls) - self._head}, the last with the largest weight; for other"
+                " scores, pass your own `accuracy` to the Task"
+            )
+        is_partial = len(calls) == 1 and calls[0].target.numel() < self._target.numel()
+        if is_partial and self._is_sequence and self._alignment is None:
+            yield (
+                "the accuracy counts only the positions that the loss's cross entropy gets; to"
+                " count all positions, pass your own `accuracy` to the Task"
+            )
+
+    @property
+    def _has_heads(self) -> bool:
+        """Whether the default accuracy must choose among several cross entropies."""
+        is_open = self._alignment is None and not isinstance(self._output, Tensor)
+        target = target_of(self._task.unpacked(self.batch))
+        has_positions = isinstance(target, Tensor) and target.ndim > 1
+        return is_open and has_positions and len(self._compared) > 1
+
+    def _main_head(self) -> int:
+        """Return the plan's `head`: the last cross entropy with the largest weight in the loss."""
+        arguments = self._module, self.batch, ["loss"], None, self._loss_trains
+        try:
+            factors = loss_factors(lambda: self._task.evaluate(*arguments)[0, 0])[::-1]
+        except Exception:  # the loss has no gradient in evaluation mode
+            return 0
+        largest = max(factors)
+        return next((i for i, f in enumerate(factors) if math.isclose(f, largest, rel_tol=1e-3)), 0)
 
     def attempt(self, function: Callable[[], Any]) -> Any:
         """Call `function` without autograd, or with autograd if it fails without."""
@@ -272,10 +327,8 @@ class _Trial:
                 raise error from None
 
     def _evaluate(self, names: list[str]) -> None:
-        arguments = self._module, self.batch, names
-        self.attempt(
-            lambda: self._task.evaluate(*arguments, None, self._loss_trains, self._alignment)
-        )
+        arguments = self._module, self.batch, names, None, self._loss_trains, self._alignment
+        self.attempt(lambda: self._task.evaluate(*arguments, head=self._head))
 
     def _observe_output(self, samples: int) -> None:
         """Keep the model's output, and find out which targets the loss compares it with."""
@@ -342,10 +395,12 @@ class _Trial:
         if self._output is None and name not in task.take_model:
             self._observe_output(samples)
         if name == "accuracy" and metric is top1:
+            self._head = self._main_head() if self._has_heads else 0
             try:
                 self._evaluate(["loss", name])
             except NoAccuracy:
                 return
+            self._scores_positions = self._target.ndim > 1
         elif name in task.take_model:
             self._checked(
                 name, self.attempt(lambda: task.compute(self._module, self.batch, [name])[0])

@@ -60,6 +60,9 @@ class EvaluationPlan:
         on_cpu: The metric functions that fail on the worker's GPU, such as scikit-learn's.
         entries: For each metric that returns a dict, the names of its recorded entries.
         alignment: How the loss pairs a sequence's scores with its targets, if that is known.
+        head: Which of the loss's cross entropies gives the default accuracy, counted from the
+            last. It applies to several targets per sample, if there is no `alignment`.
+        scores_positions: Whether the default accuracy counts several targets per sample.
         warnings: Messages about results that may not be what the user expects.
     """
 
@@ -75,6 +78,8 @@ class EvaluationPlan:
     on_cpu: tuple[str, ...] = ()
     entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
     alignment: Alignment | None = None
+    head: int = 0
+    scores_positions: bool = False
     warnings: tuple[str, ...] = ()
 
     def expanded(self, metrics: Iterable[str]) -> list[str]:
@@ -176,6 +181,7 @@ class Scoring:
             loss_trains=self._plan.loss_trains,
             alignment=self._plan.alignment,
             entries=self._plan.entries,
+            head=self._plan.head,
         )
         names, averaged = map(self._plan.expanded, (self.names, self._averaged))
         size, is_shared = self._plan.batch_size, samples.dim() == 1

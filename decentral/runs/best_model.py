@@ -16,7 +16,8 @@ import torch
 from torch import nn
 
 from decentral.config.options import allowed
-from decentral.errors import UserError
+from decentral.errors import UserError, first_line
+from decentral.evaluation.averaged_model import evaluate_module
 from decentral.evaluation.directions import directions_of
 from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
@@ -26,6 +27,7 @@ from decentral.runs.model_files import modules_by_file, read_state
 
 KEY = "record.metric_for_best_model"
 INFO, PREFIX = "best.json", "best_"
+ROUNDING = 1e-5  # the relative difference between the values of two devices or batch sizes
 
 
 class Criterion(NamedTuple):
@@ -59,12 +61,17 @@ class BestModel:
 
     Attributes:
         module: The model, or None.
-        info: Its `metric`, `greater_is_better`, `step` and `value`, or None.
+        info: Its `metric`, `greater_is_better`, `step`, `value` and the evaluation's `batch_size`,
+            or None. Releases up to 0.7.0 stored no `batch_size`.
+        is_comparable: Whether a stored value without a `batch_size` is known to be measured as
+            this run measures.
     """
 
     def __init__(self, directory: Path | None, notify: Callable[[str], None]):
         self.module: nn.Module | None = None
         self.info: dict[str, Any] | None = None
+        self.is_comparable = False
+        self._batch_size = 0
         self._directory = directory
         self._notify = notify
         self._criterion: Criterion | None = None
@@ -76,7 +83,10 @@ class BestModel:
         It may be from after `step`, if the run was killed between two checkpoints.
         """
         self._criterion, directory = criterion_of(experiment), self._directory
-        if self._criterion is None or directory is None:
+        if self._criterion is None:
+            return
+        self._batch_size = plan_of(experiment).batch_size
+        if directory is None:
             return
         if step == 0:
             (directory / INFO).unlink(missing_ok=True)
@@ -84,6 +94,52 @@ class BestModel:
             self._notify(f"the best model is chosen among the evaluations from step {step} on")
         else:
             self._load(experiment, directory)
+
+    def update_value(self, experiment: Experiment) -> None:
+        """Evaluate the loaded model again, unless its value was measured as this run measures.
+
+        Raises:
+            UserError: If the batch size has changed, and the evaluation fails.
+        """
+        info, size, directory = self.info, self._batch_size, self._directory
+        if info is None or self.module is None or directory is None:
+            return
+        if info.get("batch_size") == size:
+            return
+        if "batch_size" in info or not self.is_comparable:
+            info["value"] = self._evaluate(experiment, self.module, info, directory)
+        info["batch_size"] = size
+        with suppress(OSError):  # the next resume repeats this
+            run_directory.write_atomically(directory / INFO, json.dumps(info).encode())
+
+    def _evaluate(
+        self, experiment: Experiment, module: nn.Module, info: dict[str, Any], directory: Path
+    ) -> float:
+        """Return the value of `module` in this run's evaluation, and warn if `info` has another."""
+        size, before = self._batch_size, info.get("batch_size")
+        subject = f"the best model, of step {info['step']},"
+        self._notify(f"evaluating {subject} again, in batches of {size} samples")
+        prefix, _, name = info["metric"].partition("_")
+        try:
+            value = evaluate_module(experiment, module, prefix)[name]
+            if not math.isfinite(value):
+                raise ValueError(f"its {info['metric']} is {value}")
+        except Exception as error:  # the user's code may need a worker's GPU
+            problem = f"{subject} cannot be evaluated again ({first_line(error)})"
+            remedy = _remedy(directory)
+            if before is not None:
+                message = f"must stay {before}, because {problem}; {remedy}"
+                raise UserError(message, "record.batch_size") from error
+            self._notify(f"warning: {problem}, so it keeps an earlier release's value; {remedy}")
+            return info["value"]
+        if math.isclose(value, info["value"], rel_tol=ROUNDING):
+            return info["value"]
+        self._notify(
+            f"warning: {subject} now has the {info['metric']} {value:.6g} instead of"
+            f" {info['value']:.6g}, because record.batch_size or the release has changed. Later"
+            " evaluations are compared with the new value, and earlier records keep theirs"
+        )
+        return value
 
     def consider(self, record: Record, average_model: Callable[[], nn.Module]) -> None:
         """Keep the averaged model if `record` has the best evaluation so far."""
@@ -94,7 +150,7 @@ class BestModel:
         if math.isfinite(value) and (self.info is None or sign * value > sign * self.info["value"]):
             self.module = average_model()
             self.info = {"metric": criterion.metric, "greater_is_better": sign > 0}
-            self.info |= {"step": record["step"], "value": value}
+            self.info |= {"step": record["step"], "value": value, "batch_size": self._batch_size}
             self._is_saved = False
         if not self._is_saved and self._directory is not None:
             try:
@@ -120,7 +176,7 @@ class BestModel:
         self._is_saved = True
 
     def _load(self, experiment: Experiment, directory: Path) -> None:
-        remedy = f"to choose among the later evaluations only, delete {directory / INFO}"
+        remedy = _remedy(directory)
         try:
             with run_directory.open_file(directory / INFO) as file:
                 info = json.loads(file.read())
@@ -135,6 +191,10 @@ class BestModel:
         if stored != self._criterion:
             extreme = "highest" if stored.greater_is_better else "lowest"
             raise UserError(f"the run has kept the {extreme} {stored.metric}; {remedy}", KEY)
+
+
+def _remedy(directory: Path) -> str:
+    return f"to choose among the later evaluations only, delete {directory / INFO}"
 
 
 def _rename_committed(directory: Path, step: int) -> None:

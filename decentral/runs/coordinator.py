@@ -25,6 +25,7 @@ from decentral.errors import RunError, WorkerError
 from decentral.evaluation import own_models
 from decentral.evaluation.directions import directions_of
 from decentral.evaluation.optimality import optimality_of
+from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
 from decentral.network.wall_clock import REAL_TIME
 from decentral.records.run_directory import CONSENSUS, OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
@@ -336,7 +337,8 @@ class Coordinator:
         self.evaluation_error = None
         last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
         per_worker |= self._before_average.metrics_for(per_worker) | per_worker
-        of_workers = own_models.columns(per_worker, directions_of(self._experiment))
+        with_losses = plan_of(self._experiment).scores_positions
+        of_workers = own_models.columns(per_worker, directions_of(self._experiment), with_losses)
         # `columns` comes last too, so that a user-defined metric wins if names collide.
         record.update(columns | of_workers | columns)
         record.update({name: value for name, value in last.items() if name not in record})

@@ -44,6 +44,7 @@ class Output:
     def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
         """Prepare the output before the first step. A resumed run loads its checkpoint here."""
         self.best.start(experiment, coordinator.step)
+        self.best.update_value(experiment)
 
     def add_initial(self, coordinator: Coordinator) -> None:
         """Create and store the record of step 0. Without a run directory, do nothing."""

@@ -61,6 +61,12 @@ class Resumed(NamedTuple):
         self._announce_schedule(experiment, notify)
         return experiment
 
+    @property
+    def keeps_evaluation(self) -> bool:
+        """Whether the run evaluates as it did before the checkpoint. 0.7.0 changed the rules."""
+        is_same = self.before.record.batch_size == self.config.record.batch_size
+        return is_same and not data.is_before_0_7(self.checkpoint.format)
+
     def finished_summary(self) -> dict[str, Any] | None:
         """Return the run's summary if it has finished, and the config asks for no further steps."""
         summary, config = run_directory.read_summary(self.directory), self.config

@@ -7,7 +7,7 @@ batch are the earlier forms tried.
 import logging
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypeAlias, TypeVar
 
 import torch
 
@@ -18,6 +18,7 @@ from decentral.tasks.nests import is_flat, is_numeric, nodes
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
+Convert: TypeAlias = Callable[[Any], Any]
 
 
 def find_form(
@@ -27,6 +28,35 @@ def find_form(
 
     `names` are the parameters of the model. If no form works, raise the first error.
     """
+
+    def use(convert: Convert | None) -> None:
+        collator.convert = convert
+
+    return _try_forms("The task", use, batch, names, attempt)
+
+
+def find_metric_form(
+    collator: Collator, metric: str, batch: Any, names: Collection[str], attempt: Callable[[], T]
+) -> T:
+    """Do the same as `find_form` for the entry `metric` of `collator.convert_for_metric`."""
+
+    def use(convert: Convert | None) -> None:
+        if convert is None:
+            del collator.convert_for_metric[metric]
+        else:
+            collator.convert_for_metric[metric] = convert
+
+    return _try_forms(f"The metric {metric}", use, batch, names, attempt)
+
+
+def _try_forms(
+    subject: str,
+    use: Callable[[Convert | None], None],
+    batch: Any,
+    names: Collection[str],
+    attempt: Callable[[], T],
+) -> T:
+    """Call `use` with each form until `attempt` succeeds, and with None after each failure."""
     forms = {
         "": _unchanged,
         "sorted keys": _sorted,
@@ -39,18 +69,18 @@ def find_form(
         tried.append(layout)
         if errors:
             set_generator_states(states)
-        collator.convert = convert
+        use(convert)
         try:
             result = attempt()
         except Exception as error:
-            collator.convert = None
+            use(None)
             errors.append(error)
             if isinstance(error, torch.cuda.OutOfMemoryError):
                 break
         else:
             if errors:
-                message = "The task fails on its batch (%s), so batches have %s, as in version 0.5."
-                log.warning(message, first_line(errors[0]), description)
+                message = "%s fails on its batch (%s), so its batches have %s, as in version 0.5."
+                log.warning(message, subject, first_line(errors[0]), description)
             return result
     raise errors[0]
 

@@ -33,7 +33,7 @@ from decentral.tasks.data import (
     tensors_of,
     with_collator,
 )
-from decentral.tasks.earlier_batches import find_form
+from decentral.tasks.earlier_batches import find_form, find_metric_form
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.metrics import entries_of, named_metrics
 from decentral.tasks.nests import is_flat, map_leaves
@@ -295,14 +295,30 @@ class Task:
             else:
                 metric = model.loss if isinstance(model, WithLoss) else self.loss
             if name in self.take_model:
-                given = for_loss(self.unpacked(batch), self._signature)
-                values.append(metric(model_and_loss(model)[0], given))
+                values.append(self._call_with_model(name, metric, model_and_loss(model)[0], batch))
                 continue
             needs_target = metric is not model_loss and name not in overrides
             target = require_target(self.unpacked(batch)) if needs_target else None
             output = self.forward(model, batch) if output is None else output
             values.append(_apply(metric, output, target))
         return values, output
+
+    def _call_with_model(
+        self, name: str, metric: Metric, model: Any, batch: Sequence[Any]
+    ) -> Tensor:
+        """Call a function of (model, batch). A metric may need another form than the loss."""
+        collator = collator_of(self.train)
+
+        def call() -> Tensor:
+            given = self.unpacked(batch)
+            if collator is not None and name in collator.convert_for_metric:
+                given = collator.convert_for_metric[name](given)
+            return metric(model, for_loss(given, self._signature))
+
+        if collator is None or name == "loss" or name in collator.convert_for_metric:
+            return call()
+        given = self.unpacked(batch)
+        return find_metric_form(collator, name, given, self._keywords(given), call)
 
     def unpacked(self, batch: Sequence[Any]) -> Any:
         """Return a batch of the engines in the user's form, as a DataLoader would give it."""
@@ -339,6 +355,7 @@ class Task:
         loss_trains: bool = False,
         alignment: Alignment | None = None,
         entries: Mapping[str, Sequence[str]] | None = None,
+        head: int = 0,
     ) -> Tensor:
         """Compute metrics on a batch, with the weights needed to average them over batches.
 
@@ -354,6 +371,8 @@ class Task:
             loss_trains: whether the loss needs the outputs of the training mode.
             alignment: how the loss pairs a sequence's scores with its targets, if that is known.
             entries: for each metric that returns a dict, the entries that replace its name.
+            head: which of the loss's cross entropies gives the default accuracy, counted from the
+                last, if the output has several parts and there is no `alignment`.
 
         Returns:
             The values in row 0 and their weights in row 1, float64 [2, names].
@@ -373,7 +392,9 @@ class Task:
             elif target.ndim > 1 and len(means.compared) == 1:
                 output, target, ignored = means.compared[0]
             elif target.ndim > 1 and not isinstance(output, Tensor):
-                raise NoAccuracy("the loss does not show which scores belong to the targets")
+                if len(means.compared) <= head:
+                    raise NoAccuracy("the loss does not show which scores belong to the targets")
+                output, target, ignored = means.compared[-1 - head]
             return top1(output, target, ignored)
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}

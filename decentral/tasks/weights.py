@@ -51,6 +51,14 @@ def find_alignment(scores: Tensor, target: Tensor, calls: Sequence[Compared]) ->
     return None
 
 
+def loss_factors(compute: Callable[[], Tensor]) -> list[float]:
+    """Return the factor of each cross entropy in the loss that `compute` returns, in call order."""
+    with torch.enable_grad(), _Terms() as terms:
+        loss = compute()
+    gradients = torch.autograd.grad(loss, terms.leaves, materialize_grads=True)
+    return [gradient.sum().item() for gradient in gradients]
+
+
 def total_weight(target: Tensor, ignore_index: int, class_weights: Tensor | None) -> Tensor:
     """Return the denominator of a cross entropy with reduction="mean", float64."""
     weights = counts = target != ignore_index
@@ -98,3 +106,18 @@ class WeightedMeans(TorchFunctionMode):
                 total = total_weight(target, self.ignore_index, options["weight"])
                 self._totals.append((result, total))
         return result
+
+
+class _Terms(WeightedMeans):
+    """Replaces the result of each cross entropy by one of `leaves`, for `loss_factors`."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.leaves: list[Tensor] = []
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        result = super().__torch_function__(func, types, args, kwargs)
+        if len(self.compared) == len(self.leaves):
+            return result
+        self.leaves.append(result.detach().requires_grad_())
+        return self.leaves[-1].clone()  # the loss may add to it in place

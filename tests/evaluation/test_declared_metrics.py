@@ -1,14 +1,17 @@
 """Metrics get the targets, the batches, the data and the direction that the user means."""
 
+import json
 import math
 
 import pytest
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy, normalize
+from torch.nn.functional import cross_entropy, mse_loss, normalize
 
 import decentral
 from decentral import Task, UserError
+from decentral.compat import data
+from decentral.runs import best_model
 from decentral.tools import report
 from decentral.tools.compare.spec import read_sweep
 
@@ -70,6 +73,136 @@ def test_metrics_compare_the_tokens_that_the_loss_compares(loss):
 def test_an_accuracy_that_the_loss_does_not_confirm_has_a_warning(tokens, loss):
     (warning,) = run(Task(nn.Embedding(7, 7), loss, *[(tokens, tokens)] * 2)).summary["warnings"]
     assert "accuracy gets the unchanged targets" in warning
+
+
+IMAGES = X.view(20, 3, 5)
+PIXELS = IMAGES.argmax(1)
+
+
+def test_an_accuracy_of_positions_does_not_replace_the_losses_of_workers():
+    result = run(Task(nn.Conv1d(3, 3, 1), cross_entropy, *[(IMAGES, PIXELS)] * 2))
+    final, losses = result.summary["final"], result.workers.eval_loss
+    assert final["eval_loss_workers"] == pytest.approx(losses.mean())
+    assert final["eval_loss_worst"] == pytest.approx(losses.max())
+    assert "eval_accuracy_workers" in final
+
+
+class Heads(nn.Conv1d):
+    def forward(self, x):
+        return {"aux": -x, "out": super().forward(x)}
+
+
+@pytest.mark.parametrize(
+    "weights", [{"aux": 0.4, "out": 1}, {"out": 1, "aux": 0.4}, {"aux": 1, "out": 1}]
+)
+def test_the_accuracy_of_several_heads_is_that_of_the_last_with_the_largest_weight(weights):
+    def loss(output, target):
+        return sum(w * cross_entropy(output[head], target) for head, w in weights.items())
+
+    result = run(Task(Heads(3, 3, 1), loss, *[(IMAGES, PIXELS)] * 2))
+    expected = (result.model(IMAGES)["out"].argmax(1) == PIXELS).float().mean().item()
+    assert result.summary["final"]["eval_accuracy"] == pytest.approx(expected)
+    (warning,) = result.summary["warnings"]
+    assert f"scores of number {[*weights].index('out') + 1}," in warning
+
+
+def test_an_accuracy_of_only_some_positions_has_a_warning():
+    task = Task(
+        nn.Embedding(7, 7), lambda out, y: cross_entropy(out[:, -1], y[:, -1]), *[(TOKENS,) * 2] * 2
+    )
+    (warning,) = run(task).summary["warnings"]
+    assert "counts only the positions" in warning
+
+
+def test_a_metric_may_expect_sorted_keys_although_the_loss_does_not(caplog):
+    def by_sorted_order(model, batch):
+        features, label = batch.values()
+        return cross_entropy(model(features), label)
+
+    def by_given_order(model, batch):
+        label, features = batch.values()
+        return cross_entropy(model(features), label)
+
+    rows = [{"label": y, "features": x} for x, y in zip(X, Y, strict=True)]
+    metrics = {"sorted_loss": by_sorted_order, "given_loss": by_given_order}
+    final = run(Task(nn.Linear(5, 3), by_given_order, rows, rows, metrics=metrics)).summary["final"]
+    assert final["eval_sorted_loss"] == final["eval_given_loss"] == final["eval_loss"]
+    assert caplog.text.count("The metric sorted_loss fails on its batch") == 1
+
+
+def rmse(output, target):
+    return mse_loss(output, target).sqrt()
+
+
+def test_a_loss_that_is_no_mean_names_the_batch_size_that_makes_it_exact():
+    task = Task(nn.Linear(5, 5), rmse, *[(X, X.flip(1) ** 3)] * 2)
+    (warning,) = run(task).summary["warnings"]
+    assert "batches of 6 samples" in warning
+    assert warning.endswith("set record.batch_size=60")
+    result = run(task, record={"batch_size": 60})
+    exact = rmse(result.model(X), X.flip(1) ** 3).item()
+    assert result.summary["final"]["eval_loss"] == pytest.approx(exact)
+    assert "warnings" not in result.summary
+
+
+def in_batch(model, batch):
+    left, right = batch
+    return contrastive(model(left) @ right.T, None)
+
+
+def pairs(workers, seed):
+    """Training makes the test loss worse, and smaller batches make it smaller."""
+    model = nn.Linear(5, 5, bias=False)
+    nn.init.zeros_(model.weight)
+    return Task(model, in_batch, (X, X), (X, -X))
+
+
+def stopped_pairs(directory, has_batch_size=True):
+    record = {"every": 1, "evaluate_every": 1, "metric_for_best_model": "loss", "batch_size": 60}
+    keys = {"record": record | {"early_stopping_patience": 3}, "optimizer.lr": 0.02}
+    run(pairs, out=directory, callbacks=[lambda p: p.stop() if p.step == 2 else None], **keys)
+    if not has_batch_size:  # as up to release 0.7.0
+        info = json.loads((directory / "best.json").read_text())
+        del info["batch_size"]
+        (directory / "best.json").write_text(json.dumps(info))
+
+
+@pytest.mark.parametrize("has_batch_size", [True, False])
+@pytest.mark.parametrize("size", [6, 60])
+def test_a_resumed_run_compares_values_of_one_batch_size(tmp_path, size, has_batch_size):
+    stopped_pairs(tmp_path, has_batch_size)
+    result = decentral.resume(tmp_path, **{"record.batch_size": size})
+    best, summary = result.summary["best"], result.summary
+    losses = [in_batch(result.best_model, (x, -x)) for x in X.split(size)]
+    assert (best["step"], summary["final"]["step"]) == (1, 4)
+    assert best["value"] == pytest.approx(torch.stack(losses).mean().item())
+    assert best == json.loads((tmp_path / "best.json").read_text())
+    assert ("now has the eval_loss" in str(summary.get("warnings"))) == (size == 6)
+
+
+@pytest.mark.parametrize("has_batch_size", [True, False])
+def test_a_best_model_that_cannot_be_evaluated_again_is_reported(
+    tmp_path, monkeypatch, has_batch_size
+):
+    stopped_pairs(tmp_path, has_batch_size)
+    monkeypatch.setattr(best_model, "evaluate_module", lambda *_: {"loss": math.nan})
+    keys = {"record.batch_size": 30}
+    if has_batch_size:
+        with pytest.raises(UserError, match="must stay 60"):
+            decentral.resume(tmp_path, **keys)
+    summary = decentral.resume(tmp_path, **{} if has_batch_size else keys).summary
+    assert ("cannot be evaluated again" in str(summary.get("warnings"))) != has_batch_size
+
+
+@pytest.mark.parametrize("is_before_0_7", [True, False])
+def test_an_unchanged_run_evaluates_its_best_model_again_only_if_it_is_older_than_0_7(
+    tmp_path, monkeypatch, is_before_0_7
+):
+    stopped_pairs(tmp_path, has_batch_size=False)
+    monkeypatch.setattr(data, "is_before_0_7", lambda _: is_before_0_7)
+    monkeypatch.setattr(best_model, "evaluate_module", lambda *_: {"loss": 1.0})
+    best = decentral.resume(tmp_path).summary["best"]
+    assert (best["step"], best["value"] == 1, best["batch_size"]) == (1, is_before_0_7, 60)
 
 
 class Similarities(nn.Linear):
