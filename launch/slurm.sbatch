@@ -66,11 +66,15 @@ finish() {
     trap '' TERM
     jobs -p | xargs --no-run-if-empty kill 2>/dev/null || true # some have just ended
     wait
-    srun --overlap --ntasks-per-node=1 rm -rf "$RAY_TMPDIR"
+    srun --overlap --ntasks-per-node=1 rm -rf "$RAY_TMPDIR" || true # a requeued job gets no step
 }
 
-# Other users of a node can write to the folders that Ray makes, but not enter this one.
-srun --overlap --ntasks-per-node=1 mkdir -m 700 "$RAY_TMPDIR"
+# Other users of a node can write to the folders that Ray makes, but not enter this one. It must be
+# new. Only the folder that this job has left before it was requeued is removed first.
+# shellcheck disable=SC2016
+srun --overlap --ntasks-per-node=1 bash -c '
+    if [[ ! -L $1 && -O $1 && -O $1/$2 ]]; then rm -rf "$1"; fi
+    mkdir -m 700 "$1" && touch "$1/$2"' - "${RAY_TMPDIR%/}" "job-$SLURM_JOB_ID"
 trap finish EXIT
 
 # This script runs on the first node of the job.

@@ -28,7 +28,7 @@ import yaml
 import decentral
 from decentral.config.reading import dump, load
 from decentral.config.schema import RecordConfig
-from tests.helpers import hosts
+from tests.helpers import hosts, runs
 from tests.helpers.command_line import call
 from tests.helpers.launch_steps import (
     HERE,
@@ -42,7 +42,7 @@ from tests.helpers.launch_steps import (
     shell_blocks,
     start_by_hand,
 )
-from tests.helpers.runs import assert_same_records, rows_of, summary_of
+from tests.helpers.runs import assert_same_records, crash, rows_of, summary_of
 
 NO_HOSTS = hosts.why_not()
 on_hosts = pytest.mark.skipif(NO_HOSTS is not None, reason=str(NO_HOSTS))
@@ -486,6 +486,58 @@ def test_the_slurm_script_takes_a_private_address_or_asks_for_it(
     address = f"[{chosen}]:6379" if ":" in chosen else f"{chosen}:6379"
     assert f"--node-ip-address={chosen} " in said
     assert f"ray.address={address}" in said
+
+
+# Runs the step, unless the job is pending again: then SLURM refuses the one that cleans up.
+SRUN = """#!/bin/sh
+while case $1 in --*) true;; *) false;; esac; do shift; done
+case "$*" in *"exec ray start"*) exec sleep 100;; rm*) [ -z "$REQUEUED" ] || exit 1;; esac
+exec "$@"
+"""
+
+
+def slurm_attempt(stubs, tmp_path, requeued: str = "") -> subprocess.CompletedProcess:
+    (tmp_path / "srun").write_text(SRUN)
+    job = {"SLURM_JOB_ID": "7", "SLURM_SUBMIT_DIR": str(tmp_path), "SLURM_JOB_NUM_NODES": "1"}
+    job |= {"SLURMD_NODENAME": "node0", "ROUTED": "127.0.0.1", "OWN": "127.0.0.1"}
+    job |= {"VENV": str(tmp_path), "RAY_TMPDIR": str(tmp_path / "local"), "REQUEUED": requeued}
+    words = ["bash", str(LAUNCH / "slurm.sbatch"), str(tmp_path / "config.yaml")]
+    return subprocess.run(words, env=stubs | job, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.slow
+def test_a_requeued_slurm_job_continues_from_its_checkpoint_on_the_same_node(
+    stubs, tmp_path, small
+):
+    (tmp_path / "config.yaml").write_text(yaml.safe_dump(small))
+    assert slurm_attempt(stubs, tmp_path, requeued="yes").returncode == 0
+    assert (tmp_path / "local").stat().st_mode & 0o777 == 0o700
+    assert slurm_attempt(stubs, tmp_path).returncode == 0
+    assert not (tmp_path / "local").exists()
+
+    said = (tmp_path / "said").read_text().splitlines()
+    first, second = (line.split()[1:] for line in said if line.startswith("decentral "))
+    assert first == second
+    out = tmp_path / "runs/decentral-7"
+    crash(small, out, 14)  # the first attempt, simulated
+    _, printed = runs.command(*second[: second.index("engine=ray")])
+    assert re.findall(r"step (\d+)/20", printed)[0] == "12"  # the first record after step 10
+    assert summary_of(out)["status"] == "done"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["folder", "link"])
+def test_the_slurm_script_neither_uses_nor_removes_a_folder_that_it_has_not_made(
+    stubs, tmp_path, kind
+):
+    folder = tmp_path / ("local" if kind == "folder" else "elsewhere")
+    folder.mkdir()
+    (file := folder / ("job-8" if kind == "folder" else "job-7")).touch()
+    if kind == "link":
+        (tmp_path / "local").symlink_to(folder)
+    assert "File exists" in slurm_attempt(stubs, tmp_path).stderr
+    assert file.exists()
+    assert "decentral " not in (tmp_path / "said").read_text()
 
 
 def test_the_head_of_ones_own_machines_takes_the_address_in_the_file(stubs, tmp_path):
