@@ -41,8 +41,11 @@ def hooks_of(parameter: Tensor) -> tuple[list[Any], list[Any]]:
 def cast_module(module: nn.Module, dtype: torch.dtype, kept: Iterable[Tensor] = ()) -> nn.Module:
     """Cast a module's real float tensors in place, except `kept`.
 
-    `module.to` would make complex buffers real.
+    `module.to` would make complex buffers real. Expanded buffers get their own memory, as they do
+    in a cast to another dtype, so that values can be loaded into them.
     """
+    for buffer in filter(is_expanded, module.buffers()):
+        buffer.data = buffer.contiguous()
     if kept := {*kept}:
         for tensor in {*module.parameters(), *module.buffers()} - kept:
             if tensor.is_floating_point():
@@ -54,6 +57,13 @@ def cast_module(module: nn.Module, dtype: torch.dtype, kept: Iterable[Tensor] = 
         torch.bfloat16: module.bfloat16,
     }
     return casts[dtype]()
+
+
+def is_expanded(tensor: Tensor) -> bool:
+    """Return whether `tensor` repeats its memory along an axis, so that torch refuses to write."""
+    if tensor.layout is not torch.strided or tensor.is_nested:
+        return False
+    return any(n > 1 and not step for n, step in zip(tensor.shape, tensor.stride(), strict=True))
 
 
 def with_one_dtype(module: nn.Module) -> nn.Module:
