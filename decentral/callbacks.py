@@ -9,6 +9,7 @@ from torch import Tensor, nn
 
 from decentral.errors import UserError
 from decentral.records.run_directory import OF_TRAINING, ROUNDS, Record
+from decentral.runs.threads import regain_turn
 from decentral.training.module_copies import with_one_dtype
 
 RESERVED_PREFIXES = ("eval_", "validation_")  # of columns that only some records have
@@ -71,6 +72,7 @@ def call_callbacks(
     for callback in callbacks:
         name = getattr(callback, "__name__", type(callback).__name__)
         metrics = callback(progress)
+        regain_turn()
         if not isinstance(metrics, Mapping | None):
             raise TypeError(
                 f"the callback {name} must return None or a mapping of names to numbers; got"
