@@ -25,7 +25,7 @@ from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
 from decentral.network.wall_clock import REAL_TIME
-from decentral.optim.optimizers import needs_whole_parameters
+from decentral.optim.optimizers import needs_whole_parameters, optimizer_warnings
 from decentral.optim.parameter_groups import describe_split
 from decentral.optim.schedule_preview import preview
 from decentral.records import run_directory
@@ -238,7 +238,7 @@ def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
     config = experiment.config
     if experiment.task.description is not None:
         notify(experiment.task.description)
-    for warning in experiment.task.warnings:
+    for warning in (*experiment.task.warnings, *optimizer_warnings(config.optimizer)):
         notify(f"warning: {warning}")
     if experiment.was_compiled and not config.ray.compile:
         notify(

@@ -10,6 +10,7 @@ from torch import nn
 
 from decentral.callbacks import Callback, call_callbacks
 from decentral.errors import RunError, WorkerError
+from decentral.optim.lr_schedules import early_end
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
 from decentral.records.summary import has_diverged
@@ -17,6 +18,7 @@ from decentral.records.time_split import UploadDelay
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.output import Output
+from decentral.runs.threads import regain_turn
 from decentral.tasks.task import model_and_loss
 
 
@@ -74,6 +76,7 @@ class TrainingLoop:
                 callback_stops = self._add(record)
                 stops_early = coordinator.evaluates and self._should_stop_early()
             self._watcher.advance(coordinator.step, record)
+            regain_turn()
             self._complete_checkpoint(wait=False)
             if self._has_diverged:
                 raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
@@ -84,6 +87,7 @@ class TrainingLoop:
             if coordinator.may_stop:
                 self._uploads.observe(coordinator.step, self._output.is_writing)
                 self._raise_deferred_failure()
+                self._raise_after_schedule()
             if stops or stops_early:
                 return "done" if stops_early else "stopped"
         return "done"
@@ -109,6 +113,16 @@ class TrainingLoop:
             self._save_before_error()
             step, checkpoint = self._coordinator.step, self._output.describe_checkpoint()
             raise WorkerError(f"{reason}; stopped after {step} steps; {checkpoint}")
+
+    def _raise_after_schedule(self) -> None:
+        """If the run has passed the end of its learning-rate schedule, save and raise RunError."""
+        step, end = self._coordinator.step, early_end(self._config)
+        if end is not None and step > end:
+            self._save_before_error()
+            raise RunError(
+                f"lr_schedule ends after step {end:,}, so the run has stopped after {step:,} steps;"
+                f" {self._output.describe_checkpoint()}. A resume with steps={step} finishes it"
+            )
 
     def _save_before_error(self) -> None:
         """Before an error ends the run, save a checkpoint, or else the model."""

@@ -14,10 +14,13 @@ from pydantic import Field
 from torch.optim import lr_scheduler
 
 from decentral.config.options import bind, choose
+from decentral.config.schema import Config
 from decentral.config.types import EPOCH, Probability, Share
 from decentral.errors import UserError
 from decentral.optim.optimizers import MakeOptimizer
 from decentral.optim.own_schedule import OwnSchedule, own_function
+
+MAX_CHECKED_STEPS = 100_000  # a schedule that fails later does not keep a run from starting
 
 
 class ByLength(lr_scheduler.LambdaLR):
@@ -171,6 +174,37 @@ def timing_of(options: dict[str, Any], steps: int, steps_per_epoch: int | None) 
     total = math.ceil(steps / unit)
     warmup = warmup_length(options, total)
     return Timing(unit, warmup, total - warmup)
+
+
+def early_end(config: Config) -> int | None:
+    """Return the number of steps that a one-cycle schedule covers, if the run has more."""
+    if (schedule := config.lr_schedule) is None:
+        return None
+    return _early_end(schedule.name, schedule.options, config.steps, config.steps_per_epoch)
+
+
+def _early_end(
+    name: str, options: dict[str, Any], steps: int, steps_per_epoch: int | None
+) -> int | None:
+    total = options.get("total_steps")
+    if name != "one_cycle" or total == AUTO or "stretched_from" in options:
+        return None
+    total = total or int(options.get("epochs") or 0) * int(options.get("steps_per_epoch") or 0)
+    unit, warmup, _ = timing_of(options, steps, steps_per_epoch)
+    end = int((warmup + int(total) + 1) * unit) - 1  # torch fails one interval after the cycle
+    return end if total and end < steps else None
+
+
+class HeldOneCycle(lr_scheduler.OneCycleLR):
+    """Holds the last rate where torch would raise, so that workers can still save their state."""
+
+    def get_lr(self) -> Any:
+        step = self.last_epoch
+        self.last_epoch = step if step <= self.total_steps else self.total_steps - 1
+        try:
+            return super().get_lr()
+        finally:
+            self.last_epoch = step
 
 
 def stretch_options(
@@ -394,6 +428,7 @@ def lr_schedule(
     if name in ("cosine", "one_cycle") and not {"epochs", "steps_per_epoch"} & {*own}:
         own.setdefault(LENGTHS[name], AUTO)
     own |= {key: original or length for key in LENGTHS.values() if own.get(key) == AUTO}
+    has_peaks = "max_lr" in own
     if name == "one_cycle":
         own.setdefault("max_lr", [*lrs])
     given = next(iter(inspect.signature(kind).parameters)), "steps"
@@ -407,9 +442,14 @@ def lr_schedule(
     if "steps" in inspect.signature(kind).parameters:
         bound["steps"] = original or length
     peaks = _peaks(bound["max_lr"], lrs) if name == "one_cycle" and lrs else None
+    if (_early_end(name, options, steps, steps_per_epoch) or 0) >= MAX_CHECKED_STEPS:
+        kind = HeldOneCycle
 
     def make(optimizer: torch.optim.Optimizer) -> Scheduler:
-        of_groups = {"max_lr": [peaks[g["lr"]] for g in optimizer.param_groups]} if peaks else {}
+        of_groups = {}
+        if peaks:
+            rates = [group["lr"] for group in optimizer.param_groups]
+            of_groups["max_lr"] = [_peak(peaks, lr) for lr in rates] if has_peaks else rates
         create = partial(kind, optimizer, **bound | of_groups)
         schedule: Any = OwnSchedule(create, optimizer) if is_own else create()
         if original is not None:
@@ -437,6 +477,19 @@ def _peaks(max_lr: float | list[float], lrs: Sequence[float]) -> dict[float, flo
     return peaks
 
 
+def _peak(peaks: dict[float, float], lr: float) -> float:
+    """Return the peak of a group with the rate `lr`, which its optimizer may have rescaled."""
+    if len({*peaks.values()}) == 1:
+        return next(iter(peaks.values()))
+    if lr not in peaks:
+        raise UserError(
+            f"lists peaks for the learning rates {[*peaks]}, but the optimizer has changed one to"
+            f" {lr}. Remove it, and each group peaks at its own lr",
+            "lr_schedule.max_lr",
+        )
+    return peaks[lr]
+
+
 def _common_schema(
     warmup: Annotated[int, Field(ge=0)] = 0,
     warmup_ratio: Annotated[float, Field(ge=0, lt=1)] = 0.0,
@@ -447,9 +500,11 @@ def _common_schema(
 
 
 def check_schedule(
-    make: MakeScheduler, make_optimizer: MakeOptimizer, steps: int, max_steps: int = 100_000
+    make: MakeScheduler, make_optimizer: MakeOptimizer, steps: int, max_steps: int | None = None
 ) -> list[float]:
     """Run a schedule on a dummy parameter, and return its rates for up to `max_steps` steps.
+
+    The default of `max_steps` is `MAX_CHECKED_STEPS`.
 
     Raises:
         UserError: if torch rejects the schedule for this optimizer or this number of steps.
@@ -459,7 +514,7 @@ def check_schedule(
     try:
         scheduler = make(optimizer)
         optimizer.step()  # torch warns if the scheduler steps before the optimizer
-        for _ in range(min(steps, max_steps)):
+        for _ in range(min(steps, max_steps or MAX_CHECKED_STEPS)):
             rates.append(float(optimizer.param_groups[0]["lr"]))
             scheduler.step()
     except UserError:

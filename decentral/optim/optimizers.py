@@ -6,7 +6,7 @@ which parameter_groups.py passes the shapes of the matrices. Any other optimizer
 """
 
 import inspect
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal
 
 import torch
@@ -20,7 +20,7 @@ from decentral.optim.lamb import Lamb
 from decentral.optim.lion import Lion
 from decentral.optim.muon import Muon
 from decentral.optim.needs_shapes import NeedsShapes
-from decentral.optim.own_optimizer import own_class, own_factory
+from decentral.optim.own_optimizer import Inexact, own_class, own_factory
 from decentral.optim.without_compiler import without_compiler
 
 OPTIMIZERS: dict[str, type[torch.optim.Optimizer]] = {
@@ -100,6 +100,16 @@ def needs_whole_parameters(chosen: OptimizerConfig) -> dict[str, str]:
         for (key, part), make in zip(chosen.each.items(), factories(chosen), strict=True)
         if part.name == "muon" or isinstance(make, NeedsShapes)
     }
+
+
+def optimizer_warnings(chosen: OptimizerConfig) -> Iterator[str]:
+    """Yield a warning for each of the `chosen` optimizers whose steps cannot be repeated."""
+    for part, make in zip(chosen.each.values(), factories(chosen), strict=True):
+        if isinstance(make, Inexact):
+            yield (
+                f"{part.name} takes slightly different steps from the same state, for example"
+                " because it adds noise; a resumed run or another engine may give other results"
+            )
 
 
 def factories(chosen: OptimizerConfig) -> list[MakeOptimizer]:

@@ -8,6 +8,7 @@ the parameters between two steps.
 import io
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Any
 
 import torch
@@ -21,7 +22,9 @@ from decentral.errors import UserError
 from decentral.optim.element_wise import OptimizerProbe, take_steps
 from decentral.optim.needs_shapes import SHIFT, NeedsShapes, keeps_copy, obstacle_with_shapes
 from decentral.states import load_safely
-from decentral.tasks.generators import forked_generators
+from decentral.tasks.generators import forked_generators, seed_generators
+
+MAX_NOISE = 3e-3  # as a fraction of a parameter's change in the trial steps
 
 
 def own_class(name: str, key: str) -> type[Optimizer]:
@@ -59,6 +62,16 @@ class OwnOptimizer(Optimizer):
                 p.data, p.grad = data.copy_(p.data), gradient
 
 
+@dataclass(frozen=True)
+class Inexact:
+    """The factory of an optimizer whose trial steps can be repeated only approximately."""
+
+    create: Callable[[list[Any]], Optimizer]
+
+    def __call__(self, parameters: list[Any]) -> Optimizer:
+        return self.create(parameters)
+
+
 def own_factory(
     kind: type[Optimizer], options: dict[str, Any], key: str
 ) -> Callable[[list[Any]], Optimizer]:
@@ -71,6 +84,7 @@ def own_factory(
         return OwnOptimizer(kind(parameters, **options))
 
     with forked_generators():
+        seed_generators(0)  # so that all processes judge an optimizer with noise alike
         try:
             kind([nn.Parameter(torch.zeros(2, 2))], **options)
         except Exception as error:
@@ -80,6 +94,8 @@ def own_factory(
         obstacle = _obstacle(kind, tuple(options.items()), key == "optimizer.matrices")
         if obstacle is None:
             return NeedsShapes(make)
+        if all(_works_flat(kind, tuple(options.items()), r, MAX_NOISE) for r in (True, False)):
+            return Inexact(make)
         remedy = "Use it in your own training loop, with decentral launch"
         if key == "optimizer" and _obstacle(kind, tuple(options.items()), True) is None:
             remedy = "It works for matrices: set it as optimizer.matrices, and add optimizer.others"
@@ -95,11 +111,13 @@ def _obstacle(kind: Any, options: tuple[tuple[str, Any], ...], only_matrices: bo
 
 
 @keep_results
-def _works_flat(kind: Any, options: tuple[tuple[str, Any], ...], rough: bool) -> bool:
+def _works_flat(
+    kind: Any, options: tuple[tuple[str, Any], ...], rough: bool, tolerance: float | None = None
+) -> bool:
     """Return whether `kind` takes a plain loop's steps on flat tensors, also after a resume."""
     with suppress(Exception):  # for example, because it needs two dimensions
         probe = OptimizerProbe(
-            lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options), rough
+            lambda x, **given: OwnOptimizer(kind(x, **given)), dict(options), rough, tolerance
         )
         if not probe.is_element_wise():
             return False

@@ -3,10 +3,12 @@
 from collections.abc import Iterator
 
 import numpy as np
+import torch
 
 from decentral.config.epochs import schedules_epochs
 from decentral.config.schema import Config
-from decentral.optim.lr_schedules import MakeScheduler, Timing, check_schedule, timing_of
+from decentral.errors import UserError
+from decentral.optim.lr_schedules import MakeScheduler, Timing, check_schedule, early_end, timing_of
 from decentral.optim.optimizers import MakeOptimizer
 
 MAX_STEPS = 10**6  # torch computes one rate at a time
@@ -18,10 +20,28 @@ VANISHED = ((1e-5, 0.1), (0.02, 0.9))
 def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) -> Iterator[str]:
     """Yield a line that describes the schedule of `config`, and then any warnings."""
     assert config.lr_schedule is not None
-    rates = np.array(check_schedule(make, make_optimizer, config.steps, MAX_STEPS))
+    end = early_end(config)
+    try:
+        rates = np.array(check_schedule(make, make_optimizer, end or config.steps, MAX_STEPS))
+    except UserError as error:
+        check_schedule(make, make_optimizer, config.steps)  # refuses a schedule that fails early
+        yield f"warning: the run will fail before its last step: {error}"
+        return
     timing = timing_of(config.lr_schedule.options, config.steps, config.steps_per_epoch)
     yield _description(config, rates, timing.warmup_steps)
     name, options = config.lr_schedule.name, config.lr_schedule.options
+    if end is not None:
+        yield (
+            f"warning: lr_schedule ends after step {end:,} of {config.steps:,}, so the run fails"
+            " there unless it is stopped before; remove the schedule's length to cover the run"
+        )
+    if name == "one_cycle" and "max_lr" in options:
+        lr = make_optimizer([torch.zeros(1)]).param_groups[0]["lr"]
+        if lr not in config.optimizer.lrs:
+            yield (
+                f"warning: the optimizer changes its lr to {lr:.3g}, but lr_schedule.max_lr is used"
+                " as it is; remove max_lr to peak at the optimizer's rate"
+            )
     if name == "polynomial" and "total_iters" not in options:
         yield (
             "warning: lr_schedule polynomial is torch's PolynomialLR, which falls to 0 with"

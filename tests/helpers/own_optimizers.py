@@ -95,3 +95,13 @@ class Shampoo(torch.optim.Optimizer):
         for axis, root in zip(axes, state["roots"] or [], strict=False):
             u = (u.movedim(axis, -1) @ root).movedim(-1, axis)
         return u
+
+
+class SlightlyNoisy(OldStyle):
+    def direction(self, p, state):
+        return p.grad + 1e-4 * torch.randn_like(p)
+
+
+class Rescaling(OldStyle):
+    def __init__(self, params, lr, scale=2.0):
+        super().__init__(params, lr * scale)

@@ -6,11 +6,13 @@ import torch
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
+from decentral.errors import RunError
 from decentral.experiment import build
+from decentral.optim import lr_schedules
 from decentral.optim.lr_schedules import check_schedule
 from decentral.optim.schedule_preview import preview
 from decentral.tools.compare.spec import read_sweep
-from tests.helpers.runs import Diary
+from tests.helpers.runs import Diary, same_model
 
 pytestmark = pytest.mark.slow
 
@@ -88,6 +90,52 @@ def test_a_schedule_that_does_not_fit_the_run_causes_a_warning(schedule, warning
     made = build(load(CONFIG, {"lr_schedule": schedule}))
     _, *warnings = preview(made.config, made.make_scheduler, made.make_optimizer)
     assert [warning in line for line in warnings] == ([True] if warning else [])
+
+
+@pytest.mark.parametrize(("options", "peak"), [({"max_lr": 0.3}, 0.3), ({}, 0.2)])
+def test_one_cycle_takes_an_optimizer_that_rescales_its_rate(small, options, peak):
+    optimizer = {"name": "tests.helpers.own_optimizers:Rescaling", "lr": 0.1}
+    schedule = {"name": "one_cycle", "cycle_momentum": False, **options}
+    keys = {"optimizer": optimizer, "lr_schedule": schedule, "record.every": 1}
+    result = decentral.run(small, **keys)
+    assert result.metrics.lr.max() == pytest.approx(peak)
+    assert ("changes its lr to 0.2" in str(result.summary.get("warnings"))) == bool(options)
+
+
+def test_one_cycle_is_refused_if_it_cannot_cycle_the_momentum_of_two_optimizers():
+    def layers(workers, seed):
+        model = torch.nn.Sequential(torch.nn.Linear(2, 2), torch.nn.Linear(2, 2))
+        return decentral.Task(model, torch.nn.MSELoss(), (torch.randn(60, 2),) * 2)
+
+    two = {"matrices": {"name": "muon", "lr": 0.02}, "others": {"name": "adamw", "lr": 0.01}}
+    config = CONFIG | {"optimizer": two, "lr_schedule": "one_cycle"}
+    with pytest.raises(UserError, match=r"lr_schedule: .*cycle_momentum"):
+        decentral.run(config, **{"task.name": layers})
+
+
+def test_an_optimizer_with_little_noise_runs_with_a_warning(small):
+    noisy = {"name": "tests.helpers.own_optimizers:SlightlyNoisy", "lr": 0.1}
+    first, second = (decentral.run(small, optimizer=noisy) for _ in range(2))
+    assert "adds noise" in str(first.summary["warnings"])
+    torch.testing.assert_close(
+        first.model.state_dict(), second.model.state_dict(), atol=1e-3, rtol=0
+    )
+
+
+@pytest.mark.parametrize("length", [{"total_steps": 12}, {"epochs": 3, "steps_per_epoch": 4}])
+def test_a_run_may_be_longer_than_one_cycle_if_it_stops_in_time(
+    small, tmp_path, monkeypatch, length
+):
+    monkeypatch.setattr(lr_schedules, "MAX_CHECKED_STEPS", 10)
+    config = small | {"lr_schedule": {"name": "one_cycle", "max_lr": 0.1, "warmup": 2, **length}}
+    stop = [lambda progress: progress.stop() if progress.step == 6 else None]
+    stopped = decentral.run(config, callbacks=stop)
+    assert "lr_schedule ends after step 14 of 20" in str(stopped.summary["warnings"])
+    assert same_model(stopped, decentral.run(config, steps=14, callbacks=stop))
+
+    with pytest.raises(RunError, match=r"ends after step 14, .*steps=15 finishes it"):
+        decentral.run(config, out=tmp_path)
+    assert decentral.resume(tmp_path, steps=15).summary["status"] == "done"
 
 
 def test_one_cycle_has_a_peak_for_each_group():
