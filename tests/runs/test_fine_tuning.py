@@ -145,6 +145,16 @@ def test_the_best_model_survives_a_crash(tmp_path, engine):
         decentral.resume(tmp_path, **{"record.metric_for_best_model": "accuracy"})
 
 
+@pytest.mark.nightly_except("sim")
+def test_another_batch_size_does_not_change_an_exact_best_value(tmp_path, engine):
+    stop = [lambda progress: progress.stop() if progress.step == 20 else None]
+    keys = BEST | {"task.validation": 0.3, "steps_per_epoch": 5, "epochs": 5}
+    best = run(keys, engine=engine, out=tmp_path, callbacks=stop).summary["best"]
+    summary = decentral.resume(tmp_path, **{"record.batch_size": 7}).summary
+    assert summary["best"] == best | {"batch_size": 7}
+    assert "the best model" not in str(summary.get("warnings"))
+
+
 def test_the_best_model_is_chosen_on_the_validation_set():
     result = run(BEST | {"task.validation": 0.3, "record.metric_for_best_model": "accuracy"})
     best = result.summary["best"]
