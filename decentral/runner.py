@@ -38,7 +38,7 @@ from decentral.runs import task_file
 from decentral.runs.best_model import BestModel
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
-from decentral.runs.model_files import read_state
+from decentral.runs.model_files import read_state, set_aside
 from decentral.runs.output import Output, WrittenOutput
 from decentral.runs.preflight import try_task
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
@@ -313,10 +313,8 @@ def _execute(
     notify = _recording_warnings(watcher.say, warnings)
     if resumed is not None:
         experiment = resumed.adopt(experiment, notify)
-        if (summary := resumed.finished_summary()) is not None:
-            notify(f"the run in {out} has already finished")
-            resumed.save_moved_files()
-            return _stored_result(experiment, resumed.directory, summary, notify)
+        if (result := _stored_result(experiment, resumed, notify)) is not None:
+            return result
     config = experiment.config
     _announce(experiment, notify)
     advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
@@ -349,7 +347,8 @@ def _execute(
             if coordinator.step == 0:
                 output.add_initial(coordinator)
             experiment.unread_data.restore()
-            status, model = TrainingLoop(coordinator, engine, output, watcher, callbacks).run()
+            loop = TrainingLoop(coordinator, engine, output, watcher, callbacks)
+            status, model = loop.run()
         except BaseException as error:
             summary = _summary(experiment, coordinator, output, "failed")
             output.writer.finish(summary | {"error": str(error)})
@@ -358,24 +357,37 @@ def _execute(
             watcher.end()
             output.writer.close_loggers(status)
     summary = output.writer.finish(_summary(experiment, coordinator, output, status))
+    if loop.exit is not None:
+        raise loop.exit
     rows = output.writer.records, output.worker_rows
     return _result(experiment.config, out, summary, model, output.best, *rows)
 
 
 def _stored_result(
-    experiment: Experiment, out: Path, summary: dict[str, Any], notify: Callable[[str], None]
-) -> Result:
-    """Read the result of the finished run in `out`, without writing anything."""
-    (best := BestModel(out, notify)).start(experiment, summary["final"]["step"])
+    experiment: Experiment, resumed: Resumed, notify: Callable[[str], None]
+) -> Result | None:
+    """Read the result of a finished run. Return None if it must continue from its checkpoint."""
+    if (summary := resumed.finished_summary()) is None:
+        return None
+    out, step = resumed.directory, summary["final"]["step"]
     try:
         model = experiment.module_with(read_state(out, experiment.task.model))
         rows = run_directory.read(out / "metrics.jsonl"), run_directory.read_workers(out)
     except Exception as error:  # torch does not document what damaged files raise
-        raise UserError(
-            f"cannot read the finished run: {first_line(error)}; to finish it again from its"
-            f" checkpoint, delete {out / 'summary.json'}",
-            "--resume",
-        ) from None
+        problem = f"cannot read the results of the finished run: {first_line(error)}"
+        if resumed.checkpoint.step != step:
+            raise UserError(
+                f"{problem}; restore its files, or use another folder", "--resume"
+            ) from None
+        set_aside(out, "previous_")  # for example, the script has saved its own model.pt
+        notify(
+            f"warning: {problem}; restoring them from the checkpoint, and renaming model.pt to"
+            " previous_model.pt"
+        )
+        return None
+    notify(f"the run in {out} has already finished")
+    resumed.save_moved_files()
+    (best := BestModel(out, notify)).start(experiment, step)
     return _result(experiment.config, out, summary, model, best, *rows)
 
 

@@ -17,13 +17,18 @@ from decentral.records.summary import has_diverged
 from decentral.records.time_split import UploadDelay
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
+from decentral.runs.lease import TakenOver
 from decentral.runs.output import Output
 from decentral.runs.threads import regain_turn
 from decentral.tasks.task import model_and_loss
 
 
 class TrainingLoop:
-    """The steps of one run, from the coordinator's current step."""
+    """The steps of one run, from the coordinator's current step.
+
+    Attributes:
+        exit: The `sys.exit(0)` with which a callback has stopped the run, as Ray Tune's does.
+    """
 
     def __init__(
         self,
@@ -44,10 +49,18 @@ class TrainingLoop:
         self._savers = 0  # the number of workers that began to write it
         self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
         self._model: nn.Module | None = None
+        self.exit: SystemExit | None = None
         self._uploads = UploadDelay(self._times, coordinator.step)
 
     def run(self) -> tuple[str, nn.Module]:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
+        try:
+            return self._train(), self._final_model()
+        except TakenOver:
+            self._final_model()
+            raise
+
+    def _train(self) -> str:
         self._times.switch("waiting")  # the coordinator reassigns the time that workers compute
         try:
             status = self._take_steps()
@@ -62,7 +75,7 @@ class TrainingLoop:
         if status == "stopped":
             step = self._coordinator.step
             self._watcher.say(f"stopped at step {step}; {self._output.describe_checkpoint()}")
-        return status, self._final_model()
+        return status
 
     def _take_steps(self) -> str:
         coordinator = self._coordinator
@@ -108,7 +121,7 @@ class TrainingLoop:
 
     def _raise_deferred_failure(self) -> None:
         """If a failure ends the run, keep what the healthy workers have, and raise WorkerError."""
-        reason = self._engine.stop_reason
+        reason = self._coordinator.stop_reason
         if reason is not None:
             self._save_before_error()
             step, checkpoint = self._coordinator.step, self._output.describe_checkpoint()
@@ -127,10 +140,12 @@ class TrainingLoop:
     def _save_before_error(self) -> None:
         """Before an error ends the run, save a checkpoint, or else the model."""
         with suppress(RunError):  # the first error is the one to report
-            self._save_checkpoint()
-            self._complete_last_checkpoint()
-            if self._output.checkpoint_error is not None:
-                self._final_model()
+            with suppress(TakenOver):
+                self._save_checkpoint()
+                self._complete_last_checkpoint()
+                if self._output.checkpoint_error is None:
+                    return
+            self._final_model()
 
     def _complete_last_checkpoint(self) -> None:
         """Wait for the last checkpoint. If a worker fails meanwhile, the others repeat it."""
@@ -152,6 +167,7 @@ class TrainingLoop:
         # Without a directory, an exception would lose the model.
         if has_failed and self._output.writer.directory is not None:
             raise self._evaluation_error()
+        self._consider_best(record)  # first, because a callback may end the process
         if self._callbacks:
             model = self._final_model if has_failed else coordinator.average_model
             try:
@@ -160,19 +176,25 @@ class TrainingLoop:
                         self._callbacks, record, lambda: model_and_loss(model())[0]
                     )
             except (Exception, SystemExit) as error:
-                if not isinstance(error, WorkerError) and not self._has_diverged:
-                    self._save_before_error()
-                raise
+                if isinstance(error, SystemExit) and error.code in (0, None):
+                    self.exit = error
+                else:
+                    if not isinstance(error, WorkerError) and not self._has_diverged:
+                        self._save_before_error()
+                    raise
         if stops and not coordinator.evaluates:
             self._save_checkpoint()
             self._complete_checkpoint()
             coordinator.evaluate(record)
-        if self._config.record.metric_for_best_model is not None:
-            with coordinator.outside_training("checkpoints"):
-                self._output.best.consider(record, coordinator.average_model)
+            self._consider_best(record)
         self._output.add(record, coordinator.worker_metrics)
         coordinator.worker_metrics = coordinator.unwritten = None
-        return stops
+        return stops or self.exit is not None
+
+    def _consider_best(self, record: Record) -> None:
+        if self._config.record.metric_for_best_model is not None:
+            with self._coordinator.outside_training("checkpoints"):
+                self._output.best.consider(record, self._coordinator.average_model)
 
     def _evaluation_error(self) -> RunError:
         """Save a checkpoint after the last evaluation has failed, and return the error to raise."""

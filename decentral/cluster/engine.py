@@ -419,8 +419,8 @@ class RayEngine(Engine):
             elif self._clock.now() - since > limit_s:
                 raise StorageError(f"a transfer has made no progress for {limit_s:.0f} s")
             time.sleep(TRANSFER_POLL_S)
-        for error in (state for state in states if isinstance(state, StorageError)):
-            raise error
+        if errors := [state for state in states if isinstance(state, StorageError)]:
+            raise errors[0]
         return [*chain(*states)]
 
     def ask(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:

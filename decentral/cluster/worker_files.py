@@ -59,7 +59,7 @@ class WorkerFiles:
             try:
                 self._result = finish(future.result())
             except StorageError as error:
-                self._result = StorageError(str(error))
+                self._result = type(error)(str(error))  # without the traceback
         return self._result
 
     def _name(self, kind: str, worker: int) -> str:

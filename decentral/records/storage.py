@@ -2,19 +2,27 @@
 
 Each file is hashed while it is written, and verified against the hash before it is loaded. Files
 are never renamed, because object stores do not support renaming.
+
+This module also decides how runs and sites treat the errors of a bucket. A failed request raises
+`StorageError`, may have taken effect, and is repeated over a new connection. Only an answer of the
+storage shows that a file is `Damaged`.
 """
 
+import errno
 import hashlib
 import io
+import logging
 import os
 import shutil
 import sys
 import tempfile
 import threading
+import time
 import uuid
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar, cast
 
@@ -28,11 +36,42 @@ from decentral.states import load_safely
 KEY = "checkpoint.path"
 MAX_COPY_BYTES = 2**26  # a larger state is copied to a temporary file instead of memory
 BLOCK = 1 << 20  # bytes to read at once
+SHORT_PAUSES_S = (0.2, 1.0, 4.0)  # between the attempts of a request
+LONG_PAUSES_S = (*SHORT_PAUSES_S, 10.0, 15.0, 30.0, 30.0, 30.0)
 T = TypeVar("T")
+
+log = logging.getLogger(__name__)
 
 
 class StorageError(Exception):
-    """A file could not be written or read, or has changed since it was written."""
+    """A file could not be written, read or used."""
+
+
+class Damaged(StorageError):
+    """The storage works, but a file is missing or corrupt."""
+
+
+class Denied(StorageError):
+    """The storage has refused the credentials, or the operation."""
+
+
+def retried(request: Callable[[], T], pauses_s: Sequence[float]) -> T:
+    """Return `request()`. After a StorageError, sleep for the next of `pauses_s` and repeat it.
+
+    A denied request is repeated only briefly, in case the credentials have just been renewed.
+    """
+    for attempt, pause_s in enumerate(pauses_s):
+        try:
+            return request()
+        except Damaged:
+            raise
+        except StorageError as error:
+            if isinstance(error, Denied) and attempt >= len(SHORT_PAUSES_S):
+                raise
+            if attempt == len(SHORT_PAUSES_S):
+                log.warning("%s; trying again for up to %.0f s", error, sum(pauses_s[attempt:]))
+        time.sleep(pause_s)
+    return request()
 
 
 class Written(NamedTuple):
@@ -54,6 +93,7 @@ class Storage:
     Attributes:
         url: The path or URL as the user wrote it.
         address: An equivalent URL that does not depend on the working directory.
+        pauses_s: The pauses between the attempts of a request. Local requests are not repeated.
         transferred_bytes: The bytes of all writes and downloads so far, which show their progress.
 
     Raises:
@@ -63,6 +103,8 @@ class Storage:
     def __init__(self, url: str | Path, key: str = KEY, **options: Any):
         self.url = str(url)
         self._key = key
+        self._has_failed = False
+        self.pauses_s: Sequence[float] = SHORT_PAUSES_S
         self.transferred_bytes = 0
         if "::" in self.url:  # chained file systems may run code from a file
             raise UserError(f"must be one URL, without ::; got {self.url!r}", key)
@@ -84,31 +126,34 @@ class Storage:
         self.address = self._fs.unstrip_protocol(self._root) if self._is_local else self.url
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """Pickle only the absolute URL, so that another process opens its own connection."""
-        return Storage, (self.address,)
+        """Pickle the absolute URL, so that another process opens its own connection."""
+        return Storage, (self.address,), {"pauses_s": self.pauses_s}
 
     def at(self, name: str) -> str:
         """Return the URL of a file or folder in this storage, for messages."""
         return f"{self.url.rstrip('/')}/{name}"
 
     def write(self, name: str, fill: Callable[[IO[bytes]], object]) -> Written:
-        """Create the file `name` and call `fill` with the open file to write its content.
+        """Create the file `name`. Each attempt calls `fill` with the open file to write all of it.
 
         Raises:
             StorageError: If writing fails. The partial file is removed.
         """
-        try:
+
+        def attempt() -> Written:
             with self._create(name) as file:
                 sink = _HashingWriter(file, self)
                 fill(cast("IO[bytes]", sink))  # it has the methods that writers call
                 if self._is_local:
                     file.flush()
                     os.fsync(file.fileno())
-        except Exception as error:  # each file system raises different exception types
-            with suppress(StorageError):
-                self.remove(name)
-            raise StorageError(f"cannot write {self.at(name)}: {reason_of(error)}") from error
-        return Written(name.rpartition("/")[2], sink.size, sink.digest.hexdigest())
+            return Written(name.rpartition("/")[2], sink.size, sink.digest.hexdigest())
+
+        try:
+            return self._request("write", name, attempt)
+        except StorageError:
+            self.discard(name)
+            raise
 
     def read(
         self, name: str, written: Written | None = None, max_bytes: int | None = None
@@ -116,25 +161,36 @@ class Storage:
         """Return the content of the file `name`.
 
         Raises:
-            StorageError: If the file is unreadable, does not match the hash in `written`, or is
-                larger than `max_bytes`.
+            Damaged: If the file is missing, does not match the hash in `written`, or is larger
+                than `max_bytes`.
+            StorageError: If the file cannot be read.
         """
-        with self._open(name) as file:
-            content = _reading(name, lambda: file.read(-1 if max_bytes is None else max_bytes + 1))
+
+        def attempt() -> bytes:
+            with self._open(name) as file:
+                return file.read(-1 if max_bytes is None else max_bytes + 1)
+
+        content = self._request("read", name, attempt)
         if max_bytes is not None and len(content) > max_bytes:
-            raise StorageError(f"{name} has more than {max_bytes} bytes")
+            raise Damaged(f"{name} has more than {max_bytes} bytes")
         if written is not None and hashlib.sha256(content).hexdigest() != written.sha256:
-            raise StorageError(f"{written.name} is not what was written")
+            raise Damaged(f"{written.name} is not what was written")
         return content
 
     def download(self, name: str, written: Written, into: IO[bytes] | None) -> None:
-        """Copy the file `name` to `into`, if given. Raise StorageError unless it is `written`."""
+        """Copy the file `name` to the empty file `into`, if given, and verify it like `read`."""
         sink = _HashingWriter(into, self)
-        with self._open(name) as file:
-            while block := _reading(name, lambda: file.read(BLOCK)):
-                sink.write(block)
+
+        def continue_copy() -> None:
+            with self._open(name) as file:
+                file.seek(sink.size)
+                if into is not None:
+                    into.seek(sink.size)
+                shutil.copyfileobj(file, sink, BLOCK)
+
+        self._request("read", name, continue_copy)
         if sink.digest.hexdigest() != written.sha256:
-            raise StorageError(f"{written.name} is not what was written")
+            raise Damaged(f"{written.name} is not what was written")
 
     def load(self, folder: str, name: str, files: Mapping[str, Written]) -> Any:
         """Verify a state file, and load it onto the CPU. Only data is loaded, never code.
@@ -145,14 +201,15 @@ class Storage:
             files: The expected hashes by file name.
 
         Raises:
-            StorageError: If the file is not in `files`, does not match its hash, or cannot be
-                loaded safely.
+            Damaged: If the file is missing, or does not match its hash.
+            StorageError: If the file cannot be read, or cannot be loaded safely.
         """
         if name not in files:
-            raise StorageError(f"{name} is missing")
-        path = f"{folder}/{name}"
-        with self._open(path) if self._is_local else _temporary(files[name].size) as file:
-            self.download(path, files[name], None if self._is_local else file)
+            raise Damaged(f"{name} is missing")
+        path, is_local = f"{folder}/{name}", self._is_local
+        opened = partial(self._request, "read", path, partial(self._open, path))
+        with opened() if is_local else _temporary(files[name].size) as file:
+            self.download(path, files[name], None if is_local else file)
             try:
                 return load_safely(file)
             except Exception as error:  # torch does not document its errors for invalid files
@@ -160,15 +217,14 @@ class Storage:
 
     def files(self, folder: str = "") -> dict[str, int]:
         """Return the sizes of a folder's entries by name, or an empty dict if it does not exist."""
-        if self._is_linked(folder):
-            return {}
-        try:
+
+        def attempt() -> list[dict[str, Any]]:
             self._fs.invalidate_cache()  # workers write here too
-            entries = self._fs.ls(f"{self._root}/{folder}".rstrip("/"), detail=True)
-        except FileNotFoundError:
-            return {}
-        except Exception as error:  # as in write
-            raise StorageError(f"cannot read {self.at(folder)}: {reason_of(error)}") from error
+            with suppress(FileNotFoundError):
+                return self._fs.ls(f"{self._root}/{folder}".rstrip("/"), detail=True)
+            return []
+
+        entries = [] if self._is_linked(folder) else self._request("read", folder, attempt)
         return {entry["name"].rstrip("/").rpartition("/")[2]: entry["size"] for entry in entries}
 
     def remove(self, name: str) -> None:
@@ -177,18 +233,27 @@ class Storage:
         Raises:
             StorageError: If the removal fails.
         """
-        path = f"{self._root}/{name}"
+
+        def attempt() -> None:
+            self._delete(name)
+            self._fs.invalidate_cache()
+            # S3 refuses to delete single keys in an answer that s3fs ignores.
+            if not self._is_local and self._fs.find(f"{self._root}/{name}"):
+                raise PermissionError("it is still there; check the permission to delete")
+
+        self._request("remove", name, attempt)
+
+    def remove_or_warn(self, name: str) -> None:
+        """Remove a file that does no harm if it stays."""
         try:
-            if self._is_linked(name.rpartition("/")[0]):
-                return
-            if self._is_linked(name):
-                os.unlink(path)
-            else:
-                self._fs.rm(path, recursive=True)
-        except FileNotFoundError:
-            pass
-        except Exception as error:  # as in write
-            raise StorageError(f"cannot remove {self.at(name)}: {reason_of(error)}") from error
+            self.remove(name)
+        except StorageError as error:
+            log.warning("%s", error)
+
+    def discard(self, name: str) -> None:
+        """Try once to remove what a failed write has left. The caller reports that failure."""
+        with suppress(StorageError), self._translating_errors("remove", name):
+            self._delete(name)
 
     @contextmanager
     def probe(self) -> Iterator[str]:
@@ -204,16 +269,56 @@ class Storage:
         created = [f for f in (root, *root.parents) if not f.exists()] if self._is_local else []
         try:
             self.write(name, lambda sink: sink.write(name.encode()))
-            yield name
+            try:
+                yield name
+            finally:
+                self.remove_or_warn(name)
         except StorageError as error:
             remedy = "use another place" if self._is_local else "check the URL and the credentials"
             raise UserError(f"{error}; {remedy}", self._key) from None
         finally:
-            with suppress(StorageError):  # it was not written
-                self.remove(name)
             for folder in created:
                 with suppress(OSError):  # it is not empty, or was not created
                     folder.rmdir()
+
+    def _request(self, verb: str, name: str, attempt: Callable[[], T]) -> T:
+        """Return `attempt()`, which is repeated after `pauses_s` while it fails."""
+
+        def translated() -> T:
+            with self._translating_errors(verb, name):
+                return attempt()
+
+        return retried(translated, () if self._is_local else self.pauses_s)
+
+    @contextmanager
+    def _translating_errors(self, verb: str, name: str) -> Iterator[None]:
+        """Convert any error in the context into StorageError("cannot `verb` `name`: ...").
+
+        If the previous request to a remote storage failed, first reconnect to reload the
+        credentials.
+        """
+        try:
+            if self._has_failed and not self._is_local:
+                self._has_failed = False
+                self._fs, _ = fsspec.core.url_to_fs(self.url, skip_instance_cache=True)
+            yield
+        except StorageError:
+            raise
+        except Exception as error:  # each file system has exceptions of its own
+            self._has_failed = True
+            kind = Denied if isinstance(error, PermissionError) else StorageError
+            raise kind(f"cannot {verb} {self.at(name)}: {reason_of(error)}") from error
+
+    def _delete(self, name: str) -> None:
+        """Remove a file, a folder or a link if it exists, but nothing that a link points to."""
+        path = f"{self._root}/{name}"
+        if not self._is_linked(name.rpartition("/")[0]):
+            with suppress(FileNotFoundError):
+                if self._is_linked(name):
+                    os.unlink(path)
+                else:
+                    self._fs.invalidate_cache()
+                    self._fs.rm(path, recursive=True)
 
     def _is_linked(self, name: str) -> bool:
         """Return whether `name` or one of its parent folders in this storage is a symbolic link.
@@ -228,7 +333,7 @@ class Storage:
         """Open the file `name` for binary writing, creating its folder. Refuse symbolic links."""
         path = f"{self._root}/{name}"
         if self._is_linked(name):
-            raise StorageError("it is a link, or in a folder that is one; remove the link")
+            raise OSError("it is a link, or in a folder that is one; remove the link")
         try:
             return self._fs.open(path, "wb")
         except FileNotFoundError:  # the folder is missing; object stores have no folders
@@ -236,13 +341,27 @@ class Storage:
             return self._fs.open(path, "wb")
 
     def _open(self, name: str) -> IO[bytes]:
-        """Open the file `name` for binary reading. Refuse symbolic links."""
-        path = f"{self._root}/{name}"
+        """Open the file `name` for binary reading. Raise Damaged unless it is a regular file."""
+        path, base = f"{self._root}/{name}", name.rpartition("/")[2]
         if self._is_linked(name):
-            raise StorageError(f"{name} is a link, or in a folder that is one")
-        if self._is_local:
-            return _reading(name, lambda: open_file(Path(path), sys.maxsize))
-        return _reading(name, lambda: self._fs.open(path, "rb"))
+            raise Damaged(f"{name} is a link, or in a folder that is one")
+        try:
+            if self._is_local:
+                return open_file(Path(path), sys.maxsize)
+            self._fs.invalidate_cache()  # an outdated listing would hide the file
+            return self._fs.open(path, "rb")
+        except FileNotFoundError:
+            raise Damaged(f"{base} is missing") from None
+        except OSError as error:
+            if self._is_local and error.errno in (errno.EINVAL, errno.EISDIR):
+                raise Damaged(f"{base} cannot be read: {reason_of(error)}") from None
+            raise
+
+
+def copy_file(source: IO[bytes], target: IO[bytes]) -> None:
+    """Copy `source` from its beginning, so that `Storage.write` can repeat the copy."""
+    source.seek(0)
+    shutil.copyfileobj(source, target)
 
 
 def background(function: Callable[[], T]) -> "Future[T]":
@@ -288,16 +407,6 @@ class _HashingWriter:
 
     def flush(self) -> None:
         pass
-
-
-def _reading(name: str, read: Callable[[], T]) -> T:
-    """Return `read()`, converting any exception into a StorageError about the file `name`."""
-    try:
-        return read()
-    except Exception as error:  # each file system raises different exception types
-        raise StorageError(
-            f"{name.rpartition('/')[2]} cannot be read: {reason_of(error)}"
-        ) from error
 
 
 def reason_of(error: Exception) -> str:

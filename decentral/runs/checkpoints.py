@@ -13,13 +13,16 @@ A checkpoint is a folder, such as `step-00000400`, in the run directory or in an
 checksums.json is written last and marks a checkpoint as complete, so an incomplete checkpoint is
 never loaded. Workers continue training as soon as their state is copied, while the files are
 written in the background.
+
+A resume skips a checkpoint only if a file is missing or has a wrong checksum. Any other error ends
+the resume, because going back would repeat steps, and later delete an intact checkpoint.
 """
 
 import json
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
@@ -29,7 +32,16 @@ from typing import Any, NamedTuple
 from decentral.compat import data
 from decentral.config.schema import CheckpointConfig
 from decentral.errors import UserError, WorkerError
-from decentral.records.storage import KEY, Storage, StorageError, Written, background
+from decentral.records.storage import (
+    KEY,
+    LONG_PAUSES_S,
+    SHORT_PAUSES_S,
+    Damaged,
+    Storage,
+    StorageError,
+    Written,
+    background,
+)
 from decentral.runs import run_archive
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -107,7 +119,8 @@ class Checkpoints:
         directory: Path | None = None,
     ) -> None:
         self._directory = directory
-        self._lease = None if directory is None else Lease(storage, directory.resolve().name)
+        self._lease = directory and Lease(storage, directory.resolve().name, notify)
+        self._known: set[str] = set()  # the folders that this run has found or begun
         self.storage = storage
         self.failure: str | None = None
         self.last: str | None = None
@@ -129,21 +142,26 @@ class Checkpoints:
             Storage(config.path or default_path), config.keep, notify, run if config.path else None
         )
 
-    def open(self, resumes: bool, auto_resume: bool) -> None:
-        """Claim the storage. Raise UserError if it is not writable, or belongs to another run."""
-        folders = [] if resumes else self._listed()
-        if folders and not (auto_resume and all(map(self._is_abandoned, folders))):
-            raise UserError(
-                f"{self.storage.url} holds checkpoints of a run; use one location for each run,"
-                " or continue that run by repeating it with --auto-resume",
-                KEY,
-            )
-        with self.storage.probe():
-            pass
-        if self._lease is not None:
-            self._lease.acquire(resumes, auto_resume)
-        for folder in filter(self._is_abandoned, folders):
-            self.storage.remove(folder)
+    def open(self, resumes: bool, auto_resume: bool, is_needed: bool = True) -> None:
+        """Claim the storage. Raise UserError if it is not writable, or belongs to another run.
+
+        If `is_needed` is false, the run saves only at a stop, and leaves a free storage unclaimed.
+        """
+        with self._before_training():
+            self._known = {*self._folders()}
+            leftovers = [] if resumes else [*self._known]
+            if not all(map(self._is_abandoned, leftovers)):
+                raise UserError(
+                    f"{self.storage.url} holds checkpoints of a run; use one location for each run,"
+                    " or continue that run by repeating it with --auto-resume",
+                    KEY,
+                )
+            with self.storage.probe():
+                pass
+            if self._lease is not None and (is_needed or self._lease.is_taken()):
+                self._lease.acquire(resumes, auto_resume)
+            for folder in leftovers:
+                self.storage.remove_or_warn(folder)
 
     def close(self) -> None:
         """Release the storage."""
@@ -179,6 +197,7 @@ class Checkpoints:
         except StorageError as error:
             self._report_failure(folder, error)
             return
+        self._known.add(folder)
         engine.save(self.storage, folder)  # first, because it may find that a worker has failed
         snapshot = self._directory and run_archive.RunFiles(self._directory)
         self._unfinished = _Unfinished(folder, metadata | deepcopy(coordinator.state()), snapshot)
@@ -197,16 +216,17 @@ class Checkpoints:
             if wait or unfinished.completion.done():
                 unfinished.completion.result()
                 self._forget_unfinished()
-                self.failure = None
+                self.failure, self.storage.pauses_s = None, LONG_PAUSES_S
                 self.last = self.storage.at(unfinished.folder)
         except (StorageError, WorkerError) as error:
             self._forget_unfinished()
             self._report_failure(unfinished.folder, error)
             with suppress(StorageError):  # make room for the next one
                 self._verify_lease()
-                self.storage.remove(unfinished.folder)
+                self.storage.discard(unfinished.folder)
 
     def _report_failure(self, folder: str, error: Exception) -> None:
+        self.storage.pauses_s = SHORT_PAUSES_S  # or a long outage would stall the training
         is_repeated = self.failure is not None and self.failure.endswith(f": {error}")
         self.failure = f"no checkpoint {folder}: {error}"
         if not is_repeated:
@@ -219,14 +239,15 @@ class Checkpoints:
 
     def _verify_lease(self) -> None:
         if self._lease is not None:
-            self._lease.verify()
+            self._lease.verify(lambda: not self._known.issuperset(self._folders()))
 
     def has_any(self) -> bool:
         """Return whether any checkpoint was completed, even if it has been damaged since."""
-        return any(map(self._is_complete, self._listed()))
+        with self._before_training():
+            return any(map(self._is_complete, self._folders()))
 
     def newest(self, use: Callable[[Checkpoint], None] = lambda checkpoint: None) -> Checkpoint:
-        """Return the newest complete checkpoint for which `use` raises no StorageError.
+        """Return the newest complete checkpoint for which `use` does not raise Damaged.
 
         Raises:
             UserError: If there is no such checkpoint, or if its format is incompatible.
@@ -243,7 +264,7 @@ class Checkpoints:
 
         def load(checkpoint: Checkpoint) -> None:
             if checkpoint.step > step:
-                raise StorageError("its records or its best model cannot be restored")
+                raise Damaged("its records or its best model cannot be restored")
             if (
                 not _is_valid_state(checkpoint.state, coordinator)
                 or checkpoint.state["step"] != checkpoint.step
@@ -262,17 +283,25 @@ class Checkpoints:
     ) -> Checkpoint:
         """Call `use` on the checkpoints, newest first, and return the first one that works.
 
-        A checkpoint is skipped and reported to `notify` if reading it or `use` raises StorageError.
-        Raise UserError if no checkpoint works.
+        A checkpoint is skipped and reported to `notify` if reading it or `use` raises Damaged.
+        Raise UserError after any other StorageError, or if all checkpoints are damaged.
         """
         damaged = []
-        for folder in self._listed():
+        with self._before_training():
+            folders = self._folders()
+        for folder in folders:
             try:
                 checkpoint = self._read(folder)
                 use(checkpoint)
-            except StorageError as error:
+            except Damaged as error:
                 damaged.append(f"checkpoint {folder} is damaged: {error}")
                 continue
+            except StorageError as error:
+                raise UserError(
+                    f"cannot load checkpoint {folder}: {error}. Correct that, and repeat the"
+                    f" command. To give up this checkpoint, delete {self.storage.at(folder)}",
+                    "--resume",
+                ) from error
             for line in damaged:
                 notify(f"{line}; taking {folder}")
             return checkpoint
@@ -298,22 +327,27 @@ class Checkpoints:
         files = {
             part.name: {"size": part.size, "sha256": part.sha256} for part in (state_file, *parts)
         }
-        for name in storage.files(folder).keys() - files.keys():  # from an earlier attempt
-            storage.remove(f"{folder}/{name}")
         checksums = json.dumps(files, indent=2).encode()
         storage.write(f"{folder}/{CHECKSUMS}", lambda file: file.write(checksums))
-        # Newer checkpoints can only be damaged ones that a resume skipped, so remove them too.
-        others = [other for other in self._folders() if other != folder]
-        older = [o for o in others if _step(o) < _step(folder) and self._is_complete(o)]
         try:
             self._verify_lease()
-            for other in others:
-                if other not in older[: self._keep - 1]:
-                    storage.remove(f"{other}/{CHECKSUMS}")
-                    storage.remove(other)
-            self._remove_unused_models([folder, *older[: self._keep - 1]])
+            for name in storage.files(folder).keys() - {*files, CHECKSUMS}:  # of an earlier attempt
+                storage.remove(f"{folder}/{name}")
+            self._remove_old(folder)
         except StorageError as error:
             self._notify(f"warning: an old checkpoint stays: {error}")
+
+    def _remove_old(self, newest: str) -> None:
+        """Remove all checkpoints except `newest` and the `keep - 1` complete ones before it."""
+        # Newer checkpoints can only be damaged ones that a resume skipped, so remove them too.
+        others = [other for other in self._folders() if other != newest]
+        older = [o for o in others if _step(o) < _step(newest) and self._is_complete(o)]
+        kept = older[: self._keep - 1]
+        for other in others:
+            if other not in kept:
+                self.storage.remove(f"{other}/{CHECKSUMS}")
+                self.storage.remove(other)
+        self._remove_unused_models([newest, *kept])
 
     def _remove_unused_models(self, kept: list[str]) -> None:
         """Remove the best models that none of the checkpoints in the folders `kept` needs."""
@@ -329,12 +363,18 @@ class Checkpoints:
         """List the folders of all checkpoints, complete or not, newest first."""
         return sorted(filter(FOLDER.fullmatch, self.storage.files()), key=_step, reverse=True)
 
-    def _listed(self) -> list[str]:
-        """List the checkpoint folders, newest first. Raise UserError if the storage fails."""
+    @contextmanager
+    def _before_training(self) -> Iterator[None]:
+        """Convert a StorageError into a UserError.
+
+        Requests outlast longer outages only once the storage has answered, so that a wrong URL
+        fails soon.
+        """
         try:
-            return self._folders()
+            yield
         except StorageError as error:
             raise UserError(f"{error}; correct that, or name another place", KEY) from None
+        self.storage.pauses_s = LONG_PAUSES_S
 
     def _is_abandoned(self, folder: str) -> bool:
         """Return whether `folder` has only files of a checkpoint that was never completed."""
@@ -345,25 +385,23 @@ class Checkpoints:
         return CHECKSUMS in self.storage.files(folder)
 
     def _files(self, folder: str) -> dict[str, Written]:
-        """Return the file metadata of a checkpoint. Raise StorageError if it is incomplete."""
+        """Return the file metadata of a checkpoint. Raise Damaged if it is incomplete."""
         sizes = self.storage.files(folder)
         if CHECKSUMS not in sizes:
-            raise StorageError(f"{CHECKSUMS} is missing: it was never completed")
+            raise Damaged(f"{CHECKSUMS} is missing: it was never completed")
         files = _parse(self.storage.read(f"{folder}/{CHECKSUMS}"))
         for name, file in files.items():
             if name not in sizes:
-                raise StorageError(f"{name} is missing")
+                raise Damaged(f"{name} is missing")
             if sizes[name] != file.size:
-                raise StorageError(f"{name} is not what was written")
-        if foreign := sizes.keys() - files.keys() - {CHECKSUMS}:
-            raise StorageError(f"{min(foreign)} is not part of it")
+                raise Damaged(f"{name} is not what was written")
         return files
 
     def _read(self, folder: str) -> Checkpoint:
         """Read a checkpoint's metadata and coordinator state, but not the workers' states.
 
         Raises:
-            StorageError: If the checkpoint is damaged.
+            StorageError: If the checkpoint is `Damaged`, or cannot be read.
             UserError: If its format is incompatible.
         """
         files = self._files(folder)
@@ -410,16 +448,16 @@ def _json(content: bytes) -> Any:
 
 
 def _parse(checksums: bytes) -> dict[str, Written]:
-    """Parse checksums.json into file metadata by name. Raise StorageError if it is invalid."""
+    """Parse checksums.json into file metadata by name. Raise Damaged if it is invalid."""
     files = {}
     rows = _json(checksums)
     if not isinstance(rows, dict) or COORDINATOR not in rows:
-        raise StorageError(f"{CHECKSUMS} is unreadable")
+        raise Damaged(f"{CHECKSUMS} is unreadable")
     for name, row in rows.items():
         if not FILE.fullmatch(name):
-            raise StorageError(f"{CHECKSUMS} names {name!r}, no file of a checkpoint")
+            raise Damaged(f"{CHECKSUMS} names {name!r}, no file of a checkpoint")
         if not isinstance(row, dict) or row.keys() != {"size", "sha256"}:
-            raise StorageError(f"{CHECKSUMS} is unreadable")
+            raise Damaged(f"{CHECKSUMS} is unreadable")
         files[name] = Written(name, row["size"], row["sha256"])
     return files
 

@@ -165,6 +165,16 @@ class Coordinator:
         return self._engine.failures
 
     @property
+    def stop_reason(self) -> str | None:
+        """The failure because of which the run must end, after `defer_stops`; otherwise None."""
+        return self._engine.stop_reason or self._membership.stop_reason
+
+    def defer_stops(self) -> None:
+        """Let healthy workers finish their steps despite a fatal failure, so that they can save."""
+        self._engine.defer_stops()
+        self._membership.defers_stops = True
+
+    @property
     def timeline(self) -> Timeline | None:
         """The simulated clock's trace of the workers' activity, or None if it is disabled."""
         return self._clock.timeline

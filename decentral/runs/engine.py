@@ -138,8 +138,8 @@ class Engine(Protocol):
         """Restore each worker w from the files that `save` wrote for the worker `sources[w]`.
 
         Raises:
-            StorageError: If a file is missing, damaged, or from another run. The engine is then
-                unusable until another `load` succeeds.
+            StorageError: If a file is `Damaged`, cannot be read, or is from another run. The engine
+                is then unusable until another `load` succeeds.
         """
 
     def close(self) -> None:

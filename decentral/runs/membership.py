@@ -14,6 +14,11 @@ class Membership:
     """Applies membership changes to `engine`, and keeps `clock` consistent with its workers.
 
     This includes unplanned worker failures. Messages about changes go to `notify`.
+
+    Attributes:
+        defers_stops: Whether a scripted failure that ends the run sets `stop_reason` instead of
+            raising WorkerError, as a real failure does on Ray.
+        stop_reason: That failure, or None.
     """
 
     def __init__(
@@ -23,6 +28,8 @@ class Membership:
         self._engine = engine
         self._clock = clock
         self._notify = notify
+        self.defers_stops = False
+        self.stop_reason: str | None = None
         self._away: set[int] = set()  # workers that stay absent until config.faults adds them again
         self._members = engine.members  # the members that the clock was last updated with
 
@@ -59,14 +66,18 @@ class Membership:
         stay = set(members) - {*killed, *changes.left}
         if killed:
             what = f"worker {_names(killed)} died before step {step}, as config.faults says"
-            if policy == "stop":
+            if policy == "stop" and not self.defers_stops:
                 raise WorkerError(what)
             if not stay:
                 raise WorkerError(f"{what}; no workers are left")
-            self._notify(what)
+            if policy == "stop":
+                self.stop_reason = what
+            else:
+                self._notify(what)
         replaced = killed if policy == "replace" else ()
         new = sorted({*replaced, *changes.joined})
-        self._away = (self._away | {*killed, *changes.left}) - set(new)
+        away = changes.left if policy == "stop" else (*killed, *changes.left)  # a resume adds them
+        self._away = (self._away | {*away}) - set(new)
         if new or len(stay) < len(members):
             self._regroup(sorted({*stay, *new}), new)
 
@@ -78,9 +89,8 @@ class Membership:
         try:
             self._experiment.topology_of(members)
         except UserError as error:
-            raise WorkerError(
-                f"there is no topology for the {len(members)} workers that are left: {error}"
-            ) from None
+            reason = f"there is no topology for the {len(members)} workers that are left: {error}"
+            raise WorkerError("; ".join(filter(None, [self.stop_reason, reason]))) from None
         self._engine.regroup(members, new)
         self._sync_clock()
 

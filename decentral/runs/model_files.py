@@ -4,6 +4,7 @@
 """
 
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -30,3 +31,10 @@ def read_state(directory: Path, like: nn.Module, prefix: str = "") -> dict[str, 
         with open_file(directory / f"{prefix}{name}", sys.maxsize) as file:
             state |= {path + key: value for key, value in load_safely(file).items()}
     return with_plain_names(state)
+
+
+def set_aside(directory: Path, prefix: str) -> None:
+    """Put `prefix` before the names of the final model's files, which the run will write again."""
+    for name in "model.pt", "loss.pt":
+        with suppress(FileNotFoundError):
+            (directory / name).replace(directory / f"{prefix}{name}")

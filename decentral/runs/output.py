@@ -107,7 +107,7 @@ class WrittenOutput(Output):
         self._notify = notify
         if not resumes:
             run_directory.check(path)
-        self._checkpoints.open(resumes, auto_resume)
+        self._checkpoints.open(resumes, auto_resume, self.is_resumable)
         assert self.writer.directory is not None, "it has a path"
         self._directory = self.writer.directory
 
@@ -137,7 +137,7 @@ class WrittenOutput(Output):
         config = experiment.config
         # With `stop`, periodic checkpoints let a resume repeat the lost steps with all workers.
         if config.on_worker_failure != "stop" or config.checkpoint.every is None:
-            engine.defer_stops()
+            coordinator.defer_stops()
         super().start(experiment, coordinator, engine)
         # Keep the earlier hashes, because a checkpoint may refer to a moved file by its old path.
         earlier = run_directory.check_format(self._directory.path) if self.resumes else {}

@@ -3,7 +3,6 @@
 import os
 import tempfile
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,6 +17,7 @@ from decentral.optim.lr_schedules import check_schedule, length_option, warmup_l
 from decentral.records import clipping_rule, data_files, run_directory
 from decentral.runs import run_archive, task_file
 from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints
+from decentral.runs.model_files import set_aside
 from decentral.tasks.task import WithLoss
 
 # The config keys that may change when a run is resumed.
@@ -123,7 +123,8 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
         contents = run_archive.read_archive(storage, checkpoint.folder, archive)
         if run_archive.has_records(directory, contents):
             return
-        if (name := checkpoint.run.get("name")) != directory.resolve().name:
+        name = checkpoint.run.get("name")
+        if name != directory.resolve().name and not run_archive.is_copy(directory, contents):
             raise UserError(
                 f"{storage.url} holds checkpoints of a run in a directory named {name!r:.80}; use"
                 " one location for each run, or continue that run in a directory of the same name",
@@ -197,9 +198,7 @@ def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
         if resumed.finished_summary() is not None:
             return resumed
     elif could_not_save and before.checkpoint.path == config.checkpoint.path:
-        for name in "model.pt", "loss.pt":  # the run starts again
-            with suppress(FileNotFoundError):
-                (directory / name).replace(directory / f"interrupted_{name}")
+        set_aside(directory, "interrupted_")  # the run starts again
     if (directory / "model.pt").exists() or before.checkpoint.path != config.checkpoint.path:
         raise UserError(
             f"{directory} holds the results of a run, but {checkpoints.storage.url} has no"

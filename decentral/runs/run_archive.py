@@ -8,7 +8,6 @@ because it could name any code. The copy of the user's code is only compared, an
 import hashlib
 import io
 import re
-import shutil
 import sys
 import zipfile
 from collections.abc import Mapping
@@ -20,7 +19,7 @@ from typing import IO, Any
 from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.run_directory import CODE, INITIAL, MAX_METRICS, open_file
-from decentral.records.storage import BLOCK, Storage, StorageError, Written
+from decentral.records.storage import BLOCK, Storage, StorageError, Written, copy_file
 from decentral.records.writer import INCIDENTS
 from decentral.runs import best_model, task_file
 
@@ -76,8 +75,7 @@ def _upload_once(storage: Storage, file: IO[bytes]) -> Written:
         digest.update(block)
     written = Written(f"best-{digest.hexdigest()}.pt", file.tell(), digest.hexdigest())
     if storage.files().get(written.name) != written.size:
-        file.seek(0)
-        storage.write(written.name, partial(shutil.copyfileobj, file))
+        storage.write(written.name, partial(copy_file, file))
     return written
 
 
@@ -91,7 +89,7 @@ def stored_models(entry: Any) -> dict[str, Written]:
 
 
 def read_archive(storage: Storage, folder: str, written: Written) -> dict[str, bytes]:
-    """Return the known files in a checkpoint's run.zip. Raise StorageError if it is damaged."""
+    """Return the known files in a checkpoint's run.zip. Raise StorageError if that fails."""
     content = storage.read(f"{folder}/{ARCHIVE}", written, MAX_METRICS)
     with suppress(Exception), zipfile.ZipFile(io.BytesIO(content)) as archive:  # any may be raised
         sizes = {entry.filename: entry.file_size for entry in archive.infolist()}
@@ -106,6 +104,14 @@ def has_records(directory: Path, contents: Mapping[str, bytes]) -> bool:
     with suppress(OSError):
         archived = [*run_directory.parse(io.BytesIO(contents[METRICS]))]
         return run_directory.read(directory / METRICS)[: len(archived)] == archived
+    return False
+
+
+def is_copy(directory: Path, contents: Mapping[str, bytes]) -> bool:
+    """Return whether `directory` began as the archived run: their first records have one time."""
+    with suppress(OSError):
+        first = run_directory.read(directory / METRICS)[:1]
+        return bool(first) and first == [*run_directory.parse(io.BytesIO(contents[METRICS]))][:1]
     return False
 
 

@@ -57,7 +57,7 @@ def split(state: Any, shared: Digests, files: list[str], own: str) -> tuple[Any,
 
 
 def read_state(storage: Storage, folder: str, name: str, files: Mapping[str, Written]) -> Any:
-    """Read a state file with its shared tensors. Raise StorageError if any file is damaged."""
+    """Read a state file with its shared tensors. Raise StorageError as `Storage.load` does."""
     state = storage.load(folder, name, files)
     if not isinstance(state, dict) or "shared_files" not in state:
         return state

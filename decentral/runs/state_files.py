@@ -1,6 +1,5 @@
 """Write the workers' state to checkpoint files while training continues."""
 
-import shutil
 import tempfile
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
@@ -12,7 +11,15 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from decentral.records.storage import MAX_COPY_BYTES, Storage, StorageError, Written, background
+from decentral.errors import first_line
+from decentral.records.storage import (
+    MAX_COPY_BYTES,
+    Storage,
+    StorageError,
+    Written,
+    background,
+    copy_file,
+)
 from decentral.states import copy_to_host, save_state
 from decentral.tasks.compiled import with_plain_names
 
@@ -33,7 +40,7 @@ def start_writing(
         if (spooled := _spool(content)) is None:
             fills[name] = partial(save_state, copy_to_host(content))
         else:
-            fills[name] = partial(shutil.copyfileobj, spools.enter_context(spooled))
+            fills[name] = partial(copy_file, spools.enter_context(spooled))
 
     def write() -> list[Written]:
         if not is_finite:
@@ -49,7 +56,8 @@ def apply_state(name: str, state: Any, apply: Callable[[Any], object]) -> None:
     try:
         apply(with_plain_names(state))
     except Exception as error:  # a state can be wrong in many ways
-        raise StorageError(f"{name} is not a valid state for this run") from error
+        cause = f"{type(error).__name__}: {first_line(error)!r:.200}"
+        raise StorageError(f"this run cannot use the state in {name} ({cause})") from error
 
 
 def _spool(state: Any) -> IO[bytes] | None:
@@ -67,7 +75,7 @@ def _spool(state: Any) -> IO[bytes] | None:
     with suppress(OSError), ExitStack() as on_error:
         file = on_error.enter_context(tempfile.TemporaryFile())
         save_state(tree_map_only(Tensor, with_own_storage, state), file)
-        file.seek(0)
+        file.flush()
         on_error.pop_all()
         return file
     return None

@@ -12,7 +12,8 @@ in that epoch.
 from collections import deque
 from collections.abc import Callable
 
-from decentral.sites.files import Damaged, create, last_number, numbers_in, read
+from decentral.records.storage import Damaged
+from decentral.sites.files import create, last_number, numbers_in, read
 from decentral.sites.manifests import Order
 from decentral.sites.store import Store
 

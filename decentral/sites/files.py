@@ -28,7 +28,7 @@ import torch
 from pydantic import ValidationError
 from torch import Tensor
 
-from decentral.records.storage import StorageError
+from decentral.records.storage import Damaged
 from decentral.sites.manifests import Closed, Contribution, Heartbeat, Manifest, Saved
 from decentral.sites.store import Store
 
@@ -38,10 +38,6 @@ UPGRADE = "upgrade.json"  # holds the `Run` in an upgraded bucket of format 1
 MAX_JSON_BYTES = 2**24
 SITE_FILE = re.compile(r"([0-9a-f]{12})\.(json|comes)")
 NUMBERED = re.compile(r"(\d{1,15})(\.json)?")
-
-
-class Damaged(StorageError):
-    """Raised when the storage works, but a file is missing or corrupt."""
 
 
 def buffers_file(run: str) -> str:

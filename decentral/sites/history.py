@@ -11,8 +11,8 @@ from contextlib import suppress
 
 from torch import Tensor
 
-from decentral.records.storage import StorageError
-from decentral.sites.files import Damaged, FragmentFiles, create, numbers_in, read
+from decentral.records.storage import Damaged, StorageError
+from decentral.sites.files import FragmentFiles, create, numbers_in, read
 from decentral.sites.fragment import Fragment, is_short
 from decentral.sites.manifests import Closed, Head, Saved
 from decentral.sites.transfers import Copying, Merging

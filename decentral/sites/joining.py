@@ -11,9 +11,9 @@ from pydantic import ValidationError
 from decentral.algorithms import Algorithm
 from decentral.errors import RunError, UserError
 from decentral.network.agreement import differing
-from decentral.records.storage import StorageError
+from decentral.records.storage import Damaged, StorageError
 from decentral.sites import history
-from decentral.sites.files import RUN, UPGRADE, Damaged, FragmentFiles, create, read_json
+from decentral.sites.files import RUN, UPGRADE, FragmentFiles, create, read_json
 from decentral.sites.fragment import Fragment, Weights
 from decentral.sites.manifests import FORMAT, Head, Run
 from decentral.sites.plan import Plan, plan_of

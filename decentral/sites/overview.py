@@ -8,7 +8,8 @@ from functools import partial
 from itertools import count
 from typing import NamedTuple
 
-from decentral.sites.files import Damaged, FragmentFiles, Heartbeats
+from decentral.records.storage import Damaged
+from decentral.sites.files import FragmentFiles, Heartbeats
 from decentral.sites.heartbeats import is_recent
 from decentral.sites.joining import open_run
 from decentral.sites.manifests import FORMAT, NOBODY, Closed, Contribution, Head, Heartbeat

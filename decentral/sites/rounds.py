@@ -17,9 +17,9 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from decentral.records.storage import StorageError
+from decentral.records.storage import Damaged, StorageError
 from decentral.sites import Bucket, closing, history
-from decentral.sites.files import Damaged, FragmentFiles, create
+from decentral.sites.files import FragmentFiles, create
 from decentral.sites.fragment import Fragment
 from decentral.sites.heartbeats import Roster, SiteClock
 from decentral.sites.manifests import Closed, Head

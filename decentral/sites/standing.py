@@ -4,10 +4,9 @@ import logging
 import math
 from collections.abc import Callable, Sequence
 
-from decentral.records.storage import StorageError
+from decentral.records.storage import Damaged, StorageError
 from decentral.sites import Bucket
 from decentral.sites.closing import MIN_WAIT_S, usual_norm
-from decentral.sites.files import Damaged
 from decentral.sites.heartbeats import SiteClock
 from decentral.sites.joining import Gone
 from decentral.sites.manifests import Closed, Contribution, Head

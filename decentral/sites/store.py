@@ -4,7 +4,6 @@ import os
 import re
 import secrets
 import threading
-import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
@@ -16,7 +15,7 @@ from fsspec.asyn import AsyncFileSystem
 from fsspec.implementations.memory import MemoryFileSystem
 
 from decentral.errors import UserError
-from decentral.records.storage import Storage, StorageError, background, reason_of
+from decentral.records.storage import SHORT_PAUSES_S, Storage, StorageError, background, retried
 
 T = TypeVar("T")
 MAX_CONCURRENT = 4  # concurrent requests of a site
@@ -61,26 +60,26 @@ class Store(Protocol):
 class RetryingStore:
     """A `Store` that retries failed requests, sleeping for each of `pauses_s` in turn."""
 
-    def __init__(self, store: Store, pauses_s: Sequence[float] = (0.2, 1.0, 4.0)):
+    def __init__(self, store: Store, pauses_s: Sequence[float] = SHORT_PAUSES_S):
         self._store = store
         self._pauses_s = pauses_s
         self.url = store.url
 
     def get(self, name: str, max_bytes: int) -> bytes | None:
         """Read the file `name`, retrying on failure. Return None if it is absent."""
-        return self._with_retries(self._store.get, name, max_bytes)
+        return retried(partial(self._store.get, name, max_bytes), self._pauses_s)
 
     def create(self, name: str, content: bytes) -> bool:
         """Write a file unless it exists, retrying on failure. Return False if it exists."""
-        return self._with_retries(self._store.create, name, content)
+        return retried(partial(self._store.create, name, content), self._pauses_s)
 
     def put(self, name: str, content: bytes) -> None:
         """Write or replace a file, retrying on failure."""
-        self._with_retries(self._store.put, name, content)
+        retried(partial(self._store.put, name, content), self._pauses_s)
 
     def names(self, folder: str) -> list[str]:
         """List the entries of `folder`, retrying on failure."""
-        return self._with_retries(self._store.names, folder)
+        return retried(partial(self._store.names, folder), self._pauses_s)
 
     def remove(self, name: str) -> None:
         """Remove a file or a folder, without retries."""
@@ -89,14 +88,6 @@ class RetryingStore:
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Run `calls` concurrently through the wrapped store, and return their results in order."""
         return self._store.each(calls)
-
-    def _with_retries(self, request: Callable[..., T], *arguments: object) -> T:
-        """Return `request(*arguments)`, retrying after a StorageError once per configured pause."""
-        for pause_s in self._pauses_s:
-            with suppress(StorageError):
-                return request(*arguments)
-            time.sleep(pause_s)
-        return request(*arguments)
 
 
 class BucketStore(Storage):
@@ -110,7 +101,7 @@ class BucketStore(Storage):
                 key,
             )
         super().__init__(url, key, skip_instance_cache=True)
-        self._has_failed = False
+        self.pauses_s = ()  # a site repeats its requests between other work
 
     def get(self, name: str, max_bytes: int) -> bytes | None:
         """Read at most `max_bytes + 1` bytes of the file `name`. Return None if it is absent."""
@@ -152,8 +143,12 @@ class BucketStore(Storage):
 
     def names(self, folder: str) -> list[str]:
         """List the files and subfolders of `folder`, sorted by name."""
-        with self._translating_errors("read", folder):
-            return sorted(self.files(folder))
+        return sorted(self.files(folder))
+
+    def remove(self, name: str) -> None:
+        """Remove a file or a folder without verifying the result, which `check` does once."""
+        with self._translating_errors("remove", name):
+            self._delete(name)
 
     def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Run `calls` in threads, `MAX_CONCURRENT` at a time; return their results in order."""
@@ -216,24 +211,6 @@ class BucketStore(Storage):
             f"sites need to create files atomically, but {self.url} {defect}; {ATOMIC}",
             self._key,
         )
-
-    @contextmanager
-    def _translating_errors(self, verb: str, name: str) -> Iterator[None]:
-        """Convert any error in the context into StorageError("cannot `verb` `name`: ...").
-
-        If the previous request to a remote storage failed, first reconnect to reload the
-        credentials.
-        """
-        try:
-            if self._has_failed and not self._is_local:
-                self._has_failed = False
-                self._fs, _ = fsspec.core.url_to_fs(self.url, skip_instance_cache=True)
-            yield
-        except Exception as error:  # each file system has exceptions of its own
-            self._has_failed = True
-            if isinstance(error, StorageError):
-                raise
-            raise StorageError(f"cannot {verb} {self.at(name)}: {reason_of(error)}") from error
 
     def _write_local(
         self, name: str, content: bytes, publish: Callable[[Path, Path], None]

@@ -12,7 +12,8 @@ import torch
 from torch import Tensor
 
 from decentral.network.comm import all_finite
-from decentral.sites.files import Damaged, FragmentFiles, read_piece, write_piece
+from decentral.records.storage import Damaged
+from decentral.sites.files import FragmentFiles, read_piece, write_piece
 from decentral.sites.fragment import Fragment, cut, weights_of
 from decentral.sites.manifests import Closed, Contribution
 from decentral.sites.store import MAX_CONCURRENT, Store

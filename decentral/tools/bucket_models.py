@@ -16,9 +16,9 @@ from decentral.config.choices import choices_of
 from decentral.config.paths import expand_home
 from decentral.errors import RunError, UserError
 from decentral.records import run_directory
-from decentral.records.storage import StorageError
+from decentral.records.storage import Damaged, StorageError
 from decentral.sites import history, joining
-from decentral.sites.files import RUN, Damaged, FragmentFiles, buffers_file, read
+from decentral.sites.files import RUN, FragmentFiles, buffers_file, read
 from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import FORMAT, Buffers, Head
 from decentral.sites.model_file import state_dict_key, write_model

@@ -193,7 +193,7 @@ def _two_workers(
                 state.update,
             )
         except StorageError as error:
-            raise UserError(f"checkpoint {folder} is damaged: {error}", "DIR") from None
+            raise UserError(f"cannot load checkpoint {folder}: {error}", "DIR") from None
         return state
 
     members = sorted(worker_files) or read(FILE)["members"]

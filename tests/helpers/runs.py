@@ -69,6 +69,10 @@ class Diary(Watcher):
         return self._stop_at is not None and self._step >= self._stop_at
 
 
+def stop_at(step):
+    return [lambda progress: progress.stop() if progress.step == step else None]
+
+
 class PowerCut(Exception):
     pass
 

@@ -585,13 +585,12 @@ DAMAGED = [
     (CHECKSUMS, lambda content: content[:-1], "is unreadable"),
     (CHECKSUMS, lambda _: b"", "is unreadable"),
     (CHECKSUMS, renamed(WORKERS, "../../model.pt"), "names '../../model.pt', no file of a checkp"),
-    ("more.pt", lambda _: b"what is this?", "is not part of it"),
 ]
 # The same, with checksums that match the new content.
 FORGED = [
     (WORKERS, lambda _: pickle.dumps(Bomb()), UNSAFE),
     (WORKERS, lambda _: torch_file({"x": Bomb()}), UNSAFE),
-    (WORKERS, lambda _: torch_file({"x": torch.zeros(7, 7)}), OTHER),
+    (WORKERS, lambda _: torch_file({"x": torch.zeros(7, 7)}), r"\(\w+Error: "),
     (COORDINATOR, lambda _: b"[1, 2]", OTHER),
     (COORDINATOR, with_keys(step=9), OTHER),
     (COORDINATOR, with_keys(step="10"), OTHER),
@@ -613,15 +612,32 @@ def damage(checkpoint, name, change, forged):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("name", "change", "told", "forged"),
-    [(*row, False) for row in DAMAGED] + [(*row, True) for row in FORGED],
-)
-def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
-    whole, crashed, monkeypatch, name, change, told, forged
+@pytest.mark.parametrize(("name", "change", "told"), FORGED)
+def test_an_intact_checkpoint_that_cannot_be_used_ends_the_resume(
+    whole, crashed, monkeypatch, name, change, told
 ):
     monkeypatch.chdir(crashed)
-    damage(crashed / "checkpoints/step-00000010", name, change, forged)
+    damage(folder := crashed / "checkpoints/step-00000010", name, change, forged=True)
+    with pytest.raises(UserError, match=f"cannot load checkpoint step-00000010: .*{name} {told}"):
+        decentral.resume(crashed)
+    assert not (crashed / "exploded").exists()
+    shutil.rmtree(folder)  # as the error advises
+    assert_same_run(whole, decentral.resume(crashed))
+
+
+@pytest.mark.slow
+def test_a_further_file_in_a_checkpoint_is_no_damage(crashed):
+    (crashed / "checkpoints/step-00000010/.DS_Store").touch()
+    decentral.resume(crashed, watcher=(diary := Diary()))
+    assert ("begin", 20, 10) in diary.entries
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("name", "change", "told"), DAMAGED)
+def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
+    whole, crashed, name, change, told
+):
+    damage(crashed / "checkpoints/step-00000010", name, change, forged=False)
     diary = Diary()
     assert_same_run(whole, decentral.resume(crashed, watcher=diary))
     said = [line for line in diary.said if "waiting" not in line]  # steps are shorter than writes
@@ -630,10 +646,9 @@ def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
     assert said[0].endswith("; taking step-00000005")
     assert saved(crashed) == ["step-00000015", "step-00000020"]  # newer ones drop the damaged
     for checkpoint in (crashed / "checkpoints").iterdir():
-        damage(checkpoint, name, change, forged)
+        damage(checkpoint, name, change, forged=False)
     with pytest.raises(UserError, match="holds no intact checkpoint: checkpoint step-00000020 is"):
         decentral.resume(crashed, steps=25)
-    assert not (crashed / "exploded").exists()
 
 
 @pytest.mark.slow
@@ -678,7 +693,7 @@ def test_a_forged_event_of_an_asynchronous_run_is_refused(small, tmp_path, event
     assert state["queue"]["ahead"]
     queue = with_keys(queue=state["queue"] | {"ahead": [event]})
     damage(tmp_path / "checkpoints/step-00000010", COORDINATOR, queue, forged=True)
-    with pytest.raises(UserError, match=r"0010 is damaged: coordinator\.json is not a valid state"):
+    with pytest.raises(UserError, match=r"0010: coordinator\.json is not a valid state"):
         decentral.resume(tmp_path, steps=20)
 
 

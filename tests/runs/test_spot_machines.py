@@ -6,6 +6,7 @@ import json
 import os
 import shutil
 import signal
+import sys
 import time
 import zipfile
 from pathlib import Path
@@ -32,6 +33,8 @@ from tests.helpers.runs import (
     same_model,
     saved,
     sign,
+    stop_at,
+    summary_of,
     without_time,
 )
 
@@ -85,10 +88,6 @@ def task(workers, seed):
     data = torch.randn(32, 3), torch.randn(32, 3) + 1
     metrics = {"score": lambda output, target: output.mean()}
     return decentral.Task(Averaged(), Centered(), data, data, metrics=metrics)
-
-
-def stop_at(step):
-    return [lambda progress: progress.stop() if progress.step == step else None]
 
 
 @pytest.fixture
@@ -147,14 +146,15 @@ def test_a_second_run_is_refused_and_a_restarted_one_takes_over(spot, tmp_path):
     with pytest.raises(RunError, match="taken over"):
         decentral.run(spot, out=tmp_path / "run", callbacks=[meanwhile])
     assert sorted(path.name[-2:] for path in tmp_path.glob("bucket/step*")) == ["12", "14"]
+    assert (tmp_path / "run/model.pt").exists()
 
 
 def test_a_process_that_has_been_taken_over_leaves_the_new_lease(tmp_path):
-    old, new = (Lease(Storage(str(tmp_path)), "run") for _ in range(2))
+    old, new = (Lease(Storage(str(tmp_path)), "run", print) for _ in range(2))
     for lease in old, new:
         lease.acquire(resumes=False, auto_resume=True)
     old.release()
-    new.verify()
+    new.verify(has_foreign_checkpoints=lambda: True)
     new.release()
     assert not [*tmp_path.iterdir()]
 
@@ -256,6 +256,42 @@ def test_an_error_in_a_callback_keeps_the_steps(tmp_path):
     assert saved(tmp_path)[-1] == "step-00000007"
     assert same_model(decentral.resume(tmp_path), decentral.run(CONFIG))
     assert [row["step"] for row in rows_of(tmp_path)] == [*range(1, 21)]
+
+
+@pytest.mark.parametrize(("code", "status"), [(0, "stopped"), (1, "failed")])
+def test_a_callback_that_exits_keeps_the_best_model(spot, tmp_path, code, status):
+    def tuner(progress):
+        if progress.step == 8:
+            sys.exit(code)
+
+    with pytest.raises(SystemExit, match=str(code)):
+        decentral.run(spot, out=tmp_path / "run", callbacks=[tuner])
+    summary = summary_of(tmp_path / "run")
+    assert (summary["status"], summary["best"]["step"]) == (status, 8)
+    assert torch.load(tmp_path / "run/best_model.pt")["steps"] == 8
+    assert (tmp_path / "run/model.pt").exists() == (status == "stopped")
+    result = decentral.run(spot, out=tmp_path / "new/run", auto_resume=True)
+    assert without_time(result).equals(without_time(decentral.run(spot)))
+    assert result.best_model.steps == 8
+
+
+def test_the_survivors_of_a_scripted_kill_save_before_the_run_stops(small, tmp_path):
+    small |= {"checkpoint": {}, "faults": [{"kind": "kill", "worker": 1, "step": 5}]}
+    for name in "same", "shrinks":
+        with pytest.raises(WorkerError, match=r"before step 5.*after 6 steps; checkpoint in"):
+            decentral.run(small, out=tmp_path / name, on_worker_failure="stop")
+    assert [*decentral.resume(tmp_path / "same").metrics.workers] == [4, 3, 4, 4, 4, 4, 4]
+    shrunk = decentral.resume(tmp_path / "shrinks", on_worker_failure="shrink")
+    assert same_model(shrunk, decentral.run(small, on_worker_failure="shrink"))
+
+
+def test_a_script_that_saves_its_own_model_pt_can_be_repeated(small, tmp_path):
+    first = decentral.run(small, out=tmp_path, auto_resume=True)
+    torch.save({"model": first.model.state_dict(), "classes": ["a"]}, tmp_path / "model.pt")
+    again = decentral.run(small, out=tmp_path, auto_resume=True)
+    assert same_model(again, first)
+    assert again.metrics.equals(first.metrics)
+    assert torch.load(tmp_path / "previous_model.pt")["classes"] == ["a"]
 
 
 def test_a_run_without_any_checkpoint_can_start_again(small, tmp_path, monkeypatch):

@@ -8,8 +8,9 @@ import torch
 from decentral.algorithms.fragments import cut_between_tensors
 from decentral.algorithms.outer import TorchOptimizer, diloco
 from decentral.codecs.compression import Int8, TopK
+from decentral.records.storage import Damaged
 from decentral.sites import closing, fragment
-from decentral.sites.files import Damaged, FragmentFiles
+from decentral.sites.files import FragmentFiles
 from decentral.sites.fragment import Fragment, weights_of
 from decentral.sites.manifests import Contribution, Head
 from decentral.sites.plan import Plan

@@ -6,10 +6,10 @@ import pytest
 import torch
 
 from decentral import Bucket
-from decentral.records.storage import StorageError
+from decentral.records.storage import Damaged, StorageError
 from decentral.sites import costs, history
 from decentral.sites.claims import Claims, block_size
-from decentral.sites.files import RUN, Damaged, create
+from decentral.sites.files import RUN, create
 from decentral.sites.manifests import Order
 from decentral.sites.simulated_store import remove
 from tests.helpers.site_schedules import SIZE, Killed, World

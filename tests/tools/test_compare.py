@@ -356,10 +356,11 @@ class TestSweep:
         observer.failure = lambda point, error: told.append(error)  # pyright: ignore
         result = decentral.compare(sweep, out=tmp_path, observer=observer)
         assert list(result.table.status) == ["done", "failed"]
-        assert told == ["WorkerError: worker 1 died before step 4, as config.faults says"]
+        (error,) = told
+        assert error.startswith("WorkerError: worker 1 died before step 4, as config.faults says;")
         (row,) = result.failed.to_dict("records")
         assert "worker 1 died before step 4" in row["error"]
-        assert row["step"] == 3  # its last record
+        assert row["step"] == 6  # the survivors continue to the next record
         assert "Traceback" in (Path(row["directory"]) / "error.txt").read_text()
         decentral.compare(sweep, out=tmp_path)
         assert len(runner.jobs) == 3

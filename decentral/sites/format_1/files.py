@@ -23,8 +23,9 @@ from safetensors.torch import load as load_tensors
 from torch import Tensor
 
 from decentral.network.comm import all_finite
+from decentral.records.storage import Damaged
 from decentral.sites import SITE
-from decentral.sites.files import Damaged, numbers_in, read_json
+from decentral.sites.files import numbers_in, read_json
 from decentral.sites.store import Store
 
 CONTRIBUTION = re.compile(

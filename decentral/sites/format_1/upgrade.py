@@ -16,8 +16,9 @@ from typing import Any
 
 import torch
 
+from decentral.records.storage import Damaged
 from decentral.sites import history
-from decentral.sites.files import Damaged, FragmentFiles, write_piece
+from decentral.sites.files import FragmentFiles, write_piece
 from decentral.sites.format_1.files import Contribution as OldContribution
 from decentral.sites.format_1.files import Files
 from decentral.sites.format_1.outer import OuterModel

@@ -13,9 +13,9 @@ import torch.distributed as dist
 from decentral.algorithms import Algorithm
 from decentral.errors import UserError
 from decentral.optim.parameter_groups import hidden_matrices
-from decentral.records.storage import StorageError
+from decentral.records.storage import Damaged, StorageError
 from decentral.sites import SITE, Bucket, joining
-from decentral.sites.files import Damaged, buffers_file, create
+from decentral.sites.files import buffers_file, create
 from decentral.sites.fragment import Weights
 from decentral.sites.heartbeats import SiteClock
 from decentral.sites.manifests import Buffers, Parameter, Run
