@@ -37,10 +37,6 @@ from decentral.runs.simulated_time import clock_of
 from decentral.tools.compare.budget import estimate_steps
 from decentral.tools.compare.one_machine import NAME
 from decentral.tools.compare.worth import length_for
-from decentral.tools.plan.candidates import Candidate
-from decentral.tools.plan.options import checked_options
-from decentral.tools.plan.planning import Plan, plan
-from decentral.tools.plan.show_plan import prefers_one_machine
 from decentral.tools.plan.traffic import Traffic
 
 RUNS = Path(__file__).parents[1] / "results" / "methods" / "map_runs.json"
@@ -52,7 +48,6 @@ CODEC = 0.1  # for each average
 LONG_CELLS = ((1000, 1), (10, 100))  # sending and round trip
 STRAGGLERS = {"probability": 0.05, "slowdown": 5}
 TIE = 0.05  # families within this fraction of the best worth share a cell
-PLAN_TOLERANCE = 0.1
 PIXELS = 3 * 8 * 8
 FAMILIES = {
     "parallel_sgd": "gradients",
@@ -61,16 +56,6 @@ FAMILIES = {
     "gossip_sgd": "gossip",
     "choco_sgd": "gossip",
     "gossip_pga": "Gossip-PGA",
-}
-# The entrants of the GPT, by the method, topology and period of a candidate of `decentral plan`. A
-# candidate with more bits or without overlap has its own traffic, and the loss of this entrant.
-PLANNED = {
-    ("parallel_sgd", None, None): "2-bits",
-    ("local_sgd", None, 2): "Local-SGD-H2-2-bits-overlap",
-    ("local_sgd", None, 8): "Local-SGD-H8-2-bits-overlap",
-    ("diloco", None, 32): "DiLoCo-H32-2-bits",
-    ("choco_sgd", "ring", None): "Gossip-2-bits-overlap",
-    ("gossip_pga", "one_peer_exponential", 8): "Gossip-PGA-H8-2-bits-overlap",
 }
 
 Curve = dict[float, float]  # the final loss by the number of steps
@@ -94,6 +79,13 @@ class Panel(NamedTuple):
         settings = self[:3], (self.task, 1, "iid")
         runs = json.loads(path.read_text())["runs"]
         return [run for run in runs if (run["task"], run["workers"], run["data"]) in settings]
+
+    def curves(self, path: Path) -> dict[str, Curve]:
+        """Return the losses of those runs, by the name of the entrant."""
+        curves: dict[str, Curve] = {}
+        for run in self.runs(path):
+            curves.setdefault(run["method"], {})[run["steps"]] = run["loss"]
+        return curves
 
 
 PANELS = (
@@ -182,35 +174,9 @@ def worth_after(steps: int, runs: Curve, alone: Curve) -> float:
     return (length_for(loss, alone) or 0.0) / min(alone)
 
 
-def choice_of_plan(panel: Panel, network: Mapping[str, Any]) -> tuple[Candidate, str] | None:
-    """Return the best candidate of `decentral plan` that has an entrant; None for one machine."""
-    methods, topologies, periods = (
-        [*filter(None, dict.fromkeys(x))] for x in zip(*PLANNED, strict=True)
-    )
-    options = checked_options(
-        workers=panel.workers,
-        parameters=model_bytes() / 4,
-        steps=panel.budget,
-        method=methods,
-        topology=topologies,
-        period=periods,
-        ddp_overlap=True,
-        **network,
-    )
-    found = plan(options)
-    assert isinstance(found, Plan)
-    for each in () if prefers_one_machine(found) else (e.candidate for e in found.estimates):
-        entrant = PLANNED.get((each.method, each.topology, each.period))
-        if entrant is not None and each.bits != 1:
-            return each, "Parallel-SGD" if each.is_ddp else entrant
-    return None
-
-
 def cells(panel: Panel, runs: Path, every: int) -> Iterator[dict[str, Any]]:
     """Yield each cell of a panel, with the best entrant and the families that tie with it."""
-    curves: dict[str, Curve] = {}
-    for run in panel.runs(runs):
-        curves.setdefault(run["method"], {})[run["steps"]] = run["loss"]
+    curves = panel.curves(runs)
     alone = curves.pop(NAME)
     links = product(SENDING[::every], ROUND_TRIPS[::every])
     for sending, round_trip in LONG_CELLS if panel.task == "mlp_long" else links:
@@ -224,12 +190,6 @@ def cells(panel: Panel, runs: Path, every: int) -> Iterator[dict[str, Any]]:
         tied = [family_of(name) for name in ranked if worths[name] >= (1 - TIE) * best]
         cell = panel._asdict() | {"sending": sending, "round_trip": round_trip}
         cell |= {"best": ranked[0], "worth": best, "families": [*dict.fromkeys(tied)]}
-        if panel.task == "gpt":
-            cell |= {"plan": NAME, "plan_share": 1 / best}
-            if chosen := choice_of_plan(panel, network):
-                steps = steps_that_fit(chosen[0].config, panel, network)
-                share = worth_after(steps, curves[chosen[1]], alone) / best
-                cell |= {"plan": str(chosen[0]), "plan_share": share}
         yield cell
 
 
@@ -245,17 +205,13 @@ def main(
     figure: Annotated[Path | None, typer.Option(help="Draw the map into this file.")] = None,
     out: Out = None,
 ) -> None:
-    """Find the winners of each cell, and check `decentral plan` against those of the GPT."""
+    """Find the winners of each cell."""
     load_average = os.getloadavg()[0]
     found = [cell for panel in PANELS for cell in cells(panel, runs, every)]
     drawn = [cell for cell in found if cell["task"] != "mlp_long"]
     winners = [cell["families"] for cell in drawn]
     print("cells won alone:", dict(Counter(each[0] for each in winners if len(each) == 1)))
     print("cells shared:", dict(Counter(f for each in winners if len(each) > 1 for f in each)))
-    good = [cell["plan_share"] >= 1 - PLAN_TOLERANCE for cell in found if "plan" in cell]
-    print(
-        f"plan is within {PLAN_TOLERANCE:.0%} of the best worth in {sum(good)} of {len(good)} cells"
-    )
     for cell in found[len(drawn) :]:
         print(
             "ten times the budget at {sending}, {round_trip}: {best}, worth {worth:.2f}".format(

@@ -16,7 +16,15 @@ from tests.helpers.pretrained import write_model, write_text
 from tests.helpers.runs import python
 
 ROOT = Path(__file__).parents[2]
-HELPERS = {"bad_days_program", "baseline", "outer_tasks", "race_figure", "trials", "tuning"}
+HELPERS = {
+    "bad_days_program",
+    "baseline",
+    "outer_tasks",
+    "race_figure",
+    "trials",
+    "tuning",
+    "whole_jobs_figure",
+}
 SCRIPTS = {
     path.stem: path
     for path in ROOT.glob("benchmarks/*/[!_]*.py")
@@ -40,6 +48,7 @@ SMALL = {
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
     "race_map": ["--every", "9"],
+    "plan_on_map": ["--every", "9"],
     "published_diloco": ["--width", "8"],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
     "outer_settings": ["--steps", "10", "--runs", "12"],

@@ -1,4 +1,4 @@
-"""Draws whole_jobs.png from the results of whole_job.py and beside_ray_train.py."""
+"""Draw pictures/whole_jobs.png from the results of whole_job.py and beside_ray_train.py."""
 
 import json
 from pathlib import Path
@@ -7,7 +7,7 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-DOCS = Path(__file__).parent
+BENCHMARKS = Path(__file__).parents[1]
 FP16 = "DDP, fp16 hook"
 JOBS = {
     "beside_ray_train_transformer": "Transformer on 4 hosts x 2; sending takes 2.4 steps",
@@ -23,7 +23,7 @@ CURVES = {
 
 
 def read_runs(benchmark: str) -> dict[str, Any]:
-    file = DOCS.parent / f"benchmarks/results/networks/{benchmark}.json"
+    file = BENCHMARKS / f"results/networks/{benchmark}.json"
     return {run["method"]: run for run in json.loads(file.read_text())["runs"]}
 
 
@@ -77,7 +77,7 @@ def main() -> None:
     draw_curves(panels["curves"], read_runs("whole_job"))
     for panel in figure.axes:
         panel.spines[["top", "right"]].set_visible(False)
-    figure.savefig(DOCS / "whole_jobs.png", dpi=130)
+    figure.savefig(BENCHMARKS / "pictures/whole_jobs.png", dpi=130)
 
 
 if __name__ == "__main__":
