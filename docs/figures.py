@@ -1,6 +1,8 @@
-"""Draw the figures and the report that compare.md shows, with the commands of that page.
+"""Draw the figures and the report of compare.md, with the commands of that page.
 
 python docs/figures.py        # writes docs/figures/ and docs/report.png; requires Chromium
+
+The README shows the report too.
 """
 
 import os
@@ -9,6 +11,8 @@ import shlex
 import subprocess
 import tempfile
 from pathlib import Path
+
+from PIL import Image
 
 HERE = Path(__file__).parent
 COMMANDS = r"^decentral (?:compare methods\.yaml --out runs/methods|figure) .*$"
@@ -22,6 +26,8 @@ def screenshot(page: Path, out: Path) -> None:
     flags += " --no-sandbox" * (os.geteuid() == 0)  # Chromium's sandbox refuses root
     files = f"--user-data-dir={page.parent / 'browser'}", f"--screenshot={out}", page.as_uri()
     subprocess.run(["chromium", *flags.split(), *files], check=True, capture_output=True)
+    with Image.open(out) as picture:  # a palette makes the file much smaller
+        picture.quantize(method=Image.Quantize.FASTOCTREE).save(out, optimize=True)
 
 
 def main() -> None:

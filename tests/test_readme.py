@@ -1,14 +1,17 @@
-"""The quickstarts of the README and the tutorial print what these pages show.
+"""The README is true, and its quickstart and the tutorial's print what these pages show.
 
-test_docs.py runs the other commands of both.
+test_docs.py runs the other commands of the tutorial.
 """
 
+import json
 import re
 import subprocess
 import sys
 
 import pytest
 
+from decentral.config.reading import load, parse_overrides
+from decentral.experiment import build
 from tests.helpers.pages import README, ROOT, blocks, one_block
 from tests.helpers.runs import python
 
@@ -19,7 +22,7 @@ def test_ci_runs_the_test_command_as_it_stands_here():
 
 
 def test_its_links_lead_to_files():
-    links = re.findall(r"\]\((?!https?:)([^)#]+)", README.read_text())
+    links = re.findall(r'(?:\]\(|src=")(?!https?:)([^)#"]+)', README.read_text())
     assert [link for link in links if not (ROOT / link).is_file()] == []
     assert len(links) > 10
 
@@ -28,6 +31,22 @@ def test_the_folders_that_it_lists_exist():
     folders = re.findall(r"^\| `(\w+)/` \|", README.read_text(), flags=re.MULTILINE)
     assert "decentral" in folders
     assert [folder for folder in folders if not (ROOT / folder).is_dir()] == []
+
+
+def test_its_headline_has_the_measured_times():
+    file = ROOT / "benchmarks/results/networks/beside_ray_train_transformer.json"
+    runs = {run["method"]: run for run in json.loads(file.read_text())["runs"]}
+    rows = [runs[name] for name in ("parallel_sgd, 4 bits", "DDP, fp16 hook", "gossip_pga, 4 bits")]
+    shown = [int(seconds) for seconds in re.findall(r"(\d+) s\b", README.read_text())]
+    assert shown == [round(row["parts_s"]["training"]) for row in rows]
+    assert max(row["loss"] for row in rows) == runs["DDP, fp16 hook"]["loss"]
+
+
+def test_the_keys_that_it_recommends_are_valid():
+    recommended = re.findall(r"`(algorithm=.*?)`", README.read_text())
+    assert recommended
+    for keys in recommended:
+        build(load("quickstart", parse_overrides(keys.split())))
 
 
 def lines_of(text):
@@ -62,11 +81,10 @@ def test_the_quickstart_prints_what_the_readme_shows(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_readmes_model_prints_what_the_tutorial_shows(tmp_path):
+def test_the_tutorials_model_prints_what_its_page_shows(tmp_path):
     page = ROOT / "docs/tutorial.md"
-    for block in blocks(README):
+    for block in blocks(page):
         if block.title:
-            assert block.text in page.read_text()
             (tmp_path / block.title).write_text(block.text)
     printed = lines_of(python("-m", *one_block(page, "bash", "engine=sim").split(), cwd=tmp_path))
     shown = lines_of(one_block(page, "text", "consensus"))

@@ -3,7 +3,6 @@
 import json
 import math
 import re
-import shlex
 import shutil
 import sys
 
@@ -15,7 +14,7 @@ from decentral.tools.report import write
 from tests.helpers.command_line import call
 from tests.helpers.fake_runs import record, write_run
 from tests.helpers.in_process import InProcess
-from tests.helpers.pages import README, blocks, one_block
+from tests.helpers.pages import ROOT, blocks
 
 webdriver = pytest.importorskip("selenium.webdriver")
 
@@ -229,17 +228,18 @@ return Object.fromEntries([...document.querySelectorAll('.chart')].map((chart) =
 
 @pytest.mark.slow
 @pytest.mark.parametrize("evaluates_once", [False, True])
-def test_every_chart_of_the_readmes_comparison_shows_every_method(
+def test_every_chart_of_a_comparison_of_the_tutorials_model_shows_every_method(
     browser, tmp_path, monkeypatch, capsys, evaluates_once
 ):
-    for block in blocks(README):
+    for block in blocks(ROOT / "docs/tutorial.md"):
         if block.title:
             (tmp_path / block.title).write_text(block.text)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.delitem(sys.modules, "mine", raising=False)
     monkeypatch.setattr(driver, "_runner", lambda sweep: InProcess())
-    _, *words = shlex.split(one_block(README, "bash", "decentral compare"))
+    grid = "compare.grid.algorithm.name=[gossip_pga, local_sgd, gossip_sgd, parallel_sgd]"
+    words = "compare", "mine.yaml", grid, "compare.seeds=3", "--no-figures"
     call(capsys, *words, *["record.evaluations=1"] * evaluates_once)
     del sys.modules["mine"]
     browser.get((tmp_path / "runs/mine/report/report.html").as_uri())
