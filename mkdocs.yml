@@ -49,23 +49,9 @@ plugins:
         paper.md: benchmarks/README.md
         report.md: compare.md
         topologies/README.md: topology.md
-  - mkdocstrings:
-      handlers:
-        python:
-          options:
-            docstring_style: google
-            heading_level: 2
-            members: false
-            separate_signature: true
-            show_bases: false
-            show_root_heading: true
-            show_signature_annotations: true
-            show_source: false
 
 markdown_extensions:
   - admonition
-  - attr_list
-  - md_in_html
   - tables
   - toc: {permalink: true}
   - pymdownx.arithmatex: {generic: true}  # docs/hooks.py turns it into MathML

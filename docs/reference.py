@@ -1,21 +1,27 @@
-"""Generates the lists of keys, names and topologies in the pages from the code.
+"""Generates the lists of keys, names, topologies and commands in the pages, and the reference.
 
 Run `python docs/reference.py` after changing them. A test checks that the pages are current.
 """
 
+import ast
+import importlib
 import inspect
+import itertools
 import json
 import re
 from collections.abc import Callable, Collection, Mapping
+from functools import partial
 from pathlib import Path
 from types import UnionType
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
+from typer.main import get_command
 
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, SCHEDULES
+from decentral.cli import app
 from decentral.clock.jitter import JITTERS
 from decentral.codecs.compression import COMPRESSORS, WIRE
 from decentral.config.faults import Fault
@@ -49,6 +55,66 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
     "Codecs": ("algorithm.wire.name", WIRE, ()),
     "Codecs of CHOCO-SGD and of pseudo-gradients": ("algorithm.compression.name", COMPRESSORS, ()),
     "Variation of compute times": ("network.jitter.kind", JITTERS, ()),
+}
+# The public functions and classes, with the public members of each class. An entry is a promise to
+# users that cannot be withdrawn: see "Releases" in CONTRIBUTING.md.
+PUBLIC: dict[str, dict[str, str]] = {
+    "the Python reference": {
+        "decentral.Config": "",
+        "decentral.run": "",
+        "decentral.resume": "",
+        "decentral.Result": "config metrics model summary directory workers best_model loss_module",
+        "decentral.Progress": "step metrics model stop",
+        "decentral.records.progress.Watcher": """
+            begin advance evaluate end say showing_wait wants_stop""",
+        "decentral.Task": "",
+        "decentral.Stream": "",
+        "decentral.compare": "",
+        "decentral.Comparison": "sweep directory table picked best failed",
+        "decentral.figure": "",
+        "decentral.tools.report.write": "",
+        "decentral.compress_gradients": "",
+        "decentral.wrap": "",
+        "decentral.wrapper.optimizer.AveragingOptimizer": """
+            step average averaged average_gradients consensus_distance rests join restart train eval
+            add_param_group state_dict load_state_dict steps period bytes_sent batches close
+            is_finished""",
+        "decentral.Bucket": """
+            url quorum grace_s patience_s delay site total_steps total_tokens outlier_factor""",
+        "decentral.save": "",
+        "decentral.load": "",
+        "decentral.launch": "",
+        "decentral.launcher.worker.Worker": """
+            number workers process processes device is_first steps log""",
+        "decentral.hf.Average": "",
+        "decentral.lightning.Average": "optimizer",
+        "decentral.topology.build": "",
+        "decentral.topology.describe": "",
+        "decentral.UserError": "",
+        "decentral.RunError": "",
+        "decentral.WorkerError": "",
+        "decentral.StepError": "",
+        "decentral.PeerError": "",
+    },
+    "the reference for methods": {
+        "decentral.training.replica.Replica": """
+            x state step lr gradient descend local_step average mix_ mean_ comm averaging buffers
+            shared_buffers shapes common_lr in_flight outer_device outer_threads activity
+            average_buffers averaging_buffers buffer_message clip_ common_anchor count key
+            shared_key losses mean_gradient mixing models record start_average start_change
+            start_exact start_local_step weigh_""",
+        "decentral.network.comm.Comm": "n mix minimum swap",
+        "decentral.training.rule.Rule": """
+            requires equation source sends keeps asynchronous plain_sgd uses_lr evaluations
+            needs_precise_losses averages_gradients one_model plain_average takes_weights may_idle
+            exact_when_idle overlaps custom_gossip every_step sends_models sends_changes survives
+            has_schedule keeps_schedule period delay remembers_averages moves_before_gradient
+            mixing_momentum""",
+        "decentral.algorithms.RuleState": """
+            remembers model_copies holds common starts_anew of_place""",
+        "decentral.algorithms.Algorithm": """
+            rule between schedule outer wire gossip_period source name clip_changes bits overlap""",
+    },
 }
 
 
@@ -113,7 +179,10 @@ def _fault_rows() -> list[str]:
         fields = dict(fault.model_fields)
         (kind,) = get_args(fields.pop("kind").annotation)
         rows.append(f"| **`kind: {kind}`** | | | {_sentence(inspect.getdoc(fault) or '')} |")
-        rows += [_key_row(name, field) for name, field in fields.items()]
+        own = [_key_row(name, field) for name, field in fields.items()]
+        if shared := [row for row in own if row in rows and re.match(r"\| `(start|stop)`", row)]:
+            rows.append("| `start`, `stop` | | | As above. |")
+        rows += [row for row in own if row not in shared]
     return rows
 
 
@@ -192,14 +261,13 @@ def topology_table() -> str:
 
 
 def topology_sections() -> str:
-    """A section for each generator: what it says of itself, its options, its picture."""
+    """A section for each generator: its docstring and its options."""
     sections = []
     for name, generator in GENERATORS.items():
         options = list(inspect.signature(generator).parameters.values())[1:]  # all but n
         listed = ", ".join(f"{option.name}={option.default}" for option in options)
         sections += [f"### {name}", plain_to_markdown(inspect.getdoc(generator) or "")]
         sections += [f"Options: `{listed}`"] if listed else []
-        sections += [f"<!-- picture: {name} -->"]  # hooks.py draws it for the site
     return "\n\n".join(sections)
 
 
@@ -210,6 +278,106 @@ def plain_to_markdown(text: str) -> str:
     return re.sub(r"((?:^- .*\n?(?:^ +.*\n?)*)+)", r"\n\1\n", text, flags=re.MULTILINE).strip()
 
 
+def commands() -> str:
+    """A section for each command, with its arguments and options as `--help` describes them."""
+    sections, described = [], set()
+    for name, command in get_command(app).commands.items():  # pyright: ignore
+        arguments = [each for each in command.params if each.param_type_name == "argument"]
+        options = [each for each in command.params if each not in arguments]
+        usage = " ".join(["decentral", name, *(each.metavar for each in arguments)])
+        # Several commands take the same argument, which only the first one describes.
+        notes = [each.help for each in arguments if each.help not in described]
+        described.update(notes)
+        rows = [f"- Arguments: {_sentence(note)}" for note in notes]
+        rows += [_option_row(option) for option in options]
+        sections += [f"## {name}", f"`{usage}`: {_summary(command.help)}", "\n".join(rows)]
+    return "\n\n".join(filter(None, sections))
+
+
+def _option_row(option: Any) -> str:
+    """An option with its default, if it has one, and its help text."""
+    flag = "/".join([*option.opts, *option.secondary_opts])
+    if option.secondary_opts and option.default is not None:
+        flag = "/".join([*option.opts, *option.secondary_opts][:: 1 if option.default else -1])
+    elif option.multiple:
+        flag += "=" + (",".join(map(str, option.default or ())) or "VALUE")
+    elif option.nargs > 1:
+        flag += " VALUE" * option.nargs
+    elif not option.is_flag:
+        flag += f"={(option.metavar or 'VALUE') if option.default is None else option.default}"
+    text = re.sub(r" May be repeated\.$", "", option.help)
+    required = " Required." if option.required else ""
+    return f"- `{flag}{'...' if option.multiple else ''}`: {_sentence(text)}{required}"
+
+
+def public_names(names: Mapping[str, str]) -> str:
+    """A section for each name of a part of PUBLIC: its signature, summary and members."""
+    sections = []
+    for path, members in names.items():
+        module, _, name = path.rpartition(".")
+        found = getattr(importlib.import_module(module), name)
+        summary = _summary(inspect.getdoc(found) or "")
+        # Users construct few of the classes that have members, and Config takes the config's keys.
+        is_called = not members or name == "Average"
+        signature = _signature(found) if is_called and found is not Config else ""
+        sections += [f"### {path}", f"`{name}{signature}`: {summary}" if signature else summary]
+        is_brief = name not in ("Bucket", "Comparison", "RuleState")  # no page adds to these
+        sections += ["\n".join(_member_row(found, member, is_brief) for member in members.split())]
+    return "\n\n".join(filter(None, sections))
+
+
+def _member_row(owner: type, name: str, is_brief: bool) -> str:
+    """A method with its signature, or an attribute with its default, and the description."""
+    member, attributes = getattr(owner, name, None), _attribute_texts(owner)
+    is_code = inspect.isfunction(member) or isinstance(member, property)
+    if not (is_code or name in attributes or f"self.{name} = " in inspect.getsource(owner)):
+        raise ValueError(f"{owner.__name__}.{name} is public, but is missing")
+    text = member.__doc__ if is_code else None  # not a docstring that torch's class has
+    text = attributes.get(name, text)
+    if inspect.isfunction(member):
+        name += _signature(member)
+    elif isinstance(member, int | float):
+        name += f"={member}"
+    return f"- `{name}`: {_summary(text, is_brief)}" if text else f"- `{name}`"
+
+
+def _attribute_texts(owner: type) -> dict[str, str]:
+    """The descriptions in the section `Attributes` of a class, and those below its assignments."""
+    section = (inspect.getdoc(owner) or "").partition("Attributes:\n")[2].partition("\n\n")[0]
+    texts = dict(re.findall(r"^    (\w+): (.*(?:\n {5,}.*)*)", section, flags=re.MULTILINE))
+    (definition,) = ast.parse(inspect.getsource(owner)).body
+    assert isinstance(definition, ast.ClassDef)
+    for statement, following in itertools.pairwise(definition.body):
+        match statement, following:
+            case (
+                ast.Assign(targets=[ast.Name(name)]) | ast.AnnAssign(target=ast.Name(name)),
+                ast.Expr(ast.Constant(str(text))),
+            ):
+                texts[name] = text
+    return texts
+
+
+def _signature(function: Callable[..., Any]) -> str:
+    """The parameters with their defaults, without `self` and without annotations."""
+    if isinstance(function, type) and not inspect.isfunction(function.__init__):
+        return ""  # an exception that takes only a message
+    parameters = [
+        each.replace(annotation=each.empty)
+        for each in inspect.signature(function).parameters.values()
+        if each.name != "self"
+    ]
+    text = str(inspect.Signature(parameters)).replace("<factory>", "...")
+    return re.sub(r"<(?:built-in )?function (\w+)[^>]*>", r"\1", text)
+
+
+def _summary(docstring: str, is_brief: bool = False) -> str:
+    """The first paragraph of a docstring on one line, or if `is_brief`, its first sentence."""
+    text = " ".join(docstring.partition("\n\n")[0].split())
+    parts = (re.split(r"(?<=[^.]\.) (?=[A-Z`])", text)[0] if is_brief else text).split("`")
+    parts[::2] = [part.replace("*", "\\*").replace("<", "&lt;") for part in parts[::2]]
+    return "`".join(parts)
+
+
 # What a page's comments stand for.
 MADE = {
     "the table of topologies": topology_table,
@@ -218,6 +386,8 @@ MADE = {
     "the keys of a sweep": compare_keys,
     "the names that a config chooses from": choices,
     "the names of torch's schedulers": lr_schedules,
+    "the commands": commands,
+    **{title: partial(public_names, names) for title, names in PUBLIC.items()},
 }
 
 

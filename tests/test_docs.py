@@ -49,7 +49,7 @@ RUNNABLE = [
 
 @pytest.fixture(scope="module")
 def hooks():
-    """docs/hooks.py, which generates parts of the site."""
+    """docs/hooks.py, which adapts the pages to the site."""
     pytest.importorskip("mkdocs")
     sys.path.insert(0, str(DOCS))
     try:
@@ -64,6 +64,8 @@ def hooks():
     *{page.stem for page in RUNNABLE} - {"compare", "plan", "sites", "tutorial"}
 )
 def test_the_code_on_a_page_runs(page, tmp_path, monkeypatch, capsys):
+    if "tutorial's `mine.py`" in page.read_text():
+        (tmp_path / "mine.py").write_text(one_block(DOCS / "tutorial.md", "python", "def digits"))
     run_page(page, tmp_path, monkeypatch, capsys)
 
 
@@ -86,9 +88,8 @@ def test_every_block_runs_or_says_why_not(page):
 @pytest.mark.nightly
 def test_the_race_prints_the_table_on_its_page(tmp_path, monkeypatch):
     page = blocks(DOCS / "compare.md")
-    for block in page:
-        if block.title in ("mine.py", "race.yaml"):
-            (tmp_path / block.title).write_text(block.text)
+    (tmp_path / "race.yaml").write_text(one_block(DOCS / "compare.md", "yaml", "name: race"))
+    (tmp_path / "mine.py").write_text(one_block(DOCS / "tutorial.md", "python", "def digits"))
     monkeypatch.setenv("COLUMNS", "80")
     printed = python("-m", "decentral", "compare", "race.yaml", "--no-figures", cwd=tmp_path)
     (shown,) = [block for block in page if block.mark.startswith("compared by")]
@@ -245,25 +246,39 @@ def test_the_docstrings_of_a_replica_have_all_that_a_rule_may_use():
 
 
 def test_the_reference_has_all_public_names():
-    headings = re.findall(r"heading: decentral\.(\w+)[,}]", (DOCS / "python.md").read_text())
-    assert sorted(headings) == sorted(decentral.__all__)
+    public = {path for names in reference.PUBLIC.values() for path in names}
+    assert {f"decentral.{name}" for name in decentral.__all__} <= public
 
 
-@pytest.mark.slow
-def test_the_reference_has_all_commands(hooks):
-    text = hooks.command_reference()
-    assert re.findall(r"^## `decentral (\w+)`", text, re.MULTILINE) == [*get_command(app).commands]
-    assert "`--auto-resume`" in text
+def test_a_new_member_is_not_public_until_it_is_listed():
+    text = reference.public_names({"decentral.Progress": "step"})
+    assert re.findall(r"^- `(\w+)", text, re.MULTILINE) == ["step"]
+    with pytest.raises(ValueError, match=r"Progress\.gone is public, but is missing"):
+        reference.public_names({"decentral.Progress": "gone"})
+
+
+def test_the_reference_has_every_flag_of_every_command():
+    page, program = (DOCS / "cli.md").read_text(), get_command(app)
+    sections = dict(re.findall(r"^## (\w+)\n(.*?)(?=^## |\Z)", page, re.MULTILINE | re.DOTALL))
+    assert list(sections) == [*program.commands]
+    for name, command in program.commands.items():
+        flags = {flag for each in command.params for flag in (*each.opts, *each.secondary_opts)}
+        listed = "/".join(re.findall(r"^- `([-\w/]+)", sections[name], re.MULTILINE)).split("/")
+        assert {flag for flag in flags if flag.startswith("-")} <= set(listed), name
+    assert all(f" {option.opts[0]}`" in page for option in program.params)
+
+
+@pytest.mark.parametrize("page", sorted(DOCS.glob("*.md")), ids=lambda page: page.stem)
+def test_a_page_is_complete_without_the_site(page):
+    text = page.read_text()
+    assert not re.findall(r"^(?::::|<div)", text, re.MULTILINE)
+    pictures = re.findall(r"!\[[^]]*\]\(([^)]+)\)", text)
+    assert [picture for picture in pictures if not (DOCS / picture).is_file()] == []
 
 
 def test_the_config_that_is_shown_is_the_quickstarts():
     shown = one_block(DOCS / "config.md", "yaml", "quickstart")
     assert yaml.safe_load(shown) == yaml.safe_load(QUICKSTART.read_text())
-
-
-@pytest.mark.slow
-def test_pictures_are_the_same_at_every_build(hooks):
-    assert hooks.topology_picture("groups") == hooks.topology_picture("groups")
 
 
 @pytest.mark.slow

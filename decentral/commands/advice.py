@@ -77,9 +77,7 @@ def topology(
         print_line(errors if as_json else console, f"drawn to {plot}")
 
 
-@app.command(
-    epilog="Example: decentral measure configs/quickstart.yaml workers=3 --out cluster.gml"
-)
+@app.command(epilog="Example: decentral measure quickstart workers=3 --out cluster.gml")
 def measure(
     words: Annotated[
         list[str],
@@ -104,7 +102,7 @@ def measure(
     print_line(console, " ".join(tool.overrides(cluster, out)))
 
 
-@app.command(epilog="Example: decentral doctor configs/quickstart.yaml")
+@app.command(epilog="Example: decentral doctor quickstart")
 def doctor(
     words: Annotated[
         list[str] | None,

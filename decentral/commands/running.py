@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 app = typer.Typer()
 
 
-@app.command(epilog="Example: decentral run configs/quickstart.yaml algorithm.period=4 engine=sim")
+@app.command(epilog="Example: decentral run quickstart algorithm.period=4 engine=sim")
 @ignoring_closed_output()
 def run(
     words: Words = None,
@@ -80,7 +80,7 @@ def _run(
 
         return continue_run(resume, changes, watcher)
     if config is None:
-        raise UserError("name a config, for example: decentral run configs/quickstart.yaml")
+        raise UserError("name a config, for example: decentral run quickstart")
     checked = load(config, changes)
     if checked.engine == "ray" and checked.ray.address is None:
         from decentral.cluster.fork_server import start_early

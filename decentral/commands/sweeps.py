@@ -17,9 +17,7 @@ from decentral.records.signals import ignoring_closed_output
 app = typer.Typer()
 
 
-@app.command(
-    epilog="Example: decentral compare configs/compare/digits.yaml steps=100 compare.seeds=2"
-)
+@app.command(epilog="Example: decentral compare compare/digits steps=100 compare.seeds=2")
 @ignoring_closed_output()
 def compare(
     words: Words = None,
@@ -45,7 +43,7 @@ def compare(
     if (config is None) == (resume is None):
         raise UserError(
             "name a config, or a sweep to continue: decentral compare"
-            " configs/compare/digits.yaml, or decentral compare --resume DIR"
+            " compare/digits, or decentral compare --resume DIR"
         )
     if resume is not None:
         resume = expand_home(resume)

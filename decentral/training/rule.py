@@ -1,8 +1,9 @@
 """The base classes of step rules, with the properties that a rule declares.
 
 A step rule defines the training step of a method; algorithms/rules/ has one file per rule. The rest
-of the package reads these properties and never checks a rule's class, so a custom rule can do
-everything that a built-in one can.
+of the package reads these properties, so a custom rule works in both engines and with `wrap`. Some
+features require a built-in class: fragments and delayed outer steps (`OuterSteps`), quantized
+gradients (`QuantizedParallel`), and sending during the backward pass (see early_sending.py).
 """
 
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple

@@ -110,7 +110,7 @@ def test_the_readmes_steps_start_a_cluster_that_takes_a_run(config, by_hand):
     assert "all is well" in printed
     assert printed.count("resolves to 127.0.1.1") == 3
     command = block("By hand", "decentral run").replace("/shared", str(made.shared))
-    command = command.replace("configs/quickstart.yaml", f"{made.shared}/config.yaml")
+    command = command.replace("quickstart", f"{made.shared}/config.yaml")
     printed = made.run(0, TOKEN + command)
     assert "3 workers on 3 nodes of the Ray cluster" in printed
     check_records(made.shared / "runs/first", config)
@@ -127,7 +127,7 @@ def test_the_readmes_job_runs_and_strangers_are_refused(config, by_hand):
     submit = block("Run", "job submit")
     address, submitted = submit.split("\n", 1)
     submitted = submitted.replace("/shared/runs/first", f"{made.shared}/runs/job")
-    submitted = submitted.replace("configs/quickstart.yaml", "config.yaml")
+    submitted = submitted.replace("quickstart", "config.yaml")
     folder = f"mkdir {made.shared}/project\ncd {made.shared}/project\n"
     printed = made.run(0, f"{folder}{here}{address}\n{submitted}")
     assert "3 workers on 3 nodes of the Ray cluster" in printed
@@ -379,8 +379,8 @@ def slurm_cluster():
 def test_slurm_runs_the_script_to_its_results(config, slurm_cluster):
     made = slurm_cluster
     (made.shared / "config.yaml").write_text(dump(config))
-    command = block("SLURM", "sbatch --nodes=3 launch/slurm.sbatch configs")
-    command = command.replace("configs/quickstart.yaml", f"{made.shared}/config.yaml")
+    command = block("SLURM", "sbatch --nodes=3 launch/slurm.sbatch quickstart")
+    command = command.replace("quickstart", f"{made.shared}/config.yaml")
     printed = sbatch(made, command)
     assert "3 workers on 3 nodes of the Ray cluster" in printed
     (folder,) = (made.shared / "runs").iterdir()

@@ -95,9 +95,7 @@ def one_block(page: Path, language: str, containing: str) -> str:
 
 
 def run_page(page: Path, folder: Path, monkeypatch: Any, capsys: Any) -> None:
-    """Run the blocks of `page` that are code, in `folder`, where the repository's files are too."""
-    for name in ("configs", "topologies"):
-        (folder / name).symlink_to(ROOT / name)
+    """Run the blocks of `page` that are code, in `folder`, without the files of the clone."""
     monkeypatch.chdir(folder)
     monkeypatch.setattr(sys, "path", [str(folder), *sys.path])
     modules = set(sys.modules)
