@@ -6,7 +6,6 @@ Commands import what they need when they run, because importing torch takes seco
 import atexit
 import gc
 import inspect
-import logging
 import re
 import sys
 from typing import Annotated
@@ -15,9 +14,10 @@ import typer
 from rich.markup import escape
 
 from decentral.commands import advice, buckets, results, running, sweeps
-from decentral.commands.shared import errors
+from decentral.commands.shared import errors, print_to_stderr
 from decentral.compat import programs
 from decentral.errors import RunError, UserError
+from decentral.messages import sent_to
 from decentral.records.progress import wrapped
 from decentral.version import VERSION
 
@@ -27,7 +27,7 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     rich_markup_mode="rich",
     help="Decentralised and local SGD on PyTorch and Ray: simulate, run, compare.",
-    epilog="Example: decentral run configs/quickstart.yaml engine=sim",
+    epilog="Example: decentral run quickstart engine=sim",
 )
 for part in running, sweeps, results, buckets, advice:  # the order in --help
     for command in part.app.registered_commands:
@@ -52,22 +52,13 @@ def _options(
     pass
 
 
-class _WrappingFormatter(logging.Formatter):
-    """Breaks the warnings of the log between words, on a terminal."""
-
-    def format(self, record: logging.LogRecord) -> str:
-        return wrapped(super().format(record), errors)
-
-
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line. Errors that the user can fix are shown without a traceback."""
     atexit.register(gc.freeze)  # saves half a second of garbage collection in torch at exit
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(_WrappingFormatter())
-    logging.basicConfig(level=logging.WARNING, handlers=[handler])
     try:
         # Typer handles usage errors and Ctrl-C itself, and then exits.
-        app(programs.arguments(sys.argv[1:] if arguments is None else arguments))
+        with sent_to(print_to_stderr):
+            app(programs.arguments(sys.argv[1:] if arguments is None else arguments))
     except (UserError, RunError) as error:
         message = wrapped(f"error: {error}", errors).removeprefix("error:")
         text = f"[red]error:[/red]{escape(message)}"

@@ -7,8 +7,8 @@ copy.
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cached_property
-from typing import TYPE_CHECKING, Any
+from functools import cache, cached_property
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 import torch
@@ -21,6 +21,7 @@ from decentral.algorithms.selection import (
     participation_of,
     topology_of_members,
 )
+from decentral.algorithms.through_bucket import through_bucket
 from decentral.clock.options import clock_options
 from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.schema import Config
@@ -32,10 +33,7 @@ from decentral.network.mixing import Mixing
 from decentral.optim.lr_schedules import MakeScheduler, lr_schedule
 from decentral.optim.optimizers import MakeOptimizer, factories, needs_shapes
 from decentral.optim.output_layers import output_layer_warnings
-from decentral.optim.parameter_groups import for_model, places_of_matrices
-from decentral.sites import Bucket
-from decentral.sites.plan import Plan, plan_of
-from decentral.sites.stacked import Alone, through_bucket
+from decentral.optim.parameter_groups import for_model
 from decentral.tasks import (
     Data,
     FullSampler,
@@ -90,9 +88,21 @@ MIN_SKETCHED_PARAMETERS = 2**16
 _TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # separates this random stream from others
 
 
-@dataclass
+class Trial(NamedTuple):
+    """What runs/preflight.py has found by trying a task.
+
+    Attributes:
+        evaluation: How the task is evaluated.
+        batch_s: The seconds of the first batch's forward and backward pass, or 0 if it has not run.
+    """
+
+    evaluation: "EvaluationPlan"
+    batch_s: float = 0.0
+
+
+@dataclass(frozen=True)
 class Experiment:
-    """The components of a run.
+    """The components of a run. Use `dataclasses.replace` to derive another experiment.
 
     Attributes:
         matchings: The pairs of workers that meet in an asynchronous method.
@@ -101,10 +111,10 @@ class Experiment:
         clock: The keyword arguments of the run's `Clock`. Empty on workers.
         unread_data: The state of the data sets before any trial read. Training starts from it.
         was_compiled: Whether the user has compiled the model. `task` has the plain model.
-        batch_s: Seconds that the forward and backward pass of the first batch took on this machine.
-        evaluation: How the task is evaluated; see `plan_of` in evaluation/probe.py.
         has_common_data: Whether an index names the same sample here and in the driver.
-        topology_of: Returns the topology for a set of members; see `topology_of_members`.
+        fingerprints: Returns summaries of the task's `model` and `data`. The first call computes
+            them, and must precede training.
+        trial: The result of trying the task, or None before that.
     """
 
     config: Config
@@ -119,14 +129,21 @@ class Experiment:
     make_scheduler: MakeScheduler | None
     clock: dict[str, Any]
     unread_data: DataSnapshot
-    was_compiled: bool = False
-    batch_s: float = 0.0
-    evaluation: "EvaluationPlan | None" = None
+    was_compiled: bool
+    has_common_data: bool
+    fingerprints: Callable[[], dict[str, Fingerprint]]
+    trial: Trial | None = None
 
-    def __post_init__(self) -> None:
-        """Set `topology_of`, a function that returns the topology for a subset of workers."""
-        self.topology_of = topology_of_members(self.config, self.topology, self.algorithm)
-        self.has_common_data = self.task.check_data is not False
+    @property
+    def evaluation(self) -> "EvaluationPlan":
+        """How the task is evaluated."""
+        assert self.trial is not None, "the task must be tried first; see runs/preflight.py"
+        return self.trial.evaluation
+
+    @cached_property
+    def topology_of(self) -> Callable[[Sequence[int]], Topology | None]:
+        """A function that returns the topology for a subset of the workers."""
+        return topology_of_members(self.config, self.topology, self.algorithm)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -144,20 +161,6 @@ class Experiment:
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
         cast_module(model, self.dtype, base).load_state_dict(state)
         return model
-
-    @property
-    def plan(self) -> Plan:
-        """The method's period, outer optimizer and codec, for training through a bucket."""
-        assert isinstance(self.algorithm.rule, Alone)
-        model = self.task.model
-        layout, matrices = Layout(trained_parts(model)), places_of_matrices(model)
-        return plan_of(self.algorithm.rule.method, layout, matrices)
-
-    @property
-    def bucket(self) -> Bucket:
-        """The options of the simulated bucket, from `config.over`."""
-        assert self.config.over is not None
-        return Bucket("", **self.config.over.model_dump(exclude={"format"}))
 
     @property
     def message_size(self) -> int:
@@ -240,12 +243,6 @@ class Experiment:
             labels, counts[1], counts[0], self.config.seed, self.worker_test_size
         )
 
-    @cached_property
-    def fingerprints(self) -> dict[str, Fingerprint]:
-        """Summaries of the task's `model` and `data`. Read this before the model is trained."""
-        data = data_fingerprint(self.task, self.config.task.batch_size)
-        return {"model": model_fingerprint(self.task), "data": data}
-
     @property
     def knows_optimum(self) -> bool:
         """Whether the task can provide the parameters that minimise the training loss."""
@@ -277,11 +274,6 @@ class Experiment:
             return not exact
         is_small = self.parameters < MIN_SKETCHED_PARAMETERS
         return not is_small or self.algorithm.bits is not None or bool(self.algorithm.overlap)
-
-    def shard_optimizer(self, size_of: Callable[[Tensor], int]) -> None:
-        """Let `make_optimizer` take a shard that has `size_of(p)` elements of each parameter p."""
-        makes, chosen = factories(self.config.optimizer), self.config.optimizer
-        self.make_optimizer = for_model(makes, chosen, self.task.model, size_of)
 
     def replica(
         self,
@@ -494,6 +486,12 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         assert topology is not None, "asynchronous methods require a topology"
         matchings = Matchings(topology.graphs[0], config.seed)
         algorithm = replace(algorithm, rule=algorithm.rule.prepared(matchings))
+
+    @cache
+    def fingerprints() -> dict[str, Fingerprint]:
+        data = data_fingerprint(task, config.task.batch_size)
+        return {"model": model_fingerprint(task), "data": data}
+
     return Experiment(
         config,
         algorithm,
@@ -508,4 +506,6 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         clock,
         unread_data,
         was_compiled,
+        has_common_data=task.check_data is not False,
+        fingerprints=fingerprints,
     )

@@ -7,7 +7,6 @@ Start the script with torchrun. Each process is a worker, unless `mesh` or `over
 """
 
 import inspect
-import logging
 import shutil
 from collections.abc import Callable, Iterator, Mapping
 from os import PathLike
@@ -19,6 +18,7 @@ from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from decentral.errors import UserError, set_existing
+from decentral.messages import warn
 from decentral.wrapper.accelerated import disable_accelerator_hooks
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.saving.folder import FOLDER
@@ -30,8 +30,6 @@ from decentral.wrapper.trainers.training import (
     optimizer_was_replaced,
 )
 from decentral.wrapper.trainers.trl_metrics import LocalMetrics
-
-log = logging.getLogger(__name__)
 
 
 class Average(TrainerCallback):
@@ -187,7 +185,7 @@ class Average(TrainerCallback):
                 control.should_evaluate |= args.eval_strategy == "steps"
                 control.should_save |= args.save_strategy == "steps"
             elif state.global_step >= state.max_steps:
-                log.warning(
+                warn(
                     "This trainer stops because it has taken max_steps=%d local steps, but the"
                     " run is not over, as after a rollback. To continue, restart it without"
                     " resume_from_checkpoint.",

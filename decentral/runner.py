@@ -21,9 +21,9 @@ from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
 from decentral.errors import UserError, first_line
 from decentral.evaluation.directions import direction_warnings
-from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
+from decentral.messages import receiver, say, sent_to, warn
 from decentral.network.wall_clock import REAL_TIME
 from decentral.optim.optimizers import needs_whole_parameters, optimizer_warnings
 from decentral.optim.parameter_groups import describe_split
@@ -39,8 +39,8 @@ from decentral.runs.best_model import BestModel
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.model_files import read_state, set_aside
-from decentral.runs.output import Output, WrittenOutput
-from decentral.runs.preflight import try_task
+from decentral.runs.output import Output
+from decentral.runs.preflight import tried, with_evaluation
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
 from decentral.runs.threads import exclusive_generators
 from decentral.simulator.engine import Simulator
@@ -52,8 +52,6 @@ from decentral.validation import engine_errors, refuse
 
 if TYPE_CHECKING:
     import pandas
-
-MAX_WARNINGS = 100  # in summary.json
 
 
 @dataclass(frozen=True, repr=False)
@@ -204,12 +202,12 @@ def continue_run(
             "--resume",
         )
     run_directory.check_format(directory)
-    with run_directory.locked(directory):
+    with sent_to(watcher.say), run_directory.locked(directory):
         config = load(directory / "config.yaml", overrides)
         refuse(engine_errors(config))
         if config.engine == "ray":
             check_cluster(config.ray.address, overrides)
-        with _turn(config, watcher):
+        with _turn(config):
             resumed = resumed_run(directory, config)
             return _execute(resumed.config, directory, watcher, callbacks, resumed)
 
@@ -222,75 +220,75 @@ def execute(
     auto_resume: bool = False,
 ) -> Result:
     """Run a validated config, and write to the run directory `out` unless it is None."""
-    with nullcontext() if out is None else run_directory.locked(out), _turn(config, watcher):
+    lock = nullcontext() if out is None else run_directory.locked(out)
+    with sent_to(watcher.say), lock, _turn(config):
         resumed = resumed_or_cleared(out, config) if out and auto_resume else None
         config = config if resumed is None else resumed.config
         return _execute(config, out, watcher, callbacks, resumed, auto_resume)
 
 
-def _turn(config: Config, watcher: Watcher) -> AbstractContextManager[None]:
+def _turn(config: Config) -> AbstractContextManager[None]:
     """Reserve the generators for a simulated run. Workers on Ray have generators of their own."""
-    return exclusive_generators(watcher.say) if config.engine == "sim" else nullcontext()
+    return exclusive_generators() if config.engine == "sim" else nullcontext()
 
 
-def _announce(experiment: Experiment, notify: Callable[[str], None]) -> None:
+def _announce(experiment: Experiment) -> None:
     """Tell the user what to know about the task and the settings before training."""
     config = experiment.config
     if experiment.task.description is not None:
-        notify(experiment.task.description)
+        say(experiment.task.description)
     for warning in (*experiment.task.warnings, *optimizer_warnings(config.optimizer)):
-        notify(f"warning: {warning}")
+        warn(warning)
     if experiment.was_compiled and not config.ray.compile:
-        notify(
-            "warning: the model is compiled, but a run trains the plain model; to compile it on"
+        warn(
+            "the model is compiled, but a run trains the plain model; to compile it on"
             " the workers of a cluster, set ray.compile=true"
         )
     loss = model_and_loss(experiment.task.model)[1]
     if loss is not None and config.optimizer.train_loss_module is None:
         count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
-        notify(
-            f"warning: the loss has {count:,} parameters, which are trained with the model; set"
+        warn(
+            f"the loss has {count:,} parameters, which are trained with the model; set"
             " optimizer.train_loss_module to true, or to false if they are a fixed network"
         )
     for line in describe_split(config.optimizer, experiment.task.model):
-        notify(line)
+        say(line)
     has_replicas = config.engine == "ray" and config.ray.processes_per_worker > 1
     if has_replicas and (names := needs_whole_parameters(config.optimizer).values()):
-        notify(
+        say(
             f"{' and '.join(names)} needs whole parameters, so each process of a worker holds the"
             " optimizer's whole state, and a further copy of the parameters and of their gradient"
         )
     if config.steps_per_epoch is not None:
-        notify(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")
+        say(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")
         needed = steps_for_samples(config, sum(map(len, experiment.shards)))
         if needed not in (None, config.steps_per_epoch):
-            notify(
-                f"warning: steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
+            warn(
+                f"steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
                 f" takes {needed} steps"
             )
     if experiment.make_scheduler is not None:
-        for line in preview(config, experiment.make_scheduler, experiment.make_optimizer):
-            notify(line)
+        preview(config, experiment.make_scheduler, experiment.make_optimizer)
     steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
     if steps not in (None, config.steps):
-        notify(
-            f"warning: {config.algorithm.name} turns from fast learning to a slow average over"
+        warn(
+            f"{config.algorithm.name} turns from fast learning to a slow average over"
             f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
         )
     if warning := discarded_steps(experiment.algorithm):
-        notify(f"warning: {warning}")
+        warn(warning)
     algorithm = experiment.algorithm
     if experiment.estimates_consensus and (algorithm.bits is not None or algorithm.overlap):
-        notify("with bits or overlap, the consensus distance is an estimate")
+        say("with bits or overlap, the consensus distance is an estimate")
     if warning := unused_all_reduce(config, experiment.algorithm):
-        notify(f"warning: {warning}")
+        warn(warning)
     if experiment.topology is not None and not experiment.algorithm.needs_topology:
-        notify(
+        say(
             f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
             " for the simulated clock"
         )
     if config.participation < 1 and config.engine == "ray":
-        notify(
+        say(
             "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
             " sim_time_s count only the drawn workers and a server"
         )
@@ -307,45 +305,38 @@ def _execute(
     """Validate the run, start its engine, train, and write the results to `out`, if given."""
     times, resumes = TimeSplit(REAL_TIME.now), resumed is not None
     check_callbacks(callbacks)
-    with exclusive_generators(watcher.say):
+    with exclusive_generators():
         experiment = build(config)
-    warnings: list[str] = []
-    notify = _recording_warnings(watcher.say, warnings)
     if resumed is not None:
-        experiment = resumed.adopt(experiment, notify)
-        if (result := _stored_result(experiment, resumed, notify)) is not None:
+        experiment = resumed.adopt(experiment)
+        if (result := _stored_result(experiment, resumed)) is not None:
             return result
     config = experiment.config
-    _announce(experiment, notify)
+    _announce(experiment)
     advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
     if advice and resumes:  # a resumed run cannot change these keys, so warn only in the summary
-        warnings.append(f"{advice.reason}; set {advice.keys}")
+        receiver().warnings.append(f"{advice.reason}; set {advice.keys}")
     elif advice:
-        notify(f"warning: {advice.reason}; set {advice.keys}")
+        warn(f"{advice.reason}; set {advice.keys}")
     if (resumes or config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
-        notify(f"cannot verify that every process has the same data: {gaps}")
-    if out is None:
-        output = Output(config, notify)
-    else:
-        output = WrittenOutput(
-            config, notify, out, None if resumed is None else resumed.checkpoint.step, auto_resume
-        )
-    output.writer.warnings = warnings
+        warn(f"cannot verify that every process has the same data: {gaps}")
+    output = Output(config, out, None if resumed is None else resumed.checkpoint.step, auto_resume)
     output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
     with (
         closing(output),
         forked_generators(config.sim.device),
-        closing(_engine(experiment, notify, watcher)) as engine,
+        closing(_engine(experiment, watcher)) as engine,
     ):
-        for warning in (*plan_of(experiment).warnings, *direction_warnings(experiment)):
-            notify(f"warning: {warning}")
-        coordinator = Coordinator(experiment, engine, notify, programs.evaluate_of(watcher), times)
+        experiment = engine.experiment
+        for warning in (*experiment.evaluation.warnings, *direction_warnings(experiment)):
+            warn(warning)
+        coordinator = Coordinator(experiment, engine, programs.evaluate_of(watcher), times)
         status = "failed"
         try:
             output.start(experiment, coordinator, engine)
             watcher.begin(programs.steps_of(experiment), coordinator.step)
-            if coordinator.step == 0:
-                output.add_initial(coordinator)
+            if coordinator.step == 0 and output.writer.directory is not None:
+                output.writer.directory.save_initial(*coordinator.initial_record())
             experiment.unread_data.restore()
             loop = TrainingLoop(coordinator, engine, output, watcher, callbacks)
             status, model = loop.run()
@@ -363,9 +354,7 @@ def _execute(
     return _result(experiment.config, out, summary, model, output.best, *rows)
 
 
-def _stored_result(
-    experiment: Experiment, resumed: Resumed, notify: Callable[[str], None]
-) -> Result | None:
+def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
     """Read the result of a finished run. Return None if it must continue from its checkpoint."""
     if (summary := resumed.finished_summary()) is None:
         return None
@@ -380,14 +369,16 @@ def _stored_result(
                 f"{problem}; restore its files, or use another folder", "--resume"
             ) from None
         set_aside(out, "previous_")  # for example, the script has saved its own model.pt
-        notify(
-            f"warning: {problem}; restoring them from the checkpoint, and renaming model.pt to"
+        warn(
+            f"{problem}; restoring them from the checkpoint, and renaming model.pt to"
             " previous_model.pt"
         )
         return None
-    notify(f"the run in {out} has already finished")
+    say(f"the run in {out} has already finished")
     resumed.save_moved_files()
-    (best := BestModel(out, notify)).start(experiment, step)
+    best = BestModel(out)
+    if experiment.config.record.metric_for_best_model is not None:
+        best.start(with_evaluation(experiment), step)
     return _result(experiment.config, out, summary, model, best, *rows)
 
 
@@ -417,37 +408,19 @@ def _result(
     )
 
 
-def _recording_warnings(
-    notify: Callable[[str], None], warnings: list[str]
-) -> Callable[[str], None]:
-    """Return a function like `notify` that also appends each new warning to `warnings`."""
-
-    def record(line: str) -> None:
-        warning = line.removeprefix("warning: ")
-        if warning != line and warning not in warnings and len(warnings) < MAX_WARNINGS:
-            warnings.append(warning)
-        notify(line)
-
-    return record
-
-
-def _engine(experiment: Experiment, notify: Callable[[str], None], watcher: Watcher) -> Engine:
+def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
-        try_task(experiment)
-        return Simulator(experiment)
+        return Simulator(tried(experiment))
     with programs.showing_wait(watcher, "starting the workers on Ray"):
         with without_garbage_collection():
             from decentral.cluster.engine import RayEngine  # importing ray is slow
 
-        return RayEngine(experiment, notify, check=partial(try_task, experiment))
+        return RayEngine(experiment)
 
 
 def _summary(
-    experiment: Experiment,
-    coordinator: Coordinator,
-    output: Output,
-    status: str,
+    experiment: Experiment, coordinator: Coordinator, output: Output, status: str
 ) -> dict[str, Any]:
     """Build the content of summary.json."""
     topology = experiment.topology
@@ -470,6 +443,6 @@ def _summary(
         summary["not_finite"] = coordinator.not_finite
     if coordinator.evaluation_error is not None:
         summary["evaluation_error"] = coordinator.evaluation_error
-    if output.checkpoint_error is not None:
-        summary["checkpoint_error"] = output.checkpoint_error
+    if output.checkpoints is not None and output.checkpoints.failure is not None:
+        summary["checkpoint_error"] = output.checkpoints.failure
     return summary

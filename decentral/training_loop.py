@@ -1,6 +1,7 @@
 """Drives a run to its end: records, callbacks, checkpoints and the final model.
 
-Whatever is due to be saved at a step is saved before that step's evaluation, which may fail.
+The loop reports what happens to the run's `Lifecycle`, which decides when to save. Whatever is due
+at a step is saved before that step's evaluation, which may fail.
 """
 
 from collections.abc import Sequence
@@ -10,6 +11,7 @@ from torch import nn
 
 from decentral.callbacks import Callback, call_callbacks
 from decentral.errors import RunError, WorkerError
+from decentral.messages import say
 from decentral.optim.lr_schedules import early_end
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
@@ -18,6 +20,7 @@ from decentral.records.time_split import UploadDelay
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.lease import TakenOver
+from decentral.runs.lifecycle import Lifecycle, State
 from decentral.runs.output import Output
 from decentral.runs.threads import regain_turn
 from decentral.tasks.task import model_and_loss
@@ -41,155 +44,147 @@ class TrainingLoop:
         self._coordinator = coordinator
         self._engine = engine
         self._output = output
+        self._checkpoints = output.checkpoints
         self._watcher = watcher
         self._callbacks = callbacks
         self._config = coordinator.config
         self._times = coordinator.times
-        self._saved_at = coordinator.step  # of the newest checkpoint
-        self._savers = 0  # the number of workers that began to write it
+        self._lifecycle = Lifecycle(self._config, coordinator.step, output.is_resumable)
         self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
         self._model: nn.Module | None = None
-        self.exit: SystemExit | None = None
         self._uploads = UploadDelay(self._times, coordinator.step)
+        self.exit: SystemExit | None = None
 
     def run(self) -> tuple[str, nn.Module]:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
+        if self._callbacks:
+            self._coordinator.pause_at_records()
+        if self._checkpoints is not None and self._lifecycle.saves_after_worker_failure:
+            self._coordinator.defer_stops()
         try:
-            return self._train(), self._final_model()
+            self._train()
+            self._save_at_end()
         except TakenOver:
             self._final_model()
             raise
+        if self._lifecycle.state is State.STOPPED:
+            say(f"stopped at step {self._coordinator.step}; {self._describe_checkpoint()}")
+        return self._lifecycle.state.name.lower(), self._final_model()
 
-    def _train(self) -> str:
+    def _train(self) -> None:
+        """Take steps until the run leaves the state TRAINING."""
+        lifecycle = self._lifecycle
         self._times.switch("waiting")  # the coordinator reassigns the time that workers compute
         try:
-            status = self._take_steps()
+            self._check_early_stopping()  # the run may have been killed before it could finish
+            if lifecycle.state is State.TRAINING:
+                for record in self._coordinator.run(self._before_evaluation):
+                    self._after_segment(record)
+                    if lifecycle.state is not State.TRAINING:
+                        return
+            lifecycle.end(State.DONE)
         except Exception as error:
             if not isinstance(error, WorkerError):
                 self._complete_checkpoint()
             raise
         finally:
             self._times.reassign(self._uploads.seconds(), "checkpoints")
-        self._times.switch("end")
-        self._complete_last_checkpoint()
-        if status == "stopped":
-            step = self._coordinator.step
-            self._watcher.say(f"stopped at step {step}; {self._output.describe_checkpoint()}")
-        return status
 
-    def _take_steps(self) -> str:
-        coordinator = self._coordinator
-        callback_stops = False
-        if self._callbacks:
-            coordinator.pause_at_records()
-        if stops_early := self._should_stop_early():  # it was killed before it could finish
-            return "done"
-        for record in coordinator.run(self._before_evaluation):
-            if record is not None:
-                callback_stops = self._add(record)
-                stops_early = coordinator.evaluates and self._should_stop_early()
-            self._watcher.advance(coordinator.step, record)
-            regain_turn()
-            self._complete_checkpoint(wait=False)
-            if self._has_diverged:
-                raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
-            wants_stop = callback_stops or self._watcher.wants_stop()
-            stops = coordinator.may_stop and wants_stop and not self._is_done
-            if stops or self._is_checkpoint_due or (stops_early and self._output.is_resumable):
-                self._save_checkpoint()
-            if coordinator.may_stop:
-                self._uploads.observe(coordinator.step, self._output.is_writing)
-                self._raise_deferred_failure()
-                self._raise_after_schedule()
-            if stops or stops_early:
-                return "done" if stops_early else "stopped"
-        return "done"
+    def _after_segment(self, record: Record | None) -> None:
+        """Write the `record`, if there is one, update the run's state, and save if that is due."""
+        coordinator, lifecycle = self._coordinator, self._lifecycle
+        if record is not None:
+            self._add(record)
+        if lifecycle.state is State.FAILED:
+            return
+        if record is not None and coordinator.evaluates:
+            self._check_early_stopping()
+        self._watcher.advance(coordinator.step, record)
+        regain_turn()
+        self._complete_checkpoint(wait=False)
+        if self._has_diverged:
+            raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
+        wants_stop = self._watcher.wants_stop()
+        if self._is_last_step:
+            lifecycle.end(State.DONE)
+        if coordinator.may_stop:
+            if wants_stop:
+                lifecycle.end(State.STOPPED)
+            self._check_failures()
+            if lifecycle.state is State.TRAINING:
+                self._save_if_due()
+            is_writing = self._checkpoints is not None and self._checkpoints.is_writing
+            self._uploads.observe(coordinator.step, is_writing)
 
-    def _should_stop_early(self) -> bool:
-        """Return whether `record.early_stopping_patience` finishes the run now, and say so."""
-        record, output = self._config.record, self._output
-        if (patience := record.early_stopping_patience) is None or self._is_done:
-            return False
-        if any(map(has_diverged, output.writer.records[-1:])):
-            self._watcher.say("finishing early, because the model has diverged")
-            return True
-        interval = self._config.evaluation_interval
-        count = output.best.evaluations_since(output.writer.records, interval)
-        if count >= patience:
-            self._watcher.say(f"finishing early, after {count} evaluations without a better model")
-        return count >= patience
+    def _check_early_stopping(self) -> None:
+        """Finish the run if `record.early_stopping_patience` says so."""
+        patience, records = self._config.record.early_stopping_patience, self._output.writer.records
+        if patience is None or self._is_last_step:
+            return
+        count = self._output.best.evaluations_since(records, self._config.evaluation_interval)
+        if any(map(has_diverged, records[-1:])):
+            say("finishing early, because the model has diverged")
+        elif count >= patience:
+            say(f"finishing early, after {count} evaluations without a better model")
+        else:
+            return
+        self._lifecycle.end(State.DONE)
 
-    def _raise_deferred_failure(self) -> None:
-        """If a failure ends the run, keep what the healthy workers have, and raise WorkerError."""
-        reason = self._coordinator.stop_reason
-        if reason is not None:
-            self._save_before_error()
-            step, checkpoint = self._coordinator.step, self._output.describe_checkpoint()
-            raise WorkerError(f"{reason}; stopped after {step} steps; {checkpoint}")
-
-    def _raise_after_schedule(self) -> None:
-        """If the run has passed the end of its learning-rate schedule, save and raise RunError."""
-        step, end = self._coordinator.step, early_end(self._config)
-        if end is not None and step > end:
-            self._save_before_error()
-            raise RunError(
-                f"lr_schedule ends after step {end:,}, so the run has stopped after {step:,} steps;"
-                f" {self._output.describe_checkpoint()}. A resume with steps={step} finishes it"
+    def _check_failures(self) -> None:
+        """Fail if a worker's failure ends the run, or if the run has passed its schedule's end."""
+        step, checkpoint = self._coordinator.step, self._describe_checkpoint
+        if (reason := self._coordinator.stop_reason) is not None:
+            self._lifecycle.fail(
+                lambda: WorkerError(f"{reason}; stopped after {step} steps; {checkpoint()}")
+            )
+        elif (end := early_end(self._config)) is not None and step > end:
+            self._lifecycle.fail(
+                lambda: RunError(
+                    f"lr_schedule ends after step {end:,}, so the run has stopped after {step:,}"
+                    f" steps; {checkpoint()}. A resume with steps={step} finishes it"
+                )
             )
 
-    def _save_before_error(self) -> None:
-        """Before an error ends the run, save a checkpoint, or else the model."""
-        with suppress(RunError):  # the first error is the one to report
-            with suppress(TakenOver):
-                self._save_checkpoint()
-                self._complete_last_checkpoint()
-                if self._output.checkpoint_error is None:
-                    return
-            self._final_model()
-
-    def _complete_last_checkpoint(self) -> None:
-        """Wait for the last checkpoint. If a worker fails meanwhile, the others repeat it."""
-        self._complete_checkpoint()
-        is_last = self._saved_at == self._coordinator.step
-        while (
-            is_last
-            and self._output.checkpoint_error
-            and 0 < len(self._engine.members) < self._savers
-        ):
-            self._saved_at = -1
-            self._save_checkpoint()
-            self._complete_checkpoint()
-
-    def _add(self, record: Record) -> bool:
-        """Pass `record` to the callbacks, and write it. Return whether they stop the run."""
-        coordinator, stops = self._coordinator, False
-        has_failed = self._is_done and coordinator.evaluation_error is not None
+    def _add(self, record: Record) -> None:
+        """Pass `record` to the callbacks, and write it unless the run fails."""
+        coordinator, lifecycle = self._coordinator, self._lifecycle
+        has_failed = self._is_last_step and coordinator.evaluation_error is not None
         # Without a directory, an exception would lose the model.
-        if has_failed and self._output.writer.directory is not None:
-            raise self._evaluation_error()
+        if has_failed and self._checkpoints is not None:
+            # The processes of a sharded worker may be stuck in the evaluation's collectives.
+            is_sharded = self._config.engine == "ray" and self._config.ray.uses_fsdp
+            if is_sharded or not self._engine.members:
+                raise self._evaluation_error()
+            lifecycle.fail(self._evaluation_error)
+            return
         self._consider_best(record)  # first, because a callback may end the process
         if self._callbacks:
-            model = self._final_model if has_failed else coordinator.average_model
-            try:
-                with coordinator.evaluation():
-                    stops = call_callbacks(
-                        self._callbacks, record, lambda: model_and_loss(model())[0]
-                    )
-            except (Exception, SystemExit) as error:
-                if isinstance(error, SystemExit) and error.code in (0, None):
-                    self.exit = error
-                else:
-                    if not isinstance(error, WorkerError) and not self._has_diverged:
-                        self._save_before_error()
-                    raise
-        if stops and not coordinator.evaluates:
-            self._save_checkpoint()
+            self._call_callbacks(record, has_failed)
+        if lifecycle.state is State.FAILED:
+            return
+        if lifecycle.state is State.STOPPED and not coordinator.evaluates and self.exit is None:
+            self._save_if_due()
             self._complete_checkpoint()
             coordinator.evaluate(record)
             self._consider_best(record)
         self._output.add(record, coordinator.worker_metrics)
-        coordinator.worker_metrics = coordinator.unwritten = None
-        return stops or self.exit is not None
+        coordinator.mark_written()
+
+    def _call_callbacks(self, record: Record, uses_final_model: bool) -> None:
+        """Call the user's callbacks, which may stop the run or make it fail."""
+        model = self._final_model if uses_final_model else self._coordinator.average_model
+        try:
+            with self._coordinator.evaluation():
+                if call_callbacks(self._callbacks, record, lambda: model_and_loss(model())[0]):
+                    self._lifecycle.end(State.STOPPED)
+        except (Exception, SystemExit) as error:
+            if isinstance(error, SystemExit) and error.code in (0, None):
+                self.exit = error
+                self._lifecycle.end(State.STOPPED)
+            elif isinstance(error, WorkerError) or self._has_diverged:
+                raise
+            else:
+                self._lifecycle.fail(lambda error=error: error)
 
     def _consider_best(self, record: Record) -> None:
         if self._config.record.metric_for_best_model is not None:
@@ -197,14 +192,9 @@ class TrainingLoop:
                 self._output.best.consider(record, self._coordinator.average_model)
 
     def _evaluation_error(self) -> RunError:
-        """Save a checkpoint after the last evaluation has failed, and return the error to raise."""
+        """Return the error of a run whose last evaluation has failed."""
         message = "the model is in model.pt"
-        # The processes of a sharded worker may be stuck in the evaluation's collectives.
-        is_sharded = self._config.engine == "ray" and self._config.ray.uses_fsdp
-        if self._engine.members and not is_sharded:
-            self._save_checkpoint()
-            self._complete_checkpoint()
-        if self._saved_at == self._coordinator.step and self._output.checkpoint_error is None:
+        if self._has_checkpoint:
             message += ", and --resume repeats the evaluation"
         return RunError(
             f"the training is complete, but its evaluation has failed; {message}. The error was:"
@@ -215,13 +205,46 @@ class TrainingLoop:
         """Save the checkpoint and the final model, if they are due at this step."""
         if self._has_diverged:
             return
-        if self._is_checkpoint_due:
-            self._save_checkpoint()
+        self._save_if_due()
         # An evaluation that has not yet succeeded may kill the processes that write the files.
-        self._complete_checkpoint(wait=self._is_done or not self._has_evaluated)
+        self._complete_checkpoint(wait=self._is_last_step or not self._has_evaluated)
         self._has_evaluated |= self._coordinator.evaluates
-        if self._is_done:
+        if self._is_last_step:
             self._final_model()
+
+    def _save_at_end(self) -> None:
+        """Write the last checkpoint. A failed run without one saves its model, and then raises."""
+        self._times.switch("end")
+        make_error, step = self._lifecycle.make_error, self._coordinator.step
+        with suppress(*[RunError] if make_error else []):  # the first error is the one to report
+            while True:
+                self._save_if_due()
+                self._complete_checkpoint()
+                workers = len(self._engine.members)
+                if self._has_checkpoint or not self._lifecycle.retries_checkpoint(step, workers):
+                    break
+        if make_error is not None:
+            if not self._has_checkpoint:
+                with suppress(RunError):
+                    self._final_model()
+            raise make_error()
+
+    def _save_if_due(self) -> None:
+        step, workers = self._coordinator.step, len(self._engine.members)
+        if self._lifecycle.needs_checkpoint(step):
+            with self._times.counting("checkpoints"):
+                self._output.save_checkpoint(self._coordinator, self._engine)
+            self._lifecycle.note_checkpoint(step, workers)
+
+    def _complete_checkpoint(self, wait: bool = True) -> None:
+        if self._checkpoints is not None:
+            with self._times.counting("checkpoints"):
+                self._checkpoints.finish(self._engine, wait)
+
+    def _describe_checkpoint(self) -> str:
+        if self._checkpoints is None:
+            return "no checkpoint, because the run has no directory"
+        return self._checkpoints.failure or f"checkpoint in {self._checkpoints.last}"
 
     def _final_model(self) -> nn.Module:
         """Return the averaged model. The first call fetches and saves it."""
@@ -231,29 +254,16 @@ class TrainingLoop:
                 self._output.save(self._model, self._coordinator.timeline)
         return self._model
 
-    def _save_checkpoint(self) -> None:
-        if self._saved_at != self._coordinator.step:
-            self._savers = len(self._engine.members)
-            with self._times.counting("checkpoints"):
-                self._output.save_checkpoint(self._coordinator, self._engine)
-            self._saved_at = self._coordinator.step
-
-    def _complete_checkpoint(self, wait: bool = True) -> None:
-        with self._times.counting("checkpoints"):
-            self._output.complete_checkpoint(self._engine, wait)
+    @property
+    def _has_checkpoint(self) -> bool:
+        """Whether the checkpoint of the current step has begun, and has not failed."""
+        has_begun = self._lifecycle.has_begun_checkpoint(self._coordinator.step)
+        return has_begun and not (self._checkpoints and self._checkpoints.failure)
 
     @property
-    def _is_done(self) -> bool:
+    def _is_last_step(self) -> bool:
         return self._coordinator.step == self._config.steps
 
     @property
     def _has_diverged(self) -> bool:
         return self._coordinator.not_finite is not None and self._config.on_not_finite == "stop"
-
-    @property
-    def _is_checkpoint_due(self) -> bool:
-        """Whether to save at this step. A run that has any checkpoints also saves its last step."""
-        every = self._config.checkpoint.every
-        if self._is_done:
-            return self._output.is_resumable
-        return every is not None and self._coordinator.step % every == 0

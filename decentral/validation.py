@@ -114,8 +114,8 @@ def method_errors(
     averages = schedule.averages and rule.plain_average
     if algorithm.clip_changes and not (averages or rule.averages_gradients or rule.sends_changes):
         yield (
-            f"algorithm.clip_changes: {name} has no changes since an average of all workers; remove"
-            " it, or use gossip_pga"
+            f"algorithm.clip_changes: {name} takes no global average, so there are no updates to"
+            " clip; remove the key, or use gossip_pga"
         )
 
     optimizer = config.optimizer

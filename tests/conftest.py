@@ -20,6 +20,7 @@ import torch.distributed as dist
 import yaml
 
 import decentral
+from decentral.messages import Receiver, sent_to
 from tests.helpers import processes
 from tests.helpers.offline_ray import offline_environment
 from tests.helpers.sharing import CPUS, SharedCluster
@@ -228,6 +229,28 @@ def quick():
         "network": {"latency_ms": 0.1, "bandwidth_gbps": 10, "compute_ms": 2},
         "record": {"every": 3, "evaluate_every": 12},
     }
+
+
+@pytest.fixture
+def caplog(caplog, monkeypatch):
+    """pytest's `caplog`, which also gets the warnings that a run or a command shows by itself."""
+    warn = Receiver.warn
+
+    def warn_and_log(receiver, text):
+        logged = len(caplog.records)
+        warn(receiver, text)
+        if len(caplog.records) == logged:
+            logging.getLogger("decentral").warning(text)
+
+    monkeypatch.setattr(Receiver, "warn", warn_and_log)
+    return caplog
+
+
+@pytest.fixture
+def said():
+    """The messages of code that a test calls directly. A run sends its own to its watcher."""
+    with sent_to((lines := []).append):
+        yield lines
 
 
 @pytest.fixture

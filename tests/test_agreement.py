@@ -15,8 +15,8 @@ import pytest
 from decentral.algorithms import PRESETS
 from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
-from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, SENDING, WEIGHTED
 from tests.helpers.processes import run_on_ranks
@@ -48,7 +48,7 @@ def run_all(rank, configs, ports, _):
     """The records of each run, this worker's model at its end, and the averaged model."""
     ends = []
     for config, port in zip(configs, ports, strict=True):
-        experiment = build(load(config))
+        experiment = prepare(load(config))
         worker = ClusterWorker(experiment, rank, rendezvous(port, rank))
         worker.rendezvous()
         engine: Any = OneProcess(worker, config["workers"])
@@ -76,7 +76,7 @@ def test_unequal_workers_reach_the_pooled_optimum_on_both_engines():
     with hosting(3, len(configs)) as ports:
         ends = run_on_ranks(3, run_all, configs, ports)
     for number, config in enumerate(configs):
-        simulator = Simulator(experiment := build(load(config)))
+        simulator = Simulator(experiment := prepare(load(config)))
         assert len({len(shard) for shard in experiment.shards}) == 3
         list(Coordinator(experiment, simulator).run())
         task: Any = experiment.task
@@ -91,7 +91,7 @@ def test_all_methods_are_compared():
 
 @pytest.mark.parametrize("name", ALL_CASES)
 def test_processes_give_the_simulated_run(name):
-    simulator = Simulator(experiment := build(load(ALL_CASES[name])))
+    simulator = Simulator(experiment := prepare(load(ALL_CASES[name])))
     simulated = list(Coordinator(experiment, simulator).run())
     records, x, model = on_processes(ALL_CASES[name]["workers"])[name]
     np.testing.assert_allclose(x, simulator.replica.x, rtol=1e-9, atol=1e-11)

@@ -28,6 +28,7 @@ from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
 from decentral.network.transport import Transport
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.simulator.fast.cuda_graph import MAX_GRAPHS, CudaGraphs
 from decentral.simulator.stacked_gradient import StackedGradient
@@ -117,7 +118,7 @@ def whole_precision():
 
 def simulated(config, device):
     """The records and the replica of a run."""
-    experiment = build(load(config, {"sim.device": device}))
+    experiment = prepare(load(config, {"sim.device": device}))
     simulator = Simulator(experiment)
     records = [r for r in Coordinator(experiment, simulator).run() if r is not None]
     return records, simulator.replica
@@ -345,7 +346,7 @@ def segments(algorithm, steps):
 
 def rows(config):
     """What the simulator's workers end with, on the CPU: x and buffers."""
-    experiment = build(load(config))
+    experiment = prepare(load(config))
     simulator = Simulator(experiment)
     for segment in segments(experiment.algorithm, STEPS):
         simulator.run(segment)
@@ -415,14 +416,13 @@ def test_a_worker_with_a_card_of_its_own_takes_nccl():
         ({**MIXED["ray"]}, "some workers have no GPU"),
     ],
 )
-def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told):
+def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told, said):
     from decentral.cluster.engine import RayEngine
 
     config = config_of("gossip_pga", "cnn", workers=4, ray=section)
     expected, _ = simulated(config, "cpu")
-    said = []
-    experiment = build(load(config, {"engine": "ray"}))
-    engine = RayEngine(experiment, said.append)
+    experiment = prepare(load(config, {"engine": "ray"}))
+    engine = RayEngine(experiment)
     try:
         devices = engine.ask(_device)
         parents = set(engine.ask(_parent))
@@ -431,7 +431,7 @@ def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told):
             for p in psutil.Process().children()
             if "decentral.cluster.fork_server" in p.cmdline()
         }
-        records = [r for r in Coordinator(experiment, engine).run() if r is not None]
+        records = [r for r in Coordinator(engine.experiment, engine).run() if r is not None]
     finally:
         engine.close()
     assert sorted(devices) == ["cpu"] * section.get("cpu_workers", 0) + ["cuda"] * (

@@ -1,6 +1,9 @@
 """Which module may import which: pyproject.toml holds the rules."""
 
+import pytest
 from importlinter.cli import lint_imports
+
+from tests.helpers.runs import python
 
 
 def test_imports_run_downwards_and_never_in_a_circle(monkeypatch):
@@ -8,3 +11,14 @@ def test_imports_run_downwards_and_never_in_a_circle(monkeypatch):
     # what they say.
     monkeypatch.setattr("logging.config.dictConfig", lambda config: None)
     assert lint_imports() == 0
+
+
+@pytest.mark.slow
+def test_only_a_run_with_a_bucket_loads_the_sites():
+    program = """
+import sys, decentral, decentral.cli, decentral.cluster.engine
+for keys in {}, {"over": {}, "algorithm": {"name": "diloco", "period": 2}, "topology": None}:
+    decentral.run("quickstart", engine="sim", steps=2, **keys)
+    print("decentral.sites" in sys.modules)
+"""
+    assert python("-c", program).split() == ["False", "True"]

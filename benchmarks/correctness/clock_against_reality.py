@@ -172,7 +172,7 @@ def run(config: dict[str, Any], compute_ms: float) -> dict[str, Any]:
     experiment = build(load(config, {"network.compute_ms": compute_ms}))
     engine = RayEngine(experiment)
     try:
-        rows: list[dict[str, Any]] = [r for r in Coordinator(experiment, engine).run() if r]
+        rows: list[dict[str, Any]] = [r for r in Coordinator(engine.experiment, engine).run() if r]
     finally:
         engine.close()
     every, compute_s = config["record"]["every"], compute_ms * 1e-3

@@ -33,8 +33,8 @@ import decentral
 from benchmarks.common import machine
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.tasks.images import Scaled
 from decentral.tasks.models import build_model
@@ -121,7 +121,7 @@ def accuracy(model: FlatModel, x: Tensor, images: Tensor, classes: Tensor) -> fl
 
 def train(config: Config, file: str) -> dict[str, float]:
     """Train, and return the accuracy of the workers' own models and of the averaged model."""
-    simulator = Simulator(experiment := build(config))
+    simulator = Simulator(experiment := prepare(config))
     for _ in Coordinator(experiment, simulator).run():
         pass
     x, data = simulator.replica.x, read(file)

@@ -28,7 +28,7 @@ def next_segment(algorithm: Algorithm, start: int, stops: Collection[int]) -> Se
         global_average=averages,
         record=False,
         # After a global average the consensus distance is zero, so there is nothing to measure.
-        watch=watch is not None and stop == watch + 1 and not averages,
+        informs_schedule=watch is not None and stop == watch + 1 and not averages,
     )
 
 

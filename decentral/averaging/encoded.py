@@ -151,7 +151,10 @@ def marked_(message: Tensor, workers: Tensor, marker: int) -> Tensor:
 
 
 def has_marker(messages: Tensor, marker: int) -> Tensor:
-    """Return which `messages`, [..., B], are `marker`. Others end with an ordinary scale."""
+    """Return which `messages`, [..., B], have been overwritten with `marker`.
+
+    The last three bytes suffice, because an ordinary message ends with a finite scale.
+    """
     return (messages[..., -3:] == marker).all(dim=-1)
 
 

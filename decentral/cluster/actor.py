@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from typing import Any, NamedTuple
 
 import ray
@@ -15,6 +16,7 @@ from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import NodeError, StepError, is_connection_loss
+from decentral.messages import sent_to
 from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
 
@@ -82,6 +84,10 @@ class ProcessActor:
     def __init__(
         self, number: int, place: Place, store: tuple[str, int], watcher: int, driver: DriverContext
     ) -> None:
+        self._channel: ControlChannel | None = None
+        self._unsent: list[tuple[str, bool]] = []  # messages from before `connect`
+        self._receiving = sent_to(self._forward, partial(self._forward, is_warning=True))
+        self._receiving.__enter__()  # for the life of this process
         driver.use()
         self.number = number
         self.place = place
@@ -92,7 +98,6 @@ class ProcessActor:
         if place.shares_gpus and (self.has_nccl_group or place.has_nccl_peers):
             show_gpus_of_node()
         self.state: Any = None
-        self._channel: ControlChannel | None = None
 
     def __repr__(self) -> str:  # Ray puts it in front of each line that the process prints
         several = f", process {self.place.process}" if self.place.processes > 1 else ""
@@ -153,9 +158,18 @@ class ProcessActor:
             timeout=timedelta(seconds=START_S),
         )
         channel = self._channel = ControlChannel(store, place.name)
+        for message in self._unsent:
+            self._forward(*message)
         self._rendezvous = RendezvousClient(place.process, channel, store, alerts, address)
         channel.send(kind="here", node=address, pid=os.getpid())
         return channel, self._rendezvous
+
+    def _forward(self, text: str, is_warning: bool = False) -> None:
+        """Send a message for the user to the driver."""
+        if self._channel is None:
+            self._unsent.append((text, is_warning))
+        else:
+            self._channel.send(kind="message", text=text, is_warning=is_warning)
 
 
 def missing_module(error: BaseException | None) -> str | None:

@@ -14,12 +14,11 @@ the remaining workers finish the segments together.
     poison_samples.py  finds samples that kill every process that reads them
 """
 
-import logging
 import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import cache, partial
+from functools import partial
 from itertools import chain
 from typing import Any
 
@@ -48,16 +47,15 @@ from decentral.cluster.worker_start import (
     weights_of,
 )
 from decentral.errors import UserError, WorkerError
-from decentral.evaluation.probe import plan_of
-from decentral.experiment import Experiment
+from decentral.experiment import Experiment, Trial
+from decentral.messages import say, warn
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
+from decentral.runs.preflight import tried
 from decentral.runs.shared_tensors import Digests, in_common
 from decentral.states import pickled_as_arrays
 from decentral.training.segment import Batches, Report, Segment, joined, of_worker
-
-log = logging.getLogger(__name__)
 
 OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first worker has answered
 # An evaluation, or a pause in a transfer, may take this multiple of ray.timeout_s.
@@ -69,25 +67,16 @@ class RayEngine(Engine):
     """Runs an experiment with one or more Ray actors per worker.
 
     Args:
-        experiment: The experiment to run.
-        notify: Receives status messages about the start and about worker failures.
+        experiment: The experiment to run. Unless it has a `trial`, the task is tried while the
+            workers load or wait for resources. If they have GPUs, the first worker tries it.
         clock: Measures the timeouts after which a worker is overdue.
-        check: Tries the task while the workers load, or before waiting for a busy cluster. If
-            workers have GPUs, the first worker tries the task instead.
     """
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        notify: Callable[[str], None] = log.info,
-        clock: WallClock = REAL_TIME,
-        check: Callable[[], None] = lambda: None,
-    ):
+    def __init__(self, experiment: Experiment, clock: WallClock = REAL_TIME):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
-        self._experiment = experiment
+        self.experiment = experiment
         self._clock = clock
-        self._notify = notify
         self._reports: deque[Report] = deque()  # received, but not yet returned by `run`
         self._error: WorkerError | None = None  # raised after those reports have been returned
         self._last_members: tuple[int, ...] = ()  # the workers of those reports, after an error
@@ -95,39 +84,28 @@ class RayEngine(Engine):
         self._sent_before = 0  # bytes sent by workers that have since been replaced
         self._step = 0  # steps that the workers have finished
         self._reported = 0  # steps whose reports `run` has returned
-        self._missed_at: list[int] = []  # the steps at which workers failed in the last plan
-        self._max_plan_s = 0.0  # the longest duration of a plan so far
+        self._missed_at: list[int] = []  # the steps at which workers failed in the last call
+        self._max_call_s = 0.0  # the longest duration of a call of `run` so far
         self._evaluation_s = LONG_CALL_FACTOR * config.ray.timeout_s  # timeout of the last worker
         self._saving: tuple[int, ...] = ()  # the workers that write the last checkpoint
-        self._poison_samples = PoisonSamples(experiment, self._replay_steps)
-        self._evaluation = SharedEvaluation(
-            experiment,
-            self._call_evaluation,
-            lambda: self.members,
-            notify,
-        )
         stays = ray.is_initialized()
-        self._cluster = connect(config.ray, config.workers, notify=notify)
+        self._cluster = connect(config.ray, config.workers)
         try:
             workers = workers_to_start(config)
             self._parts = ray.put(Shipped(parts_of(experiment)))
             self._worker_group = WorkerGroup(
-                _needs_of(experiment),
-                workers,
-                self._begin,
-                notify,
-                self._stop_message,
-                stays,
-                clock,
+                _needs_of(experiment), workers, self._begin, self._stop_message, stays, clock
             )
             self._cluster.callback(self._worker_group.close)
-            self._start(
-                workers, notify, (lambda: None) if config.ray.gpus_per_worker else cache(check)
-            )
-            self._step_s = experiment.batch_s * config.gradient.accumulate
+            self._start(workers)
         except BaseException:
             self.close()
             raise
+        experiment = self.experiment
+        assert experiment.trial is not None
+        self._step_s = experiment.trial.batch_s * config.gradient.accumulate
+        self._poison_samples = PoisonSamples(experiment, self._replay_steps)
+        self._evaluation = SharedEvaluation(experiment, self._call_evaluation, lambda: self.members)
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -173,7 +151,7 @@ class RayEngine(Engine):
 
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
-        self._worker_group.defers_stops = not self._experiment.algorithm.rule.asynchronous
+        self._worker_group.defers_stops = not self.experiment.algorithm.rule.asynchronous
 
     def bytes_sent(self) -> int:
         """Return the total bytes that all workers have sent, including failed workers."""
@@ -186,7 +164,7 @@ class RayEngine(Engine):
         by_worker = self._call_members("step_seconds")
         seconds = {worker: max(times) for worker, times in by_worker.items()}
         mean = float(np.mean([*seconds.values()]))  # stands in for workers that have not joined
-        return np.array([seconds.get(i, mean) for i in range(self._experiment.config.workers)])
+        return np.array([seconds.get(i, mean) for i in range(self.experiment.config.workers)])
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
         """Run the step range `segment` on all workers, and return their merged report.
@@ -195,32 +173,32 @@ class RayEngine(Engine):
         the next calls of this method return them.
         """
         if not self._reports and self._error is None:
-            self._run_plan([segment, *ahead])
+            self._run_segments([segment, *ahead])
         if not self._reports:
-            assert self._error is not None, "a plan yields a report or an error"
+            assert self._error is not None, "a call yields a report or an error"
             raise self._error
         self._reported = self._reports[0].stop
         return self._reports.popleft()
 
-    def _run_plan(self, plan: Sequence[Segment]) -> None:
-        """Run the step ranges in `plan` in one remote call, and queue a report for each range.
+    def _run_segments(self, segments: Sequence[Segment]) -> None:
+        """Run the step ranges in `segments` in one remote call, and queue a report for each range.
 
         A range gets no report unless all surviving workers finished it. An error in a worker's code
         is stored for `run` to raise.
         """
         began = time.perf_counter()
         self._evaluation.forget_mean()
-        steps = sum((segment.stop - segment.start) * segment.load for segment in plan)
+        steps = sum((segment.stop - segment.start) * segment.load for segment in segments)
         members = self.members
-        answers = self._call_members("run", plan, limit_s=self._limit_s(steps))
-        stop = plan[-1].stop
+        answers = self._call_members("run", segments, limit_s=self._limit_s(steps))
+        stop = segments[-1].stop
         lost = self._worker_group.missed
         self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
         while lost:
             worker, step, has_died = lost.pop(0)
             if has_died:  # otherwise Ray might start the check on a machine that has vanished
                 try:
-                    self._poison_samples.check(worker, step, plan, members)
+                    self._poison_samples.check(worker, step, segments, members)
                 except WorkerError as error:
                     if not self._worker_group.defers_stops:
                         raise
@@ -228,11 +206,11 @@ class RayEngine(Engine):
         survivors = {worker: answers[worker] for worker in self.members if worker in answers}
         if survivors and all(error is None for each in survivors.values() for _, error in each):
             answers = survivors  # without those that were dropped after an error in their step
-        self._step = plan[-1].stop
+        self._step = segments[-1].stop
         if steps:
             seconds = time.perf_counter() - began
             self._step_s = seconds / steps
-            self._max_plan_s = max(seconds, self._max_plan_s)
+            self._max_call_s = max(seconds, self._max_call_s)
         errors = [
             error for results in answers.values() for _, error in results if error is not None
         ]
@@ -260,8 +238,8 @@ class RayEngine(Engine):
         Returns:
             The step at which the spare process died, or None if it did not die in any step.
         """
-        self._notify(f"repeating the last steps of worker {worker}, to look for a poison sample")
-        timeout_s = self._experiment.config.ray.timeout_s
+        say(f"repeating the last steps of worker {worker}, to look for a poison sample")
+        timeout_s = self.experiment.config.ray.timeout_s
         actor = self._worker_group.start_spare(worker)
         try:
             ray.get(
@@ -275,7 +253,7 @@ class RayEngine(Engine):
                 except RayActorError:
                     return step
         except RayError as error:
-            log.warning("cannot repeat a step in which worker %d failed: %s", worker, error)
+            warn("cannot repeat a step in which worker %d failed: %s", worker, error)
         finally:
             ray.kill(actor)
         return None
@@ -322,7 +300,7 @@ class RayEngine(Engine):
         metrics = self._evaluation.evaluate()
         # Next time, one worker may have to do the work of all.
         seconds = (self._clock.now() - began) * len(self.members)
-        self._evaluation_s = max(OVERDUE_S, self._experiment.config.ray.patience * seconds)
+        self._evaluation_s = max(OVERDUE_S, self.experiment.config.ray.patience * seconds)
         return metrics
 
     def evaluate_workers(self) -> dict[str, list[float]]:
@@ -331,7 +309,7 @@ class RayEngine(Engine):
 
     def _call_evaluation(self, method: str, *arguments: Any) -> dict[int, list[Any]]:
         """Call an evaluation method on all members, with a longer timeout for sending a model."""
-        long_s = LONG_CALL_FACTOR * self._experiment.config.ray.timeout_s
+        long_s = LONG_CALL_FACTOR * self.experiment.config.ray.timeout_s
         overdue_s = long_s if method == "model_for_driver" else self._evaluation_s
         return self._call_members(method, *arguments, overdue_s=overdue_s)
 
@@ -360,7 +338,7 @@ class RayEngine(Engine):
     def save(self, storage: Storage, folder: str) -> None:
         """Make each worker start writing its state to `folder` in the background."""
         # Copying a large state takes longer on some disks.
-        call = partial(self._call_members, overdue_s=self._experiment.config.ray.timeout_s)
+        call = partial(self._call_members, overdue_s=self.experiment.config.ray.timeout_s)
 
         def find_shared(only: list[Digests] | None) -> list[Digests]:
             return [*map(in_common, zip(*call("digests", only).values(), strict=True))]
@@ -405,7 +383,7 @@ class RayEngine(Engine):
         Raises:
             StorageError: If a transfer has failed, or if none makes progress.
         """
-        limit_s = LONG_CALL_FACTOR * self._experiment.config.ray.timeout_s
+        limit_s = LONG_CALL_FACTOR * self.experiment.config.ray.timeout_s
         before, since = None, self._clock.now()
         while True:
             present = sorted({*workers} & {*self.machines})
@@ -437,29 +415,29 @@ class RayEngine(Engine):
 
     # Managing the workers.
 
-    def _start(self, count: int, notify: Callable[[str], None], check: Callable[[], None]) -> None:
+    def _start(self, count: int) -> None:
         """Start the first `count` workers, placing neighbours on the same node if possible."""
         worker_group = self._worker_group
-        experiment = self._experiment
+        experiment = self.experiment
         algorithm, config = experiment.algorithm, experiment.config.ray
         topology = experiment.topology_of(range(count))
         self._start_with: Start | None = None
-        worker_group.reserve(check)
+        worker_group.reserve(self._try_on_driver)
         for worker in range(count):
             worker_group.start(worker)
-        check()
+        self._try_on_driver()
         self._wait_for(range(count))
         weights = None
         if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
-            notify("workers have built other initial weights, so they get those of the driver")
+            say("workers have built other initial weights, so they get those of the driver")
             weights = ray.put(pickled_as_arrays([each.cpu() for each in weights_of(experiment)]))
         addresses = [worker_group.workers[worker].node for worker in range(count)]
         if config.placement != "rank" and len({*addresses}) > 1:
             chosen = placement.choose_actors(algorithm, topology, addresses)
             worker_group.rename({place: worker for worker, place in enumerate(chosen)})
-        if config.gpus_per_worker:
-            self._try_on_first_worker()
-        self._start_with = Start(plan_of(experiment), weights, len({*addresses}))
+        trial = self.experiment.trial or self._try_on_first_worker()
+        self.experiment = replace(experiment, trial=trial)
+        self._start_with = Start(trial, weights, len({*addresses}))
         for handle in worker_group.workers.values():
             self._begin(handle)
         self._wait_for(range(count))
@@ -468,10 +446,10 @@ class RayEngine(Engine):
         line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"
         if nodes > 1 and topology is not None and algorithm.needs_topology:
             line += f"; {placement.crossing(topology, addresses)}"
-        notify(line)
+        say(line)
         is_hidden = algorithm.overlap or algorithm.rule.overlaps or algorithm.rule.asynchronous
         if nodes > 1 and not is_hidden and (reason := why_not_early(experiment.config, algorithm)):
-            notify(f"messages leave only after the backward pass, because {reason}")
+            say(f"messages leave only after the backward pass, because {reason}")
         if config.gpus_per_worker and config.peer_backend == "gloo" and config.backend == "auto":
             reason, advice = "some workers share a GPU", ""
             if config.cpu_workers:
@@ -479,16 +457,21 @@ class RayEngine(Engine):
             elif config.processes_per_worker > 1:
                 reason = "workers have several processes"
                 advice = "; for RDMA, try ray.backend=nccl"
-            notify(f"{reason}, so all exchange through gloo and host memory, not NCCL{advice}")
+            say(f"{reason}, so all exchange through gloo and host memory, not NCCL{advice}")
         self._rendezvous(range(count))
 
-    def _try_on_first_worker(self) -> None:
-        """Try the task on a GPU, and keep what the trial has found. Raise UserError if it fails."""
+    def _try_on_driver(self) -> None:
+        """Try the task here, unless it has been tried or needs a worker's GPU."""
+        if self.experiment.trial is None and not self.experiment.config.ray.gpus_per_worker:
+            self.experiment = tried(self.experiment)
+
+    def _try_on_first_worker(self) -> Trial:
+        """Try the task on a GPU. Raise UserError if it fails."""
         while not (answers := self._ask([0], try_on_worker)):
             self._wait_for([0])  # its replacement
         if isinstance(answer := answers[0][0], UserError):
             raise answer
-        self._experiment.evaluation, self._experiment.batch_s = answer
+        return answer
 
     def _begin(self, handle: WorkerHandle) -> None:
         """Send a newly started worker its first remote call, which builds its `ClusterWorker`.
@@ -508,7 +491,7 @@ class RayEngine(Engine):
             server.awaited = {handle.worker for handle in handles}
             self._ask(server.awaited, call_worker, "rendezvous")
             handles = [handle for handle in handles if workers.get(handle.worker) is handle]
-            if not server.has_ended and all(handle.has_state for handle in handles):
+            if not server.is_requested and all(handle.has_state for handle in handles):
                 return
 
     def _call_members(self, method: str, *arguments: Any, **limits: float) -> dict[int, list[Any]]:
@@ -519,7 +502,7 @@ class RayEngine(Engine):
         """
         if self._error is not None and not 0 < len(self.members) == len(self.machines):
             raise self._error
-        if self._worker_group.server.has_ended:
+        if self._worker_group.server.is_requested:
             self._rendezvous(self.members)
         return self._ask(self.members, call_worker, method, *arguments, **limits)
 
@@ -537,7 +520,7 @@ class RayEngine(Engine):
         answer; by default it is `LONG_CALL_FACTOR * ray.timeout_s`. After the first answer, the
         other workers get at least `overdue_s` seconds.
         """
-        config = self._experiment.config.ray
+        config = self.experiment.config.ray
         return self._worker_group.ask(
             workers,
             function,
@@ -552,10 +535,10 @@ class RayEngine(Engine):
 
         The timeout is a fixed minimum plus `1 + ray.patience` times the expected duration.
         """
-        work_s = max(self._max_plan_s, steps * self._step_s * self._experiment.faults.slowest)
-        config = self._experiment.config.ray
-        # During the first plan, workers may still be loading code and data.
-        floor_s = OVERDUE_S if self._max_plan_s else 2 * config.timeout_s
+        work_s = max(self._max_call_s, steps * self._step_s * self.experiment.faults.slowest)
+        config = self.experiment.config.ray
+        # During the first call, workers may still be loading code and data.
+        floor_s = OVERDUE_S if self._max_call_s else 2 * config.timeout_s
         return floor_s + (1 + config.patience) * work_s
 
     def _wait_for(self, workers: Iterable[int]) -> None:

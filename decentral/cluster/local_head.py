@@ -23,8 +23,7 @@ from ray._private.node import Node
 from decentral.cluster import worker_script
 from decentral.cluster.fork_server import fork_server, remove_folder, signals_blocked
 from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
-
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 MAX_SOCKET_PATH_BYTES = 107 if sys.platform == "linux" else 103  # limit of Unix sockets
 # The suffix that Ray appends to the folder's path, with the longest possible process id.
@@ -122,7 +121,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                     f"Ray has not started in {MAX_STARTS} attempts: {error} If the machine is busy,"
                     " try again later"
                 ) from None
-            log.warning("Ray has not started; trying again: %s", error)
+            warn("Ray has not started; trying again: %s", error)
 
 
 def _check_loopback() -> None:

@@ -31,7 +31,7 @@ class PoisonSamples:
         self._read: set[int] = set()
 
     def check(
-        self, worker: int, missed: int | None, plan: Sequence[Segment], members: Sequence[int]
+        self, worker: int, missed: int | None, segments: Sequence[Segment], members: Sequence[int]
     ) -> None:
         """Raise WorkerError if a training sample killed `worker`.
 
@@ -42,12 +42,12 @@ class PoisonSamples:
         Args:
             worker: The worker that died.
             missed: The step at which its peers noticed the failure, or None if they did not.
-            plan: The step ranges that were running when the worker died.
+            segments: The step ranges that were running when the worker died.
             members: The workers that were training.
         """
         algorithm = self._experiment.algorithm
-        last = plan[-1].stop - 1 if missed is None else missed
-        segment = next((part for part in plan if last < part.stop), plan[-1])
+        last = segments[-1].stop - 1 if missed is None else missed
+        segment = next((part for part in segments if last < part.stop), segments[-1])
         batches = segment.batches or Batches(self._experiment.config.gradient.accumulate)
         # Neighbours may have received the message of the step in which the worker died, and miss
         # only the next one. Without neighbours, the failure shows at the average that ends a

@@ -18,11 +18,10 @@ from decentral.cluster.capacity import unit_workers
 from decentral.cluster.fork_server import WORKER
 from decentral.config.schema import RayConfig
 from decentral.errors import UserError, WorkerError
+from decentral.messages import say
 from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.signals import delayed_signals, handling
-
-log = logging.getLogger(__name__)
 
 CHECK_S = 2.0  # interval between health checks of the head
 HEAD_TIMEOUT_S = 30.0  # how long the head of a joined cluster may be silent: it may be restarting
@@ -31,12 +30,7 @@ REMEDY = "start the cluster again, and continue from the last checkpoint with --
 
 
 def connect(
-    config: RayConfig,
-    workers: int,
-    logs: bool = True,
-    notify: Callable[[str], None] = log.warning,
-    module: str = WORKER,
-    check: bool = True,
+    config: RayConfig, workers: int, logs: bool = True, module: str = WORKER, check: bool = True
 ) -> ExitStack:
     """Join the configured Ray cluster, or start a local cluster.
 
@@ -46,7 +40,6 @@ def connect(
         config: The Ray settings. Without an address, a local cluster is started.
         workers: The number of workers that a local cluster must hold.
         logs: Whether Ray prints the output of its processes.
-        notify: Receives a message that names the cluster being joined.
         module: The module that the processes of a local cluster import in advance.
         check: Whether to reject a cluster whose nodes cannot reach each other's addresses.
 
@@ -59,7 +52,7 @@ def connect(
     if missing := [name for name in config.env or () if name not in os.environ]:
         raise UserError(f"{missing[0]} is not set; export it before this command", "ray.env")
     if config.env:
-        notify(f"workers get the environment variables {', '.join(config.env)}")
+        say(f"workers get the environment variables {', '.join(config.env)}")
     with ExitStack() as cluster, _keeping_signal_handlers():
         if signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:  # Ray never removes its handler
             cluster.enter_context(handling([signal.SIGTERM], signal.SIG_DFL))
@@ -70,7 +63,7 @@ def connect(
                 _check_address(config.address)
                 # A cluster can run code here, and a config may come from a stranger.
                 named = config.address == "auto" and os.environ.get("RAY_ADDRESS")
-                notify(f"joining the Ray cluster at {named or config.address}")
+                say(f"joining the Ray cluster at {named or config.address}")
                 ray.init(address=config.address, logging_level=logging.ERROR, log_to_driver=logs)
             except (OSError, ValueError, RayError) as error:
                 raise UserError(

@@ -14,8 +14,8 @@ from torch import Tensor
 
 from decentral.errors import EvaluationError
 from decentral.evaluation.averaged_model import columns_of
-from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
+from decentral.messages import say_once
 
 MAX_ATTEMPTS = 3  # if each attempt kills a worker, the evaluation itself is probably the cause
 UNUSED_COUNTER = "num_batches_tracked"  # BatchNorm does not read it in evaluation mode
@@ -30,7 +30,6 @@ class SharedEvaluation:
         experiment: The experiment to run.
         call: Calls a method of `ClusterWorker` on all members, and returns the survivors' answers.
         members: Returns the sorted numbers of the current workers.
-        notify: Receives messages for the user.
     """
 
     def __init__(
@@ -38,15 +37,12 @@ class SharedEvaluation:
         experiment: Experiment,
         call: Callable[..., Answers],
         members: Callable[[], Sequence[int]],
-        notify: Callable[[str], None],
     ):
         self._experiment = experiment
         self._call = call
         self._members = members
-        self._notify = notify
         self._states: Answers | None = None  # each worker's private state, while a mean is held
         self._counters = count()
-        self._has_explained = False
 
     def forget_mean(self) -> None:
         """Note that the workers' models change, so that the next call averages again."""
@@ -115,7 +111,7 @@ class SharedEvaluation:
         assert self._states is not None, "`_evaluators` comes first"
         first, *others = self._states[min(self._members())]
         names = [name for other in others for name in _differing([first], [other])]
-        needs_one = self._experiment.config.ray.fsdp or plan_of(self._experiment).unmergeable
+        needs_one = self._experiment.config.ray.fsdp or self._experiment.evaluation.unmergeable
         return 1 if names or needs_one else 1 + len(others)
 
     def _evaluators(self) -> list[int]:
@@ -126,12 +122,11 @@ class SharedEvaluation:
         for worker in others:
             if names := [name for name in differences[worker] if not name.endswith(UNUSED_COUNTER)]:
                 reasons[worker] = f"workers may differ in {names[0]}"
-            elif names := plan_of(self._experiment).unmergeable:
+            elif names := self._experiment.evaluation.unmergeable:
                 reasons[worker] = f"the states of the metric {names[0]} cannot be merged"
         evaluators = [first, *(worker for worker in others if worker not in reasons)]
-        if reasons and not self._has_explained:
-            self._has_explained = True
-            self._notify(
+        if reasons:
+            say_once(
                 f"evaluations use only {len(evaluators)} of {len(differences)} workers, because"
                 f" {reasons[min(reasons)]}"
             )

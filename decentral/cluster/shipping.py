@@ -1,7 +1,6 @@
 """Gives a worker process the driver's surroundings: paths, environment variables and script."""
 
 import io
-import logging
 import os
 import pickle
 import runpy
@@ -19,8 +18,7 @@ import ray
 from ray import cloudpickle
 
 from decentral.cluster.torch_settings import apply_settings, read_settings
-
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 # Variables that name folders of downloads. They hold no secrets, so workers get them unasked.
 CACHE_VARIABLES = ("DECENTRAL_CACHE", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
@@ -63,8 +61,8 @@ class DriverContext:
             if os.path.isdir(folder):
                 os.environ.setdefault(name, folder)
             elif name not in os.environ:
-                log.warning(
-                    "%s is not set on this node, because %s does not exist here. To set it anyway,"
+                warn(
+                    "%s is not set for a worker, because its node lacks %s. To set it anyway,"
                     " name it in ray.env, or in --env of launch.",
                     name,
                     folder,

@@ -16,14 +16,13 @@ import torch.distributed as dist
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.worker_evaluation import Share, WorkerEvaluation
 from decentral.cluster.worker_files import WorkerFiles
-from decentral.cluster.worker_parts import WorkerParts, build_model
+from decentral.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
 from decentral.config.user_code import user_traceback
 from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import EvaluationError, StepError, UserError, WorkerError, is_connection_loss
 from decentral.evaluation.averaged_model import mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
-from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
@@ -44,7 +43,8 @@ from decentral.training.segment import Batches, Report, Segment, combine_reports
 from decentral.training.synchronous import SynchronousReplica
 
 # Flags of a `Segment` that request work at its end.
-END_FLAGS = ("global_average", "record", "watch", "measure", "drift", "before_average")
+END_FLAGS = ("global_average", "record", "before_average")
+END_FLAGS += ("informs_schedule", "measures_noise", "measures_drift")
 # Fields of a `Report` that cannot be measured again after a failed exchange.
 UNREPEATABLE_FIELDS = ("moved", "gradient_square", "variance")
 
@@ -58,7 +58,7 @@ class ClusterWorker:
     the call. Call `rendezvous` again in that case.
 
     Args:
-        experiment: The experiment to run.
+        experiment: The experiment to run, with its `trial`.
         number: The worker's number.
         rendezvous: The client through which the worker finds its peers.
         device: The device of the model.
@@ -75,14 +75,13 @@ class ClusterWorker:
         local_rank: tuple[int, int] = (0, 1),
     ):
         config = experiment.config.ray
-        self._experiment = experiment
         self._number = number
         self._rendezvous = rendezvous
         self._local_rank, self._processes = local_rank
         # The driver reads the results of the first process. Under FSDP, all must compute them.
         self._answers = self._local_rank == 0 or config.uses_fsdp
-        plan_of(experiment)  # needs the model before it is moved or sharded
         self._model = build_model(experiment, experiment.task.model, device, self._processes)
+        self._experiment = experiment = with_optimizer_for(experiment, self._model)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
         # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
@@ -99,8 +98,8 @@ class ClusterWorker:
         self._elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
         self._has_begun = False
-        self._plan: Sequence[Segment] = ()  # the segments that the driver requested last
-        self._reports: list[Report] = []  # of the finished segments of that plan
+        self._segments: Sequence[Segment] = ()  # the segments that the driver requested last
+        self._reports: list[Report] = []  # of the finished ones among them
         self._files = WorkerFiles(number, self._local_rank)
         self._changed = ChangedTensors(self._model.module, experiment.task.loss)
         self._gauges = None
@@ -192,22 +191,22 @@ class ClusterWorker:
 
     # Collective methods, which all workers call together.
 
-    def run(self, plan: Sequence[Segment]) -> tuple[list[Report], StepError | None]:
-        """Run the step ranges in `plan` in order, without a barrier between them.
+    def run(self, segments: Sequence[Segment]) -> tuple[list[Report], StepError | None]:
+        """Run the step ranges in `segments` in order, without a barrier between them.
 
         Returns:
             One report per finished range, and the error that ended the run or None.
         """
-        if not self._plan:
+        if not self._segments:
             self._experiment.unread_data.restore()
-        self._plan = plan
+        self._segments = segments
         self._evaluation.hold(None)
-        self.steps = plan[0].start
+        self.steps = segments[0].start
         self._began = time.perf_counter()
         self._has_begun = True
         error = None
         try:
-            if all(map(self._run_segment, plan)):
+            if all(map(self._run_segment, segments)):
                 # If connections fail now, the driver has the reports of all workers, or of none.
                 self._collective("step", self._barrier)
         except StepError as raised:
@@ -457,9 +456,9 @@ class ClusterWorker:
             new = torch.tensor(is_new, device=self._model.device)
         change_workers(replica, comm, new)
         ended = next(
-            (i for i, _ in enumerate(self._reports) if self._plan[i].stop == self.steps), None
+            (i for i, _ in enumerate(self._reports) if self._segments[i].stop == self.steps), None
         )
-        records = ended is not None and self._plan[ended].record
+        records = ended is not None and self._segments[ended].record
         if assignment.averages or records:
             between = self._experiment.algorithm.between
             rest = Segment(self.steps, self.steps, between, assignment.averages, records)

@@ -8,7 +8,7 @@ from torch import Tensor
 
 from decentral.evaluation.averaged_model import averaged_buffers, scorings_of
 from decentral.evaluation.own_models import own_metrics
-from decentral.evaluation.probe import plan_of, try_batch
+from decentral.evaluation.probe import try_batch
 from decentral.evaluation.scoring import Scores
 from decentral.experiment import Experiment
 from decentral.network.checksums import BLOCK_SIZE, digest
@@ -55,7 +55,7 @@ class WorkerEvaluation:
 
     def try_batch(self) -> None:
         """Evaluate one batch on this worker's device. The caller undoes its side effects."""
-        try_batch(self._experiment, plan_of(self._experiment), self._model)
+        try_batch(self._experiment, self._experiment.evaluation, self._model)
         self._changed_by_trial = self._changed_attributes()
 
     def hold(self, mean: tuple[Tensor, Tensor] | None) -> None:

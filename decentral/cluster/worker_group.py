@@ -19,6 +19,7 @@ from decentral.cluster.ray_processes import ROOM_S, Needs, ProcessDied, RayProce
 from decentral.config.schema import Config
 from decentral.elastic.rendezvous_server import Participant, RendezvousResult, RendezvousServer
 from decentral.errors import StepError, WorkerError
+from decentral.messages import receiver, say, warn
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
 POLL_S = 0.02  # polling interval for answers and messages
@@ -164,7 +165,6 @@ class WorkerGroup:
         needs: The workers' resource requirements and failure policy.
         expected: The number of workers at the start.
         begin: Issues the first call to a newly started worker.
-        notify: Receives status messages for the user.
         ending: Returns advice that is appended to the error if a worker failure ends the run.
         stays: Whether this process stays connected to the cluster after the run.
         clock: Measures the timeouts.
@@ -182,7 +182,6 @@ class WorkerGroup:
         needs: Needs,
         expected: int,
         begin: Callable[[WorkerHandle], None],
-        notify: Callable[[str], None],
         ending: Callable[[], str] = str,
         stays: bool = False,
         clock: WallClock = REAL_TIME,
@@ -190,7 +189,6 @@ class WorkerGroup:
     ):
         self._needs = needs
         self._begin = begin
-        self._notify = notify
         self._ending = ending
         self._clock = clock
         self._processes = processes or RayProcesses(needs, stays)
@@ -316,7 +314,7 @@ class WorkerGroup:
                 state, deadline = _WaitState.DISCONNECTED, now + RENDEZVOUS_GRACE_S
             elif not (first_has_ended or any_at_rendezvous):
                 if state is _WaitState.DISCONNECTED:
-                    self._notify(
+                    say(
                         f"no worker has answered for {elapsed_s:.0f} s, perhaps because"
                         f" their storage stalls; waiting up to {STALL_S / 60:.0f} minutes"
                     )
@@ -356,13 +354,15 @@ class WorkerGroup:
                 if handle.incarnation == incarnation:
                     self.drop(handle, "has vanished: its machine does not answer")
         for handle, message in self.server.read():
-            if message["kind"] != "here":
+            if message["kind"] == "message":  # most are the same on all workers
+                receiver().once(message["text"], message["is_warning"])
+            elif message["kind"] != "here":
                 yield handle, message
             elif not handle.node:
                 handle.node, handle.pid = message["node"], message["pid"]
             elif message["node"] != handle.node and not handle.is_spread:
                 handle.is_spread = True
-                self._notify(
+                warn(
                     f"{handle} also has a process on {message['node']}, because no machine had room"
                     " for the whole worker; its gradients cross the network in every step"
                 )
@@ -497,7 +497,7 @@ class WorkerGroup:
         self.start(worker)
         if not handle.has_state:
             when = f" in {pause_s:.0f} s" if pause_s else ""
-            self._notify(f"{description}; another will be tried{where}{when}")
+            say(f"{description}; another will be tried{where}{when}")
 
     def _on_connected(self, result: RendezvousResult) -> None:
         """Record a completed rendezvous, and report the failures and joins that led to it."""
@@ -531,9 +531,9 @@ class WorkerGroup:
             }
             self.failures.append(failure | {"recovery_s": seconds})
             outcome = f"{left} workers continue" if failed.workers else "reconnected"
-            self._notify(f"{description}; {outcome} from step {step} after {seconds:.1f} s")
+            say(f"{description}; {outcome} from step {step} after {seconds:.1f} s")
         if result.new and step:
-            self._notify(f"worker {_names(result.new)} joined at step {step} with the others' mean")
+            say(f"worker {_names(result.new)} joined at step {step} with the others' mean")
 
     def _describe_connection_failure(self, result: RendezvousResult) -> str:
         """Return a message about the earliest connection failure that a worker reported."""
@@ -571,7 +571,7 @@ class WorkerGroup:
         free = self._processes.free_resources()
         needed = " and ".join(f"{need:g} {name}" for name, need in needs.items() if need)
         left = " and ".join(f"{free.get(name, 0):g}" for name, need in needs.items() if need)
-        self._notify(
+        say(
             f"waiting for room for worker {_names(workers)}: each worker needs {needed}, and {left}"
             " are free; add machines"
         )

@@ -3,7 +3,7 @@
 import socket
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 import torch.distributed as dist
@@ -23,7 +23,8 @@ from decentral.codecs.compilation import GET_COMPILER, has_compiler
 from decentral.errors import UserError
 from decentral.experiment import Experiment
 from decentral.network.peer import PeerComm
-from decentral.optim.optimizers import needs_whole_parameters
+from decentral.optim.optimizers import factories, needs_whole_parameters
+from decentral.optim.parameter_groups import for_model
 from decentral.runs.timing import step_seconds
 from decentral.tasks import Sampler
 from decentral.tasks.snapshot import restoring
@@ -39,7 +40,7 @@ from decentral.training.synchronous import SynchronousReplica
 def build_model(
     experiment: Experiment, module: torch.nn.Module, device: str, processes: int
 ) -> FlatModel:
-    """Move `module` and the loss to `device`. Divide it and its optimizer among `processes`."""
+    """Move `module` and the loss to `device`. Divide the module among `processes`."""
     config, kind = experiment.config, FlatModel
     if processes > 1 and config.ray.fsdp:
         from decentral.cluster.sharded_model import ShardedModel  # slow to import
@@ -48,10 +49,6 @@ def build_model(
     elif processes > 1:
         kind = ReplicatedModel
     model = kind(module, experiment.dtype, device, config.gradient.autocast)
-    if isinstance(model, ReplicatedModel) and needs_whole_parameters(config.optimizer):
-        experiment.make_optimizer = stepping_whole_model(experiment.make_optimizer, model)
-    elif isinstance(model, ReplicatedModel):
-        experiment.shard_optimizer(lambda parameter: own_shard(parameter).numel())
     if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
         experiment.task.loss.to(device)
     rule = experiment.algorithm.rule
@@ -60,6 +57,18 @@ def build_model(
         sizes[:, dist.get_rank()] = torch.tensor([s.numel() for s in model.shard.shapes.values()])
         rule.slices = cut_shard(model.sum_shards(sizes), dist.get_rank(), rule.fragments)
     return model
+
+
+def with_optimizer_for(experiment: Experiment, model: FlatModel) -> Experiment:
+    """Return `experiment` with the optimizer for this process's shard of a replicated `model`."""
+    if not isinstance(model, ReplicatedModel):
+        return experiment
+    chosen, module = experiment.config.optimizer, experiment.task.model
+    if needs_whole_parameters(chosen):
+        make = stepping_whole_model(experiment.make_optimizer, model)
+    else:
+        make = for_model(factories(chosen), chosen, module, lambda p: own_shard(p).numel())
+    return replace(experiment, make_optimizer=make)
 
 
 @dataclass(frozen=True)

@@ -1,7 +1,8 @@
 """Builds the driver's task again in a worker's process, verifies it, and creates the worker."""
 
 import gc
-import logging
+from dataclasses import replace
+from socket import gethostname
 from typing import Any, NamedTuple
 
 import ray
@@ -18,16 +19,13 @@ from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.config.user_code import user_traceback
 from decentral.errors import WITHOUT_NCCL, NodeError, UserError
-from decentral.evaluation.probe import plan_of
-from decentral.evaluation.scoring import EvaluationPlan
-from decentral.experiment import Experiment, build
-from decentral.runs.preflight import try_task
+from decentral.experiment import Experiment, Trial, build
+from decentral.messages import warn
+from decentral.runs.preflight import tried
 from decentral.tasks.fingerprint import CAUSES, FROZEN, INITIAL, Fingerprint, differences, gaps
 from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
 from decentral.training.module_copies import copy_module
-
-log = logging.getLogger(__name__)
 
 OTHER_TASK = f"has built another task than the driver. They differ in {{}}. {CAUSES}"
 
@@ -48,7 +46,7 @@ def parts_of(experiment: Experiment) -> Parts:
     network = config.network.model_copy(update={"file": None})
     config = config.model_copy(update={"network": network})
     code = own_code.read(own_code.functions(config), as_imported=True)
-    parts = Parts(config, experiment.topology, experiment.fingerprints, code)
+    parts = Parts(config, experiment.topology, experiment.fingerprints(), code)
     experiment.unread_data.restore()  # the config may hold the Task itself
     if config.ray.readers:
         picklable_data(experiment)
@@ -66,12 +64,12 @@ class Start(NamedTuple):
     """What the driver knows once it has tried the task, and the first workers have built it.
 
     Attributes:
-        plan: How the task is evaluated.
+        trial: The result of trying the task.
         weights: Ray's reference to the driver's `weights_of`, if any worker had other weights.
         nodes: The number of machines of the first workers.
     """
 
-    plan: EvaluationPlan
+    trial: Trial
     weights: Any
     nodes: int
 
@@ -106,23 +104,24 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
     return bool(other_weights)
 
 
-def try_on_worker(process: ProcessActor) -> tuple[EvaluationPlan, float] | UserError:
+def try_on_worker(process: ProcessActor) -> Trial | UserError:
     """Try a copy of the loaded task on this process's device, in place of the driver.
 
     All processes of the worker take the same samples, so that an error ends the trial in each.
 
     Returns:
-        The plan of the evaluation and the seconds of a batch, or what is wrong with the task.
+        The result of the trial, or what is wrong with the task.
     """
     experiment, processes = process.state.experiment, process.place.processes
     model = build_model(experiment, copy_module(experiment.task.model), process.device, processes)
     try:
-        try_task(experiment, model, processes)
+        trial = tried(experiment, model, processes).trial
     except UserError as error:
         return error
     del model
     gc.collect()  # the copy must leave the GPU before the worker is built
-    return plan_of(experiment), experiment.batch_s
+    assert trial is not None
+    return trial
 
 
 def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_late: bool) -> None:
@@ -136,12 +135,12 @@ def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_la
     if not isinstance(process.state, Loaded):
         load_task(process, parts)
     experiment, other_weights = process.state
-    plan = experiment.evaluation = start.plan
-    options = experiment.config.ray
+    config, options = experiment.config, experiment.config.ray
     if options.send_early == "auto" and start.nodes == 1 and not options.gpus_per_worker:
         # The cores that compute also move the messages, so buckets would only add overhead.
         options = options.model_copy(update={"send_early": False})
-        experiment.config = experiment.config.model_copy(update={"ray": options})
+        config = config.model_copy(update={"ray": options})
+    experiment = replace(experiment, config=config, trial=start.trial)
     # A late worker gets everything but the frozen parameters from its peers.
     if needed := [name for name in other_weights if not is_late or name.startswith(FROZEN)]:
         if start.weights is None:
@@ -160,8 +159,8 @@ def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_la
             worker.try_evaluation()
         except Exception as error:
             raise NodeError(
-                f"cannot evaluate a batch of {plan.batch_size} samples (record.batch_size):"
-                f" {user_traceback(error)}"
+                f"cannot evaluate a batch of {experiment.evaluation.batch_size} samples"
+                f" (record.batch_size): {user_traceback(error)}"
             ) from None
 
 
@@ -181,8 +180,9 @@ def build_again(parts: Parts) -> Loaded:
             f"would run other code than the driver, because {files[0]} has changed or differs on"
             " this node. Restore the file, or restart the program to use the new code"
         )
-    _check_data(experiment, parts.fingerprints["data"])
-    found = experiment.fingerprints["model"]
+    if not _has_same_data(experiment, parts.fingerprints["data"]):
+        experiment = replace(experiment, has_common_data=False)
+    found = experiment.fingerprints()["model"]
     other = [
         name
         for name, value in parts.fingerprints["model"].items()
@@ -193,13 +193,17 @@ def build_again(parts: Parts) -> Loaded:
     return Loaded(experiment, other)
 
 
-def _check_data(experiment: Experiment, expected: Fingerprint) -> None:
-    """Raise NodeError if the data differ. With shards, a node may have only its own data."""
-    found = experiment.fingerprints["data"]
+def _has_same_data(experiment: Experiment, expected: Fingerprint) -> bool:
+    """Return whether the data are known to equal the driver's.
+
+    Raises:
+        NodeError: If they differ, unless the task has shards: a node may then have only its own.
+    """
+    found = experiment.fingerprints()["data"]
     if names := differences(expected, found):
         if experiment.task.shards is None:
             raise NodeError(OTHER_TASK.format(names))
-        log.warning("This worker %s.", OTHER_TASK.format(names))
+        warn(f"a worker on {gethostname()} {OTHER_TASK.format(names)}")
     if reasons := [reason for reason in gaps(found) if reason not in expected]:
-        log.warning("This worker cannot compare its data with the driver's: %s.", reasons[0])
-    experiment.has_common_data &= not (names or reasons)
+        warn(f"a worker on {gethostname()} cannot compare its data with the driver's: {reasons[0]}")
+    return not (names or reasons)

@@ -4,7 +4,6 @@
 Other workers would wait meanwhile, and time out. Here, compilation happens only inside `compiling`.
 """
 
-import logging
 import os
 import shutil
 import sys
@@ -18,7 +17,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import torch
 from torch import Tensor
 
-log = logging.getLogger(__name__)
+from decentral.messages import receiver
 
 NOTICE_S = 10.0  # loading code from torch's cache takes less time
 GET_COMPILER = "install one, as with `apt-get install g++`, or set CXX to its path"
@@ -66,7 +65,7 @@ def compiling(subject: str) -> Iterator[None]:
         f"Compiling {subject}. This can take a minute; later runs use torch's cache. To skip it,"
         " set TORCH_COMPILE_DISABLE=1."
     )
-    notice = threading.Timer(NOTICE_S, log.warning, [message])
+    notice = threading.Timer(NOTICE_S, receiver().say, [message])
     notice.start()
     token = _MAY_COMPILE.set(True)
     try:

@@ -47,7 +47,7 @@ class Compressor:
         raise NotImplementedError
 
     def size(self, like: Tensor) -> int:
-        """Return the size in bytes of the message for a tensor like `like`, [D]."""
+        """Return the size in bytes of the message for a tensor of the shape and dtype of `like`."""
         return self.encode(like, torch.zeros((), dtype=torch.int64)).numel()
 
 
@@ -80,8 +80,9 @@ class Codec(Protocol):
 
 
 class Whole:
-    """A `Compressor` as the `Codec` of a whole tensor like `like`, in a fixed number of `pieces`.
+    """Adapts a `Compressor` to the `Codec` interface, with a fixed number of `pieces`.
 
+    `like` has the shape and dtype of the tensors to encode.
     `key` holds the random bits for `codec`. Decoding needs none.
     """
 

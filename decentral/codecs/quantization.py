@@ -18,7 +18,6 @@ depend on which other groups are encoded with it.
 and eager code give the same bits. The layout of a record must not change: buckets store records.
 """
 
-import logging
 from typing import Literal, NamedTuple, get_args
 
 import torch
@@ -26,8 +25,7 @@ from torch import Tensor
 
 from decentral.codecs import quantization_kernels as kernels
 from decentral.codecs.compilation import compiling
-
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 Bits = Literal[1, 2, 4, 8]
 BITS: tuple[Bits, ...] = get_args(Bits)
@@ -147,7 +145,7 @@ def compile_codec(
                 records = codec.encode(example)
                 codec.decode_mean(*[records.clone() for _ in range(2 if pairs else 1)])
     except Exception as error:  # the type depends on what is missing, and on torch's version
-        log.warning(
+        warn(
             "The codec runs more slowly, because torch.compile has failed. It requires"
             " a C++ compiler, or Triton on a GPU. The error was: %s",
             str(error).strip().partition("\n")[0],

@@ -18,6 +18,7 @@ from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.comm_hook.reducer import Reducer
 from decentral.comm_hook.script_checks import warn_of_pruning
 from decentral.errors import UserError
+from decentral.messages import say, warn
 from decentral.network.agreement import without_timeout
 from decentral.network.machines import machine_name
 
@@ -60,7 +61,7 @@ class GradientCompression:
             launched = int(os.environ.get("WORLD_SIZE", 1))
             if (dist.get_world_size() if dist.is_initialized() else launched) > 1:
                 raise UserError(_why_no_ddp(model))
-            log.warning("This script runs as a single process, so no gradients are quantized.")
+            warn("This script runs as a single process, so no gradients are quantized.")
         for ddp in ddp_modules:
             if _HOOKED.get(ddp) is not self:  # a Trainer may train again with the same DDP
                 self._register(ddp)
@@ -142,9 +143,9 @@ def _register_hook(ddp: DistributedDataParallel, reducer: Reducer) -> None:
 
 
 def _log_machines(machines: list[list[int]], bits: Bits, is_detected: bool) -> None:
-    """Log the ranks of each machine: as a warning, which is shown by default, if `is_detected`."""
+    """Show the ranks of each machine if they were detected, and otherwise only log them."""
     if len(machines) == 1:
-        log.warning(
+        warn(
             "All processes run on one machine, so gradients are averaged exactly. To quantize them"
             " between these processes, pass machine=rank to compress_gradients."
         )
@@ -156,7 +157,7 @@ def _log_machines(machines: list[list[int]], bits: Bits, is_detected: bool) -> N
             " If several of them are containers on one host, pass the host's name as machine= to"
             " compress_gradients, so that only one of them sends."
         )
-    log.log(logging.WARNING if is_detected else logging.INFO, message)
+    (say if is_detected else log.info)(message)
 
 
 def _gather(ddp: DistributedDataParallel, *values: int) -> list[dict[int, int]]:

@@ -1,6 +1,5 @@
 """Warns of what a script may do with exact gradients, but not with quantized gradients."""
 
-import logging
 import weakref
 from functools import partial
 from typing import Any
@@ -10,8 +9,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import get_gradient_edge
 
 from decentral.codecs.chunks import find_pruned
-
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 # Comparing gradients with zero waits for the GPU. So it follows only the first averages, and then
 # averages at a prime interval, which cannot keep coinciding with `zero_grad`.
@@ -49,7 +47,7 @@ class AccumulationCheck:
         gradient = parameter().grad
         if gradient is not None and not gradient.is_sparse and gradient.any():
             self._has_warned = True
-            log.warning(
+            warn(
                 "The gradient of %s was not reset after its last average, so compress_gradients"
                 " quantizes it again. The error grows with each backward pass, and soon exceeds the"
                 " gradient. To accumulate gradients, put the forward and backward passes of all"
@@ -62,7 +60,7 @@ class AccumulationCheck:
 def warn_of_pruning(model: nn.Module) -> None:
     """Warn if a matrix looks pruned."""
     if name := find_pruned(_matrices(model)):
-        log.warning(
+        warn(
             "%s looks pruned, but quantization keeps only whole rows of a gradient at zero. If"
             " a hook masks its gradient, the pruned weights grow back. Apply the mask after"
             " backward() instead, or use torch.nn.utils.prune.",

@@ -2,8 +2,7 @@
 
 import io
 import sys
-from contextlib import redirect_stdout
-from functools import partial
+from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -20,7 +19,9 @@ from decentral.commands.shared import (
     find_user_code,
     print_result,
     print_to_stderr,
+    to_stdout,
 )
+from decentral.messages import muted
 from decentral.records.progress import print_line
 
 if TYPE_CHECKING:
@@ -96,7 +97,8 @@ def measure(
     find_user_code()
     from decentral.tools import measure as tool  # its workers inherit the import path
 
-    cluster = tool.measure_command(config, out, partial(print_line, console), seconds, used)
+    with to_stdout():
+        cluster = tool.measure_command(config, out, seconds, used)
     console.print(tool.cluster_table(cluster))
     print_line(console, f"written to {out}; to use it in a run, add")
     print_line(console, " ".join(tool.overrides(cluster, out)))
@@ -136,7 +138,7 @@ def doctor(
     if gpus:
         raise typer.Exit(0 if _check_gpus(cluster, timeout, as_json, bool(words)) else 1)
     with redirect_stdout(sys.stderr):  # Ray prints there when a node dies, which spoils --json
-        observations = probes.diagnose(cluster, print_to_stderr, seconds, timeout)
+        observations = probes.diagnose(cluster, seconds, timeout)
     diagnosis = findings.findings(observations)
     print_result(
         as_json,
@@ -155,8 +157,11 @@ def _check_gpus(cluster: "RayConfig", timeout_s: float, as_json: bool, has_confi
 
     rows = []
     # Name the cluster only if a file has chosen it. Ray prints addresses when a worker is killed.
-    notify = print_to_stderr if has_config else lambda line: None
-    with redirect_stdout(io.StringIO()), connect(cluster, 1, logs=False, notify=notify):
+    with (
+        redirect_stdout(io.StringIO()),
+        nullcontext() if has_config else muted(),
+        connect(cluster, 1, logs=False),
+    ):
         checks = GpuChecks(cluster)
         for name in checks.checks:
             print_to_stderr(f"checking: {name}")

@@ -1,14 +1,12 @@
 """Commands that operate on the bucket of a run with sites: export, rollback."""
 
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 from typer import Argument, Option
 
-from decentral.commands.shared import console, expanded
-from decentral.records.progress import print_line
+from decentral.commands.shared import expanded, to_stdout
 
 app = typer.Typer()
 
@@ -29,7 +27,8 @@ def export(
     """Export the shared model of the sites as a safetensors file, keyed by parameter name."""
     from decentral.tools import bucket_models
 
-    bucket_models.export(url, out, number, partial(print_line, console))
+    with to_stdout():
+        bucket_models.export(url, out, number)
 
 
 @app.command(epilog="Example: decentral rollback s3://bucket/run --round 40")
@@ -40,4 +39,5 @@ def rollback(
     """Roll a run with sites back to an earlier round. The sites may keep running."""
     from decentral.tools import bucket_models
 
-    bucket_models.rollback(url, number, partial(print_line, console))
+    with to_stdout():
+        bucket_models.rollback(url, number)

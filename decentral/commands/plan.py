@@ -243,9 +243,9 @@ def plan(
         from decentral.tools.measure import measure_for_plan
 
         planning.check(options)  # before the measurement, which takes a minute
-        measure_for_plan(measure_config, options.cluster, print_to_stderr)
+        measure_for_plan(measure_config, options.cluster)
     with errors.status("planning"):  # shown on a terminal only
-        result = planning.plan(options, print_to_stderr)
+        result = planning.plan(options)
     if isinstance(result, planning.HostPlan):
         print_result(as_json, result.json(), *show_hosts.tables(result, top))
         return

@@ -11,11 +11,13 @@ from typer import Argument, Option
 
 from decentral.commands.tables import fitted
 from decentral.config.paths import expand_home
-from decentral.records.progress import SafeConsole, print_message
+from decentral.messages import sent_to
+from decentral.records.progress import SafeConsole, print_line, print_message
 
 console = SafeConsole()
 errors = SafeConsole(stderr=True)
 print_to_stderr = partial(print_message, errors)  # with --json, standard output must be JSON only
+to_stdout = partial(sent_to, partial(print_line, console))
 
 Words = Annotated[
     list[str] | None,

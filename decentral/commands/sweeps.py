@@ -1,13 +1,19 @@
 """The command compare, which runs a sweep, and watch, which follows runs and sweeps."""
 
-from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
 from typer import Argument, Option
 
-from decentral.commands.shared import Words, console, parse, print_result, print_to_stderr
+from decentral.commands.shared import (
+    Words,
+    console,
+    parse,
+    print_result,
+    print_to_stderr,
+    to_stdout,
+)
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.imports import without_garbage_collection
@@ -105,7 +111,8 @@ def watch(
                 raise UserError("watch shows one bucket at a time; give a single URL", "DIR")
             from decentral.tools.watch_sites import watch_sites  # it imports torch
 
-            watch_sites(directories[0], partial(print_line, console))
+            with to_stdout():
+                watch_sites(directories[0])
         paths = [*map(expand_home, directories)]
         sweeps = [path for path in paths if (path / "compare.yaml").is_file()]
         if sweeps and len(paths) > 1:

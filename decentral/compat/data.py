@@ -190,6 +190,10 @@ def coordinator_state(content: State, latest: int) -> State:
         monitors = [-1.0, 0.0, 0.0, 0.0]  # the time of the last record is unknown
         if _has_bits(content.get("config")):  # it sent them only after the backward pass
             content = content | {"sends_early": False}
+        content = dict(content)
+        has_last_round, queue = content.pop("last_round", None), content.get("queue")
+        if isinstance(queue, dict) and "calls" in queue:  # the queue of simulated sites
+            content["queue"] = queue | {"has_last_round": has_last_round}
         return content | {"format": latest, "before_average": unknown, "monitors": monitors}
     return content
 

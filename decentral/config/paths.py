@@ -1,10 +1,9 @@
 """Expands `~` in the paths that users give in configs, arguments and options."""
 
-import logging
 import os
 from pathlib import Path
 
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 
 def expand_home(path: str | os.PathLike[str]) -> Path:
@@ -17,5 +16,5 @@ def expand_home(path: str | os.PathLike[str]) -> Path:
     if expanded == Path(path) or os.path.lexists(expanded) or not os.path.lexists(path):
         return expanded
     literal = Path(path).absolute()
-    log.warning("warning: %s does not exist, so %s is used; move it there", expanded, literal)
+    warn("%s does not exist, so %s is used; move it there", expanded, literal)
     return literal

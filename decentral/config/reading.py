@@ -3,7 +3,6 @@
 The options of a task, a topology or a method are validated later, when experiment.py builds them.
 """
 
-import logging
 import os
 import re
 from collections.abc import Mapping
@@ -22,8 +21,7 @@ from decentral.config.scaling import scale_learning_rate
 from decentral.config.schema import CHOSEN_BY_KIND, Config
 from decentral.config.shipped import shipped_config, shipped_graph
 from decentral.errors import UserError
-
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 # These limits are needed because YAML aliases let a few lines expand to millions of values.
 MAX_BYTES = 2**18
@@ -291,19 +289,15 @@ class _Loader(yaml.SafeLoader):
             number = int(digits)
             before = repr(text) if {*digits} & {*"89"} else int(digits, 8)
             if before != number:
-                message = (
-                    "warning: %s is read as %s, but earlier releases read it as %s; write %s or %s"
-                )
-                log.warning(message, text, number, before, number, before)
+                message = "%s is read as %s, but earlier releases read it as %s; write %s or %s"
+                warn(message, text, number, before, number, before)
             return number
         number = (self.construct_yaml_int if node.tag == INTEGER else self.construct_yaml_float)(
             node
         )
         if ":" in text:
-            message = (
-                "warning: YAML reads %s in base 60, as %s; write that number, or %r for a text"
-            )
-            log.warning(message, text, number, text)
+            message = "YAML reads %s in base 60, as %s; write that number, or %r for a text"
+            warn(message, text, number, text)
         return number
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:

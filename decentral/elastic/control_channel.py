@@ -4,6 +4,7 @@ Messages are JSON, so reading a message cannot run code.
 """
 
 import json
+import threading
 from collections.abc import Collection
 from datetime import timedelta
 from typing import Any
@@ -51,11 +52,13 @@ class ControlChannel:
         self._store = store
         self.name = name
         self._sent = self._answers = 0
+        self._sending = threading.RLock()  # any thread may warn the user
 
     def send(self, **message: Any) -> None:
         """Send a message to the driver without waiting for an answer."""
-        self._store.set(f"{self.name}/sent/{self._sent}", json.dumps(message))
-        self._sent += 1
+        with self._sending:
+            self._store.set(f"{self.name}/sent/{self._sent}", json.dumps(message))
+            self._sent += 1
         self._store.add("bell", 1)
 
     def ask(self, **message: Any) -> Any:

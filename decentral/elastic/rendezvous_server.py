@@ -97,7 +97,7 @@ class RendezvousServer(Generic[G]):
         step: The step of the last rendezvous.
         stops: Whether the workers stop at the next rendezvous.
         has_stopped: Whether the last rendezvous instructed the workers to stop.
-        has_ended: Whether another rendezvous has been requested.
+        is_requested: Whether a rendezvous has been requested and has not begun yet.
     """
 
     def __init__(
@@ -120,7 +120,7 @@ class RendezvousServer(Generic[G]):
         self._failures: list[tuple[int, dict[str, Any]]] = []  # since the last completed rendezvous
         self._arrived: set[int] = set()  # new workers since the last completed rendezvous
         self._generation = 0  # the number of the last rendezvous
-        self.has_ended = True
+        self.is_requested = True
         self.awaited: set[int] = set()
         self._attempt = 0
         self._failed_attempts, self._max_attempts = 0, MAX_FIRST_ATTEMPTS
@@ -210,7 +210,7 @@ class RendezvousServer(Generic[G]):
         self.request_rendezvous()
         self._attempt = self._attempt + 1 if step == self.step and self._generation else 0
         self._generation += 1
-        self.has_ended = False
+        self.is_requested = False
         self.step = step
         self.awaited = set()
         together = sorted([*active, *new], key=lambda participant: participant.worker)
@@ -293,8 +293,8 @@ class RendezvousServer(Generic[G]):
 
     def request_rendezvous(self) -> None:
         """Ask the workers to join a rendezvous after their next exchange."""
-        if not self.has_ended:
-            self.has_ended = True
+        if not self.is_requested:
+            self.is_requested = True
             self._store.set(ending_key(self._generation), "")
 
     def remove(self, participant: G) -> None:

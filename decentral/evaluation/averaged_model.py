@@ -11,7 +11,6 @@ from torch.optim.swa_utils import update_bn
 from decentral.averaging.models import mean_model
 from decentral.counter_random import hash64, shuffled
 from decentral.errors import UserError
-from decentral.evaluation.probe import plan_of
 from decentral.evaluation.scoring import Scores, Scoring, named_total
 from decentral.evaluation.single_process import single_process
 from decentral.experiment import Experiment
@@ -68,7 +67,7 @@ def mean_of_workers(
 
 def scorings_of(experiment: Experiment) -> dict[str, Scoring]:
     """Return the sets on which the averaged model is evaluated, by the prefix of their columns."""
-    task, plan = experiment.task, plan_of(experiment)
+    task, plan = experiment.task, experiment.evaluation
     scorings = {prefix: Scoring(task, plan, *each) for prefix, each in experiment.held_out.items()}
     samples = experiment.train_samples
     if plan.drops_last:
@@ -101,7 +100,7 @@ def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> d
     config, task = experiment.config, experiment.task
     device = config.sim.device if config.engine == "sim" else "cpu"
     model = FlatModel(copy_module(module), experiment.dtype, device, config.gradient.autocast)
-    scoring = Scoring(task, plan_of(experiment), *experiment.held_out[prefix])
+    scoring = Scoring(task, experiment.evaluation, *experiment.held_out[prefix])
     with forked_generators(device), restoring(loss=task.loss):
         return scoring.of_model(model, model.x, model.b)
 
@@ -115,7 +114,7 @@ def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: 
     if experiment.config.buffers != "recalibrate":
         return mean
     batches = recalibration_batches(experiment.shards, experiment.config.seed)
-    plan = plan_of(experiment)
+    plan = experiment.evaluation
     size = max(plan.batch_size, experiment.config.task.batch_size)
     if plan.limits_memory and size < batches.shape[1]:
         batches = batches.flatten().unfold(0, size, size)

@@ -4,7 +4,6 @@ Both engines compute them for the averaged model. They do not affect the run: ra
 only on (seed, step), and the computation uses a copy of the model, in float32 or float64.
 """
 
-import logging
 import math
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
@@ -18,14 +17,13 @@ from decentral.config.schema import DiagnosticsConfig
 from decentral.counter_random import hash64, normal, signs
 from decentral.evaluation.objective import Objective, fixed_sample, weighted_parts
 from decentral.experiment import Experiment
+from decentral.messages import warn
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Sampler
 from decentral.tasks.generators import forked_generators
 from decentral.training.flat_model import FlatModel
 from decentral.training.measurements import squared_norm
 from decentral.training.module_copies import copy_module
-
-log = logging.getLogger(__name__)
 
 _BATCHES = int.from_bytes(b"norms", "little")
 _START = int.from_bytes(b"lanczos", "little")
@@ -180,7 +178,7 @@ def top_eigenvalue(product: Product, start: Tensor, tolerance: float) -> float:
             return_eigenvectors=False,
         )
     except ArpackNoConvergence:
-        log.warning(
+        warn(
             "no sharpness with a relative error of %g after %d restarts of Lanczos; raise"
             " diagnostics.sharpness.tolerance",
             tolerance,

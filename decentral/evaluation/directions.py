@@ -2,14 +2,13 @@
 
 from collections.abc import Iterator
 
-from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
 from decentral.records.directions import Directions, direction_of, metric_of
 
 
 def directions_of(experiment: Experiment) -> Directions:
     """Return the declared directions, and those that the other metrics' names suggest."""
-    by_name = {name: direction_of(name, {}) for name in plan_of(experiment).names}
+    by_name = {name: direction_of(name, {}) for name in experiment.evaluation.names}
     return {name: each for name, each in by_name.items() if each is not None} | _declared(
         experiment
     )
@@ -20,7 +19,7 @@ def direction_warnings(experiment: Experiment) -> Iterator[str]:
     declared = _declared(experiment)
     assumed = [
         f"{name}: {'true' if direction_of(name, {}) else 'false'}"
-        for name in plan_of(experiment).names
+        for name in experiment.evaluation.names
         if name not in declared
     ]
     if assumed:
@@ -32,7 +31,7 @@ def direction_warnings(experiment: Experiment) -> Iterator[str]:
 
 def _declared(experiment: Experiment) -> dict[str, bool]:
     """Return the directions that the config states, or else a metric's `higher_is_better`."""
-    plan, record = plan_of(experiment), experiment.config.record
+    plan, record = experiment.evaluation, experiment.config.record
     declared = {"loss": False, "accuracy": True}
     for name in plan.metrics:
         higher = getattr(experiment.task.all_metrics[name], "higher_is_better", None)

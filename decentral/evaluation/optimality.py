@@ -1,13 +1,13 @@
 """How far the averaged model is from the optimum, for tasks that know it or can solve for it."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 import torch
 from torch import Tensor
 
-from decentral.evaluation.probe import plan_of
 from decentral.evaluation.scoring import Scoring
 from decentral.experiment import Experiment
+from decentral.messages import warn
 from decentral.records.run_directory import DISTANCE, GAP, TRAIN_LOSS
 from decentral.tasks import fetch, length
 from decentral.tasks.data import tensors_of
@@ -28,7 +28,9 @@ class Optimality:
         self._model = FlatModel(copy_module(task.model), torch.float64)
         self._names = [*trained_parts(task.model)]
         samples = experiment.train_samples
-        self._scoring = Scoring(task, plan_of(experiment), task.train, samples, with_metrics=False)
+        self._scoring = Scoring(
+            task, experiment.evaluation, task.train, samples, with_metrics=False
+        )
         self._is_float64 = experiment.dtype == torch.float64
         self._optimum = torch.as_tensor(optimum).detach().double().cpu().flatten()
         self._optimal_loss = self._loss(self._optimum)
@@ -52,11 +54,11 @@ class Optimality:
         return self._scoring.of_model(self._model, x, self._model.b)["loss"]
 
 
-def optimality_of(experiment: Experiment, notify: Callable[[str], None]) -> Optimality | None:
+def optimality_of(experiment: Experiment) -> Optimality | None:
     """Build the run's `Optimality` metrics, or return None if the task's optimum is unknown.
 
-    If the task has a solver, this solves the problem on the pooled samples of all workers. `notify`
-    receives a warning if no optimum is found, or if the run's settings cannot converge to it.
+    If the task has a solver, this solves the problem on the pooled samples of all workers. It
+    warns if no optimum is found, or if the run's settings cannot converge to it.
     """
     if not experiment.knows_optimum:
         return None
@@ -65,20 +67,20 @@ def optimality_of(experiment: Experiment, notify: Callable[[str], None]) -> Opti
     if task.solve is not None:
         optimum = task.solve(*_pooled(experiment, samples))
     if optimum is None:
-        notify(
-            f"warning: no optimum was found, so the run records no {GAP}. Logistic regression has"
+        warn(
+            f"no optimum was found, so the run records no {GAP}. Logistic regression has"
             " none if the classes can be separated; add an L2 term, such as task.l2=0.001"
         )
         return None
     size = sum(part.numel() for part in trained_parts(task.model).values())
     if (optimum_size := torch.as_tensor(optimum).numel()) != size:
-        notify(
-            f"warning: the task's optimum has {optimum_size} numbers, and its model trains {size},"
+        warn(
+            f"the task's optimum has {optimum_size} numbers, and its model trains {size},"
             f" so the run records no {GAP}"
         )
         return None
     for warning in _objective_mismatches(experiment):
-        notify(f"warning: {warning}")
+        warn(warning)
     return Optimality(experiment, optimum)
 
 

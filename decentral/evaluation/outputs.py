@@ -1,10 +1,9 @@
 """Gathers a model's outputs over batches, for metrics such as F1 that are not a mean."""
 
 import copy
-import logging
 import math
 from collections.abc import Mapping, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -13,11 +12,10 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
+from decentral.messages import warn_once
 from decentral.tasks import Task
 from decentral.tasks.metrics import numbers_of
 from decentral.tasks.nests import map_leaves
-
-log = logging.getLogger(__name__)
 
 # Limits of each gathered tensor. A language model's logits exceed the second with a single token.
 MAX_BYTES = 2**26
@@ -108,7 +106,10 @@ def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> d
         weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
         joined = tree_map(lambda *parts: _joined(parts, weights), *padded)
         return numbers_of(name, task.score(name, *joined))
-    _warn_of_shapes(name)
+    warn_once(
+        f"The metric {name} is averaged over batches, because their shapes differ and it does not"
+        f" ignore the target {IGNORED_TARGET}. {REMEDY}."
+    )
     results = [(numbers_of(name, task.score(name, *batch)), _size(batch[1])) for batch in batches]
     samples = sum(size for _, size in results)
     return {
@@ -155,14 +156,3 @@ def _joined(parts: Sequence[Any], weights: Tensor) -> Tensor | None:
     if any(part.ndim for part in parts):
         return torch.cat([torch.atleast_1d(part) for part in parts])
     return torch.where(weights > 0, torch.stack([*parts]) * weights, 0).sum() / weights.sum()
-
-
-@cache
-def _warn_of_shapes(name: str) -> None:
-    log.warning(
-        "The metric %s is averaged over batches, because their shapes differ and it does not ignore"
-        " the target %d. %s.",
-        name,
-        IGNORED_TARGET,
-        REMEDY,
-    )

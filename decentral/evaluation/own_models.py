@@ -10,7 +10,6 @@ from collections.abc import Mapping, Sequence
 import torch
 from torch import Tensor
 
-from decentral.evaluation.probe import plan_of
 from decentral.evaluation.scoring import EvaluationPlan, Scoring
 from decentral.experiment import Experiment
 from decentral.records.directions import Directions, direction_of
@@ -36,7 +35,7 @@ def own_metrics(
     task = experiment.task
     if task.test is None:
         return {}
-    plan = plan_of(experiment)
+    plan = experiment.evaluation
     names = plan.names
     every = math.ceil(length(task.test) / experiment.worker_test_size)
     values = evaluate_workers(model, task, plan, x, buffers, workers, every)

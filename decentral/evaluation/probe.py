@@ -57,24 +57,17 @@ TINY_TENSOR_BYTES = 2**22
 COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
 
 
-def plan_of(experiment: Experiment, model: FlatModel | None = None) -> EvaluationPlan:
-    """Return the experiment's plan. The first call tries the evaluation.
-
-    Args:
-        experiment: The experiment, which keeps the plan.
-        model: A copy of the task's model, if the caller has one.
+def plan_evaluation(experiment: Experiment, model: FlatModel | None = None) -> EvaluationPlan:
+    """Try the evaluation on `model`, by default a new copy of the task's, and return the plan.
 
     Raises:
         UserError: If the loss or a metric fails on a batch of the evaluation.
     """
-    if experiment.evaluation is None:
-        task = experiment.task
-        model = model or experiment.flat_model()
-        with forked_generators(), restoring(loss=task.loss), warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # such as a class that is missing from this batch
-            with model.precision():
-                experiment.evaluation = _probe(experiment, model)
-    return experiment.evaluation
+    model = model or experiment.flat_model()
+    with forked_generators(), restoring(loss=experiment.task.loss), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # such as a class that is missing from this batch
+        with model.precision():
+            return _probe(experiment, model)
 
 
 def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) -> None:
@@ -106,7 +99,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     with checking_collectives(), single_process():
         with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
             seed_generators(0)
-            trial = _Trial(task, model, model.cast(fetch(data, samples)))
+            trial = _MetricTrial(task, model, model.cast(fetch(data, samples)))
             with _LargestTensor(model, trial.batch) as largest:
                 trial.try_loss(
                     may_train=not (config.diagnostics and config.diagnostics.of_the_model)
@@ -199,7 +192,7 @@ def _blaming(subject: str) -> Iterator[None]:
         raise UserError(f"{subject}: {reason}", "task.name") from error
 
 
-class _Trial:
+class _MetricTrial:
     """Finds out how each metric can be computed, from one `batch`.
 
     Attributes:

@@ -5,7 +5,6 @@ any batch, and the result does not depend on how the batches are dealt out.
 """
 
 import copy
-import logging
 import math
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -26,6 +25,7 @@ from decentral.evaluation.outputs import (
     with_cpu_metrics,
 )
 from decentral.evaluation.single_process import single_process
+from decentral.messages import warn
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.data import is_collated
 from decentral.tasks.generators import seed_generators
@@ -34,8 +34,6 @@ from decentral.tasks.nests import tensors_in
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
 from decentral.training.flat_model import FlatModel
-
-log = logging.getLogger(__name__)
 
 # Limits of a pass of stacked models: the bytes of its activations, and models x samples. In much
 # larger passes, a ResNet takes three times as long.
@@ -239,7 +237,7 @@ class Scoring:
                     return stacked(x, buffers, batch)
                 except (RuntimeError, NotImplementedError) as error:
                     message = "vmap cannot take a metric, so models are tested in turn: %s"
-                    log.warning(message, first_line(error))
+                    warn(message, first_line(error))
                     model.evaluates_stacked = False
             batches = [batch if is_shared else tuple(t[i] for t in batch) for i in range(len(x))]
             return torch.stack([*map(evaluate_one, x, buffers, batches)], dim=2)

@@ -21,6 +21,7 @@ from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.launcher.driver import Driver
 from decentral.launcher.request import Request, as_config
+from decentral.messages import sent_to
 from decentral.records.progress import SafeConsole, Terminal
 from decentral.records.run_directory import locked
 from decentral.records.signals import Interruptible
@@ -143,4 +144,5 @@ def launch(
             stack.enter_context(locked(folder))
             request = request._replace(probe=stack.enter_context(Storage(folder, "out").probe()))
         terminal = stack.enter_context(Interruptible(Terminal(SafeConsole())))
+        stack.enter_context(sent_to(terminal.say))
         return stack.enter_context(Driver(train, request, terminal)).run()

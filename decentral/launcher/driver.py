@@ -31,12 +31,11 @@ class Driver:
     def __enter__(self) -> "Driver":
         """Start or join the Ray cluster, and create the group that will manage the workers."""
         config = self._request.config
-        notify = self._watcher.say
         with ExitStack() as stack:
             stays_connected = ray.is_initialized()
             with naming_arguments():
                 # Preload a module that does not import Ray, which reads the environment on import.
-                stack.push(connect(config.ray, config.workers, notify=notify, module=LAUNCHED))
+                stack.push(connect(config.ray, config.workers, module=LAUNCHED))
                 expected = workers_to_start(config)
             saves = config.checkpoint.every is not None
             remedy = "continue from the last checkpoint with resume" if saves else ""
@@ -49,7 +48,7 @@ class Driver:
             # A user's loop may select the GPU `rank % device_count()`, so it sees only its own.
             needs = replace(needs_of(config), shares_gpus=False)
             self._worker_group = WorkerGroup(
-                needs, expected, begin, notify, lambda: remedy, stays_connected
+                needs, expected, begin, lambda: remedy, stays_connected
             )
             stack.callback(self._worker_group.close)
             self._stack = stack.pop_all()

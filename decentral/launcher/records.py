@@ -20,7 +20,7 @@ class Records:
     def __init__(self, request: Request, watcher: Watcher):
         self.config = request.config
         self._watcher = watcher
-        self._writer = RecordWriter(request.out, watcher.say)
+        self._writer = RecordWriter(request.out)
         self._parameters = 0  # the number of trained parameters
         # step -> incarnation of a worker -> (bytes sent so far, logged values)
         self._logged: dict[int, dict[str, tuple[int, Mapping[str, float]]]] = {}

@@ -1,6 +1,5 @@
 """The callback for Lightning's Trainer, which wraps the optimizer when training starts."""
 
-import logging
 import math
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, nullcontext
@@ -15,6 +14,7 @@ from decentral.lightning.checkpoints import KEY, Checkpoints, folder_of
 from decentral.lightning.checks import check_optimizers, check_trainer, check_wrapped, is_a
 from decentral.lightning.position import DataPosition
 from decentral.lightning.sigterm import stop_broadcasts
+from decentral.messages import warn
 from decentral.wrapper import AveragingOptimizer
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.site.site import SiteStrategy
@@ -30,8 +30,6 @@ if TYPE_CHECKING or find_spec("lightning") or not find_spec("pytorch_lightning")
     from lightning.pytorch import Callback
 else:
     from pytorch_lightning import Callback
-
-log = logging.getLogger(__name__)
 
 
 class Average(Callback):
@@ -236,7 +234,7 @@ class _Fit:
         for hook in self._hooks:
             hook.remove()
         if self._job and not (self.training.optimizer.is_finished or self._trainer.should_stop):
-            log.warning(
+            warn(
                 "This trainer has reached its own max_steps or max_epochs, but the run is not over."
                 " To continue, start it again without ckpt_path."
             )

@@ -9,7 +9,6 @@ disk writes the file.
 """
 
 import glob
-import logging
 import os
 import secrets
 import shutil
@@ -18,11 +17,10 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
+from decentral.messages import warn
 from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.saving.folder import FOLDER, find
 from decentral.wrapper.trainers.training import Training
-
-log = logging.getLogger(__name__)
 
 KEY = "decentral_workers"  # the checkpoint's entry that holds the name of the folder
 
@@ -86,7 +84,7 @@ class Checkpoints:
         path = os.fspath(filepath)
         # After an error or a SLURM signal, the workers may be at different steps.
         if self._trainer.interrupted or os.path.basename(path).startswith("hpc_ckpt_"):
-            log.warning("The workers cannot average now, so %s has the first worker's model.", path)
+            warn("The workers cannot average now, so %s has the first worker's model.", path)
             save(path, weights_only, storage_options)
             return
         # A name that contains a metric may differ between ranks.
@@ -108,7 +106,7 @@ class Checkpoints:
         """
         if not _is_local(path):
             if self._trainer.is_global_zero and not self._has_warned:
-                log.warning(
+                warn(
                     "Worker states can be saved only to a file system, so %s has only their mean. A"
                     " run that resumes from it is not exactly the same.",
                     path,

@@ -8,6 +8,7 @@ import torch
 from decentral.config.epochs import schedules_epochs
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.messages import say, warn
 from decentral.optim.lr_schedules import MakeScheduler, Timing, check_schedule, early_end, timing_of
 from decentral.optim.optimizers import MakeOptimizer
 
@@ -17,48 +18,48 @@ MAX_LISTED_CHANGES = 5
 VANISHED = ((1e-5, 0.1), (0.02, 0.9))
 
 
-def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) -> Iterator[str]:
-    """Yield a line that describes the schedule of `config`, and then any warnings."""
+def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) -> None:
+    """Describe the schedule of `config` to the user, and warn of likely mistakes."""
     assert config.lr_schedule is not None
     end = early_end(config)
     try:
         rates = np.array(check_schedule(make, make_optimizer, end or config.steps, MAX_STEPS))
     except UserError as error:
         check_schedule(make, make_optimizer, config.steps)  # refuses a schedule that fails early
-        yield f"warning: the run will fail before its last step: {error}"
+        warn(f"the run will fail before its last step: {error}")
         return
     timing = timing_of(config.lr_schedule.options, config.steps, config.steps_per_epoch)
-    yield _description(config, rates, timing.warmup_steps)
+    say(_description(config, rates, timing.warmup_steps))
     name, options = config.lr_schedule.name, config.lr_schedule.options
     if end is not None:
-        yield (
-            f"warning: lr_schedule ends after step {end:,} of {config.steps:,}, so the run fails"
+        warn(
+            f"lr_schedule ends after step {end:,} of {config.steps:,}, so the run fails"
             " there unless it is stopped before; remove the schedule's length to cover the run"
         )
     if name == "one_cycle" and "max_lr" in options:
         lr = make_optimizer([torch.zeros(1)]).param_groups[0]["lr"]
         if lr not in config.optimizer.lrs:
-            yield (
-                f"warning: the optimizer changes its lr to {lr:.3g}, but lr_schedule.max_lr is used"
+            warn(
+                f"the optimizer changes its lr to {lr:.3g}, but lr_schedule.max_lr is used"
                 " as it is; remove max_lr to peak at the optimizer's rate"
             )
     if name == "polynomial" and "total_iters" not in options:
-        yield (
-            "warning: lr_schedule polynomial is torch's PolynomialLR, which falls to 0 with"
+        warn(
+            "lr_schedule polynomial is torch's PolynomialLR, which falls to 0 with"
             " total_iters=5; to decay over the whole run, set lr_schedule.total_iters=auto"
         )
         return
     unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
     for mistake in _mistakes(config, rates, timing):
-        yield f"warning: {mistake}; lr_schedule counts {unit}, from the end of any warm-up"
+        warn(f"{mistake}; lr_schedule counts {unit}, from the end of any warm-up")
     if name == "linear" and 0 < timing.warmup_steps < rates.argmax():
-        yield (
-            "warning: lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
+        warn(
+            "lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
             " for a linear decay, use linear_to_zero"
         )
     if name == "constant" and "factor" not in options:
-        yield (
-            "warning: lr_schedule constant is torch's ConstantLR, which has a third of the rate"
+        warn(
+            "lr_schedule constant is torch's ConstantLR, which has a third of the rate"
             " during any warm-up and its first total_iters steps; for the whole rate, set"
             " lr_schedule.factor=1"
         )

@@ -22,7 +22,6 @@ links are not followed and oversized files are not read.
 import errno
 import fcntl
 import json
-import logging
 import math
 import os
 import re
@@ -30,7 +29,7 @@ import secrets
 import shutil
 import socket
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any
@@ -43,6 +42,7 @@ from decentral.config import own_code
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
+from decentral.messages import warn, warn_once
 from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
 from decentral.version import VERSION
@@ -78,8 +78,6 @@ MAX_METRICS = 2**29  # bytes of metrics.jsonl: two million records
 MAX_LINE_BYTES = 2**18
 MAX_EVALUATION_BYTES = 2**25  # one line of workers.jsonl: a million metrics
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
-
-log = logging.getLogger(__name__)
 
 
 def check(path: Path) -> None:
@@ -226,10 +224,7 @@ def _lock(path: Path) -> int:
             if error.errno not in NO_LOCKS:
                 os.close(file)
                 raise
-            log.warning(
-                "warning: the file system of %s has no locks; do not start another run there",
-                path.parent,
-            )
+            warn(f"{path.parent} is on a file system without locks; start no other run there")
         if _is_at(file, path):
             os.ftruncate(file, 0)
             os.write(file, f"process {os.getpid()} on {socket.gethostname()}\n".encode())
@@ -289,19 +284,17 @@ class Lines:
 
 
 class RunDirectory:
-    """Writes the files of one run into the folder `path`. `notify` receives warnings.
+    """Writes the files of one run into the folder `path`.
 
     `started` is true once the first file is written. All methods raise RunError if a file cannot be
     written, or if the directory was removed.
     """
 
-    def __init__(self, path: Path, notify: Callable[[str], None] = log.warning):
+    def __init__(self, path: Path):
         self.path = path
         self.started = False
-        self._notify = notify
         self._metrics = Lines(path / "metrics.jsonl")
         self._workers = Lines(path / "workers.jsonl")
-        self._was_full = False
 
     def start(
         self,
@@ -400,8 +393,8 @@ class RunDirectory:
             old = folder.with_name(f"{CODE}_before_step_{step}")
             remove(old)
             folder.rename(old)
-            self._notify(
-                f"warning: the code of {', '.join(changed)} has changed since this run began; it"
+            warn(
+                f"the code of {', '.join(changed)} has changed since this run began; it"
                 f" continues at step {step} with the new code, and {old} keeps the old"
             )
         remove(folder)
@@ -413,7 +406,7 @@ class RunDirectory:
     def append(self, record: Record, worker_metrics: Mapping[str, Any] | None = None) -> None:
         """Append a record to metrics.jsonl, and any per-worker metrics to workers.jsonl.
 
-        If the disk is full, warn once through `notify` and buffer the lines until there is room.
+        If the disk is full, warn once and buffer the lines until there is room.
         """
         self._metrics.add(record)
         if worker_metrics is not None:
@@ -424,12 +417,10 @@ class RunDirectory:
             except OSError as error:
                 if error.errno not in DISK_FULL:
                     raise
-                if not self._was_full:
-                    self._was_full = True
-                    self._notify(
-                        f"warning: the disk of {self.path} is full; training continues, and records"
-                        " are written when there is room"
-                    )
+                warn_once(
+                    f"the disk of {self.path} is full; training continues, and records are written"
+                    " when there is room"
+                )
 
     def save_model(self, model: "Mapping[str, Tensor]", name: str = "model.pt") -> None:
         """Write any buffered records, then the state_dict `model`."""

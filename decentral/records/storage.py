@@ -11,7 +11,6 @@ storage shows that a file is `Damaged`.
 import errno
 import hashlib
 import io
-import logging
 import os
 import shutil
 import sys
@@ -22,6 +21,7 @@ import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
+from contextvars import copy_context
 from functools import partial
 from pathlib import Path
 from typing import IO, Any, NamedTuple, TypeVar, cast
@@ -30,6 +30,7 @@ import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.records.run_directory import open_file
 from decentral.states import load_safely
 
@@ -39,8 +40,6 @@ BLOCK = 1 << 20  # bytes to read at once
 SHORT_PAUSES_S = (0.2, 1.0, 4.0)  # between the attempts of a request
 LONG_PAUSES_S = (*SHORT_PAUSES_S, 10.0, 15.0, 30.0, 30.0, 30.0)
 T = TypeVar("T")
-
-log = logging.getLogger(__name__)
 
 
 class StorageError(Exception):
@@ -69,7 +68,7 @@ def retried(request: Callable[[], T], pauses_s: Sequence[float]) -> T:
             if isinstance(error, Denied) and attempt >= len(SHORT_PAUSES_S):
                 raise
             if attempt == len(SHORT_PAUSES_S):
-                log.warning("%s; trying again for up to %.0f s", error, sum(pauses_s[attempt:]))
+                warn("%s; trying again for up to %.0f s", error, sum(pauses_s[attempt:]))
         time.sleep(pause_s)
     return request()
 
@@ -248,7 +247,7 @@ class Storage:
         try:
             self.remove(name)
         except StorageError as error:
-            log.warning("%s", error)
+            warn(str(error))
 
     def discard(self, name: str) -> None:
         """Try once to remove what a failed write has left. The caller reports that failure."""
@@ -365,7 +364,7 @@ def copy_file(source: IO[bytes], target: IO[bytes]) -> None:
 
 
 def background(function: Callable[[], T]) -> "Future[T]":
-    """Run `function` in a daemon thread, and return a future for its result."""
+    """Run `function` in a daemon thread with this context, and return a future for its result."""
     future: Future[T] = Future()
 
     def run() -> None:
@@ -374,7 +373,7 @@ def background(function: Callable[[], T]) -> "Future[T]":
         except BaseException as error:  # raised again by future.result()
             future.set_exception(error)
 
-    threading.Thread(target=run, daemon=True).start()
+    threading.Thread(target=copy_context().run, args=[run], daemon=True).start()
     return future
 
 

@@ -2,13 +2,14 @@
 
 import json
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from decentral.config.schema import Config
 from decentral.errors import RunError
+from decentral.messages import receiver
 from decentral.records.loggers import Loggers, build
 from decentral.records.run_directory import Record, RunDirectory, open_file, write_atomically
 
@@ -19,29 +20,28 @@ MIN_SECRET_LENGTH = 8  # a shorter value, such as "1", occurs in messages by cha
 class RecordWriter:
     """Collects the records of a run, and forwards them to the run directory and the loggers.
 
-    `path` is the run directory, or None to write no files. `notify` receives messages for the user.
+    `path` is the run directory, or None to write no files.
 
     Attributes:
         directory: The writer of the run directory, or None if `path` is None.
         records: All records so far, including those from before the run was resumed.
-        warnings: All warnings so far. `start` adds those from before the run was resumed.
+        warnings: The run's warnings so far. `start` adds those from before the run was resumed.
     """
 
-    def __init__(self, path: Path | None, notify: Callable[[str], None]):
-        self.directory = None if path is None else RunDirectory(path, notify)
+    def __init__(self, path: Path | None):
+        self.directory = None if path is None else RunDirectory(path)
         self.records: list[Record] = []
-        self.warnings: list[str] = []
+        self.warnings = receiver().warnings
         self._saved = 0, 0  # the numbers of failures and warnings in INCIDENTS
         self._failures: list[Any] = []  # from before the run was resumed
         self._lost = 0  # workers lost before the run was resumed
         self._path = path
         self._variables: list[str] = []  # the names of those that workers get
-        self._notify = notify
-        self._loggers = Loggers({}, notify)
+        self._loggers = Loggers({})
 
     def open_loggers(self, config: Config) -> None:
         """Create the loggers in `config`. Raise UserError if one of them is misconfigured."""
-        self._loggers = Loggers(build(config, self._path), self._notify)
+        self._loggers = Loggers(build(config, self._path))
 
     def start(self, config: Config, step: int, *details: Any) -> None:
         """Open the run directory and start the loggers, for a run that has finished `step` steps.

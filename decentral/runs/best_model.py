@@ -19,8 +19,8 @@ from decentral.config.options import allowed
 from decentral.errors import UserError, first_line
 from decentral.evaluation.averaged_model import evaluate_module
 from decentral.evaluation.directions import directions_of
-from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
+from decentral.messages import say, warn
 from decentral.records import run_directory
 from decentral.records.run_directory import Record
 from decentral.runs.model_files import modules_by_file, read_state
@@ -44,7 +44,7 @@ def criterion_of(experiment: Experiment) -> Criterion | None:
     sets = [prefix for prefix in ("validation", "eval") if prefix in experiment.held_out]
     if not sets:
         raise UserError("needs held-out samples; give the Task `test`, or set task.validation", KEY)
-    names = plan_of(experiment).names
+    names = experiment.evaluation.names
     columns = {f"{prefix}_{name}": name for prefix in sets for name in names}
     column = f"{sets[0]}_{given}" if given in names else given
     if column not in columns:
@@ -67,13 +67,12 @@ class BestModel:
             this run measures.
     """
 
-    def __init__(self, directory: Path | None, notify: Callable[[str], None]):
+    def __init__(self, directory: Path | None):
         self.module: nn.Module | None = None
         self.info: dict[str, Any] | None = None
         self.is_comparable = False
         self._batch_size = 0
         self._directory = directory
-        self._notify = notify
         self._criterion: Criterion | None = None
         self._is_saved = True
 
@@ -85,13 +84,13 @@ class BestModel:
         self._criterion, directory = criterion_of(experiment), self._directory
         if self._criterion is None:
             return
-        self._batch_size = plan_of(experiment).batch_size
+        self._batch_size = experiment.evaluation.batch_size
         if directory is None:
             return
         if step == 0:
             (directory / INFO).unlink(missing_ok=True)
         elif not (directory / INFO).exists():
-            self._notify(f"the best model is chosen among the evaluations from step {step} on")
+            say(f"the best model is chosen among the evaluations from step {step} on")
         else:
             self._load(experiment, directory)
 
@@ -118,7 +117,7 @@ class BestModel:
         """Return the value of `module` in this run's evaluation, and warn if `info` has another."""
         size, before = self._batch_size, info.get("batch_size")
         subject = f"the best model, of step {info['step']},"
-        self._notify(f"evaluating {subject} again, in batches of {size} samples")
+        say(f"evaluating {subject} again, in batches of {size} samples")
         prefix, _, name = info["metric"].partition("_")
         try:
             value = evaluate_module(experiment, module, prefix)[name]
@@ -130,12 +129,12 @@ class BestModel:
             if before is not None:
                 message = f"must stay {before}, because {problem}; {remedy}"
                 raise UserError(message, "record.batch_size") from error
-            self._notify(f"warning: {problem}, so it keeps an earlier release's value; {remedy}")
+            warn(f"{problem}, so it keeps an earlier release's value; {remedy}")
             return info["value"]
         if math.isclose(value, info["value"], rel_tol=ROUNDING):
             return info["value"]
-        self._notify(
-            f"warning: {subject} now has the {info['metric']} {value:.6g} instead of"
+        warn(
+            f"{subject} now has the {info['metric']} {value:.6g} instead of"
             f" {info['value']:.6g}, because record.batch_size or the release has changed. Later"
             " evaluations are compared with the new value, and earlier records keep theirs"
         )
@@ -156,7 +155,7 @@ class BestModel:
             try:
                 self._save(self._directory)
             except (OSError, RuntimeError) as error:  # the next evaluation tries again
-                self._notify(f"warning: cannot write the best model: {error}")
+                warn(f"cannot write the best model: {error}")
 
     def evaluations_since(self, records: Sequence[Any], every: Any) -> int:
         """Count the evaluations after the best one, without extra ones such as that of a stop."""

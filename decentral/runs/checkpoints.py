@@ -32,6 +32,7 @@ from typing import Any, NamedTuple
 from decentral.compat import data
 from decentral.config.schema import CheckpointConfig
 from decentral.errors import UserError, WorkerError
+from decentral.messages import say_once, warn
 from decentral.records.storage import (
     KEY,
     LONG_PAUSES_S,
@@ -101,7 +102,7 @@ class _Unfinished:
 class Checkpoints:
     """Writes the checkpoints of a run one at a time, and keeps the newest `keep` of them.
 
-    If a checkpoint cannot be written or its model is not finite, a warning goes to `notify` and the
+    If a checkpoint cannot be written or its model is not finite, the run warns and the
     older checkpoints are kept. If `storage` is outside of the run's `directory`, pass that too.
     Checkpoints then include its records, and require a `Lease`.
 
@@ -111,36 +112,25 @@ class Checkpoints:
         last: The URL of the newest checkpoint that this object has completed or loaded.
     """
 
-    def __init__(
-        self,
-        storage: Storage,
-        keep: int,
-        notify: Callable[[str], None] = lambda line: None,
-        directory: Path | None = None,
-    ) -> None:
+    def __init__(self, storage: Storage, keep: int, directory: Path | None = None) -> None:
         self._directory = directory
-        self._lease = directory and Lease(storage, directory.resolve().name, notify)
+        self._lease = directory and Lease(storage, directory.resolve().name)
         self._known: set[str] = set()  # the folders that this run has found or begun
         self.storage = storage
         self.failure: str | None = None
         self.last: str | None = None
         self._keep = keep
-        self._notify = notify
         self._unfinished: _Unfinished | None = None
-        self._has_waited = False
+        self._is_shared = True  # whether all workers see the storage
 
     @classmethod
-    def of(
-        cls, config: CheckpointConfig, run: Path, notify: Callable[[str], None] = lambda line: None
-    ) -> "Checkpoints":
+    def of(cls, config: CheckpointConfig, run: Path) -> "Checkpoints":
         """Open the checkpoints at `config.path`, or by default in the run directory `run`."""
         default_path = run / "checkpoints"
         # In an untrusted directory, a link could point to the checkpoints of any other run.
         if config.path is None and default_path.is_symlink():
             raise UserError(f"{default_path} is a link; name the folder that it leads to", KEY)
-        return cls(
-            Storage(config.path or default_path), config.keep, notify, run if config.path else None
-        )
+        return cls(Storage(config.path or default_path), config.keep, run if config.path else None)
 
     def open(self, resumes: bool, auto_resume: bool, is_needed: bool = True) -> None:
         """Claim the storage. Raise UserError if it is not writable, or belongs to another run.
@@ -163,6 +153,16 @@ class Checkpoints:
             for folder in leftovers:
                 self.storage.remove_or_warn(folder)
 
+    def check_shared(self, engine: Engine, is_required: bool) -> None:
+        """Verify that all workers see the storage. Raise UserError if `is_required`, or warn."""
+        try:
+            engine.check_storage(self.storage)
+        except UserError as error:
+            if is_required:
+                raise
+            self._is_shared = False
+            warn(f"a stop will save the model, but no checkpoint: {error.message}")
+
     def close(self) -> None:
         """Release the storage."""
         self._forget_unfinished()
@@ -178,13 +178,14 @@ class Checkpoints:
         """Start writing a checkpoint of the current step. Workers may continue once this returns.
 
         If the previous checkpoint is still being written, wait for it first. The first such wait is
-        reported to `notify`.
+        reported.
         """
+        if not self._is_shared:
+            self.failure = "no checkpoint without a shared folder, only model.pt"
+            return
         self.finish(engine, wait=False)
         if self._unfinished is not None:
-            if not self._has_waited:
-                self._has_waited = True
-                self._notify("a checkpoint is due before the last one is written; waiting for it")
+            say_once("a checkpoint is due before the last one is written; waiting for it")
             self.finish(engine)
         folder = _folder(coordinator.step)
         metadata = {
@@ -230,7 +231,7 @@ class Checkpoints:
         is_repeated = self.failure is not None and self.failure.endswith(f": {error}")
         self.failure = f"no checkpoint {folder}: {error}"
         if not is_repeated:
-            self._notify(f"warning: {self.failure}")
+            warn(self.failure)
 
     def _forget_unfinished(self) -> None:
         if self._unfinished is not None and self._unfinished.snapshot is not None:
@@ -246,16 +247,8 @@ class Checkpoints:
         with self._before_training():
             return any(map(self._is_complete, self._folders()))
 
-    def newest(self, use: Callable[[Checkpoint], None] = lambda checkpoint: None) -> Checkpoint:
-        """Return the newest complete checkpoint for which `use` does not raise Damaged.
-
-        Raises:
-            UserError: If there is no such checkpoint, or if its format is incompatible.
-        """
-        return self._newest_usable(use)
-
     def restore(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
-        """Load the newest intact checkpoint up to `step`, and report damaged ones to `notify`.
+        """Load the newest intact checkpoint up to `step`, and warn of damaged ones.
 
         Raises:
             UserError: If there is no intact checkpoint, or if its format is incompatible. The
@@ -276,15 +269,18 @@ class Checkpoints:
             )
             self.last = self.storage.at(checkpoint.folder)
 
-        self._newest_usable(load, self._notify)
+        self.newest(load, warns=True)
 
-    def _newest_usable(
-        self, use: Callable[[Checkpoint], None], notify: Callable[[str], None] = lambda line: None
+    def newest(
+        self, use: Callable[[Checkpoint], None] = lambda checkpoint: None, warns: bool = False
     ) -> Checkpoint:
         """Call `use` on the checkpoints, newest first, and return the first one that works.
 
-        A checkpoint is skipped and reported to `notify` if reading it or `use` raises Damaged.
-        Raise UserError after any other StorageError, or if all checkpoints are damaged.
+        A checkpoint is skipped if reading it or `use` raises Damaged; `warns` reports that.
+
+        Raises:
+            UserError: After any other StorageError, if no checkpoint is intact, or if its format is
+                incompatible.
         """
         damaged = []
         with self._before_training():
@@ -302,8 +298,8 @@ class Checkpoints:
                     f" command. To give up this checkpoint, delete {self.storage.at(folder)}",
                     "--resume",
                 ) from error
-            for line in damaged:
-                notify(f"{line}; taking {folder}")
+            for line in damaged if warns else ():
+                warn(f"{line}; taking {folder}")
             return checkpoint
         if damaged:
             why = f"no intact checkpoint: {'; '.join(damaged)}. Start the run again"
@@ -335,7 +331,7 @@ class Checkpoints:
                 storage.remove(f"{folder}/{name}")
             self._remove_old(folder)
         except StorageError as error:
-            self._notify(f"warning: an old checkpoint stays: {error}")
+            warn(f"an old checkpoint stays: {error}")
 
     def _remove_old(self, newest: str) -> None:
         """Remove all checkpoints except `newest` and the `keep - 1` complete ones before it."""

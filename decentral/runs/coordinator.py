@@ -4,20 +4,17 @@ The coordinator gets the next segment from its `Planner`, runs it on the engine,
 simulated clock, and builds the record. `Membership` handles workers that fail or join.
 """
 
-import logging
 import math
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from itertools import chain
 from typing import Any, TypeVar
 
 import numpy as np
 from torch import nn
 
 from decentral.clock.event_heap import EventHeap
-from decentral.clock.site_queue import SiteQueue
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.config.user_code import user_traceback
@@ -25,8 +22,8 @@ from decentral.errors import RunError, WorkerError
 from decentral.evaluation import own_models
 from decentral.evaluation.directions import directions_of
 from decentral.evaluation.optimality import optimality_of
-from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
+from decentral.messages import say, warn
 from decentral.network.wall_clock import REAL_TIME
 from decentral.records.run_directory import CONSENSUS, OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
 from decentral.records.time_split import Phase, TimeSplit
@@ -40,9 +37,8 @@ from decentral.runs.simulated_time import clock_of, queue_of, step_seconds
 from decentral.runs.waiting_advice import LoadingAdvice, WaitingAdvice
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.pace import pace_of
-from decentral.training.segment import AsyncEvent, Report, Segment
+from decentral.training.segment import Report, Segment
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 UNKNOWN_ROUNDS = -1
@@ -54,7 +50,6 @@ class Coordinator:
     Args:
         experiment: The experiment to run.
         engine: The engine that holds the workers.
-        notify: Called with messages for the user, such as changes of the workers.
         on_evaluation: Called before each evaluation.
         times: The run's wall-clock time, by part.
 
@@ -63,15 +58,14 @@ class Coordinator:
         worker_metrics: The per-worker metrics of the last evaluation, or None.
         not_finite: Description of the first non-finite loss or model, or None.
         evaluation_error: Why the last evaluation has failed, or None.
-        unwritten: The record of this step without its evaluation, until the caller has written the
-            record. A checkpoint stores it, and a resumed run completes it.
+        unwritten: The record of this step without its evaluation, until `mark_written` is
+            called. A checkpoint stores it, and a resumed run completes it.
     """
 
     def __init__(
         self,
         experiment: Experiment,
         engine: Engine,
-        notify: Callable[[str], None] = log.info,
         on_evaluation: Callable[[], None] = lambda: None,
         times: TimeSplit | None = None,
     ):
@@ -86,15 +80,14 @@ class Coordinator:
         self.not_finite: str | None = None
         self._experiment = experiment
         self._engine = engine
-        self._notify = notify
         self._clock = clock_of(experiment, step_seconds(experiment, engine))
-        self._optimality = optimality_of(experiment, notify)
+        self._optimality = optimality_of(experiment)
         self._queue = queue_of(experiment, self._clock, engine)
         self._before_average = BeforeAverage(experiment)
         self._planner = Planner(experiment, self._before_average)
         if experiment.config.pace == "by_speed":
             self._set_pace(pace_of(self._clock.usual_s))
-        self._membership = Membership(experiment, engine, self._clock, notify)
+        self._membership = Membership(experiment, engine, self._clock)
         self._waiting = WaitingAdvice(experiment)
         self._loading = LoadingAdvice(experiment)
         self._segments: deque[Segment] = deque()  # planned, but not yet reported
@@ -108,7 +101,6 @@ class Coordinator:
         # 0.3.
         self._rounds = 0 if self._queue is None else UNKNOWN_ROUNDS
         self._last_exchange = -1
-        self._has_last_round = True  # False in a run that an earlier release has begun
         self._sent = 0  # bytes sent by all workers so far
         self._sent_by_absent = 0  # the part of `_sent` from workers that are absent after a resume
 
@@ -142,12 +134,16 @@ class Coordinator:
                 self._planner.learn(segment, report, len(members), topology)
                 yield record and self._completed(record, before_evaluation)
 
+    def mark_written(self) -> None:
+        """Note that the record of this step is written, so that a resume does not repeat it."""
+        self.unwritten = self.worker_metrics = None
+
     def _set_pace(self, pace: tuple[float, ...]) -> None:
         """Set the fraction of steps in which each worker trains, and report slow workers."""
         self._planner.pace = self._clock.pace = pace
         if min(pace) < 1:
             slow = ", ".join(f"{i}: {share:.0%}" for i, share in enumerate(pace) if share < 1)
-            self._notify(f"slow workers and the share of steps in which they train: {slow}")
+            say(f"slow workers and the share of steps in which they train: {slow}")
 
     @property
     def may_stop(self) -> bool:
@@ -192,8 +188,6 @@ class Coordinator:
         """
         if self._queue is not None:
             async_events = self._queue.run(segment.stop, together=segment.global_average)
-            if isinstance(self._queue, SiteQueue) and segment.stop == self.config.steps:
-                async_events = chain(async_events, self._last_round(self._queue))
             segment = replace(segment, async_events=async_events)
         with self._counting_recoveries():
             report = self._engine.run(segment, tuple(self._segments))
@@ -205,16 +199,6 @@ class Coordinator:
         self._monitors.observe(segment, report, self._engine.members)
         self._before_average.observe(segment, report, self._engine.members)
         return segment, report
-
-    def _last_round(self, queue: SiteQueue) -> Iterator[AsyncEvent]:
-        """Yield the events that end a run with a bucket, and warn of steps that it has lost."""
-        if self._has_last_round:
-            yield from queue.last_round()
-        if queue.open_steps:
-            self._notify(
-                f"warning: the last round has not closed, so the model lacks {queue.open_steps} of"
-                f" the workers' {self.config.workers * self.config.steps} steps"
-            )
 
     @contextmanager
     def _counting_recoveries(self) -> Iterator[None]:
@@ -234,9 +218,9 @@ class Coordinator:
         self._sent = self._sent_by_absent + report.bytes_sent
         steps = report.stop - start
         if advice := self._waiting.observe(steps, report, self._engine.machines):
-            self._notify(advice)
+            say(advice)
         if advice := self._loading.observe(steps, report):
-            self._notify(advice)
+            say(advice)
         loss = mean_of_finite(report.loss)
         self._loss.add(loss, steps)
         self._planner.count(steps, loss)
@@ -259,7 +243,7 @@ class Coordinator:
         if self.not_finite is None:
             self.not_finite = what
             if self.config.on_not_finite == "warn":  # otherwise an error reports it
-                self._notify(f"warning: {what}; set on_not_finite=stop to end such runs")
+                warn(f"{what}; set on_not_finite=stop to end such runs")
 
     def _record(self, report: Report) -> Record:
         """Build the record of the current step, with all columns that `report` provides."""
@@ -342,12 +326,12 @@ class Coordinator:
             if self.step == 0 or (isinstance(error, WorkerError) and self.step < self.config.steps):
                 raise
             reason = self.evaluation_error = _reason_of(error)
-            self._notify(f"warning: the evaluation at step {self.step} has failed: {reason}")
+            warn(f"the evaluation at step {self.step} has failed: {reason}")
             return
         self.evaluation_error = None
         last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
         per_worker |= self._before_average.metrics_for(per_worker) | per_worker
-        with_losses = plan_of(self._experiment).scores_positions
+        with_losses = self._experiment.evaluation.scores_positions
         of_workers = own_models.columns(per_worker, directions_of(self._experiment), with_losses)
         # `columns` comes last too, so that a user-defined metric wins if names collide.
         record.update(columns | of_workers | columns)
@@ -362,8 +346,8 @@ class Coordinator:
         except WorkerError:
             raise
         except Exception as error:
-            self._notify(
-                f"warning: the evaluation of the workers' own models at step {self.step} has"
+            warn(
+                f"the evaluation of the workers' own models at step {self.step} has"
                 f" failed: {_reason_of(error)}"
             )
 
@@ -386,7 +370,7 @@ class Coordinator:
 
     @property
     def queue(self) -> EventHeap | None:
-        """The event queue that orders asynchronous workers or sites; None for synchronous runs."""
+        """The queue that orders asynchronous events, or None for a synchronous run."""
         return self._queue
 
     def pause_at_records(self) -> None:
@@ -405,7 +389,6 @@ class Coordinator:
             "recorded": asdict(self._loss),
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
-            "last_round": self._has_last_round,
             "before_average": self._before_average.state(),
             "monitors": self._monitors.state(),
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
@@ -421,7 +404,6 @@ class Coordinator:
         if state["pace"] is not None and len(state["pace"]) == self.config.workers:
             self._set_pace(tuple(state["pace"]))
         self.step = state["step"]
-        self._has_last_round = state["last_round"]
         if state["unwritten"]:
             self.unwritten = dict(state["unwritten"]) | self._engine.absent
         self._seconds_before = state["seconds"]

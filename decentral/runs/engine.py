@@ -6,8 +6,10 @@ from typing import Any, Protocol
 import numpy as np
 from torch import Tensor
 
+from decentral.clock.clock import Clock
+from decentral.clock.event_heap import EventHeap
+from decentral.experiment import Experiment
 from decentral.records.storage import Storage, Written
-from decentral.sites.stacked import SiteReplicas
 from decentral.training.segment import Report, Segment
 
 
@@ -19,6 +21,7 @@ class Engine(Protocol):
     workers are left.
     """
 
+    experiment: Experiment  # with its `trial`, which an engine may add as it starts
     ahead_s: float = 0.0  # seconds of future work that `run` should be given in `ahead`
 
     @property
@@ -30,11 +33,6 @@ class Engine(Protocol):
     def absent(self) -> dict[str, int]:
         """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join)."""
         return {}
-
-    @property
-    def sites(self) -> SiteReplicas | None:
-        """The simulated sites, if workers exchange through a bucket."""
-        return None
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -52,6 +50,9 @@ class Engine(Protocol):
 
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
+
+    def event_queue(self, clock: Clock) -> EventHeap | None:
+        """Build the queue that orders the events of workers, if the engine needs a special one."""
 
     def bytes_sent(self) -> int:
         """Return the total bytes that the workers have sent so far, as in `Report.bytes_sent`."""

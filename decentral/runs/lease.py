@@ -14,6 +14,7 @@ from typing import Any
 import psutil
 
 from decentral.errors import RunError, UserError
+from decentral.messages import warn
 from decentral.records.storage import KEY, Damaged, Storage, StorageError
 
 FILE = "owner.json"
@@ -26,9 +27,8 @@ class TakenOver(RunError):
 class Lease:
     """The right to write to `storage`, for a run whose directory has the name `run`."""
 
-    def __init__(self, storage: Storage, run: str, notify: Callable[[str], None]):
+    def __init__(self, storage: Storage, run: str):
         self._storage = storage
-        self._notify = notify
         self._is_claimed = False
         process = psutil.Process()
         self._owner = {"run": run, "token": uuid.uuid4().hex, "host": socket.gethostname()}
@@ -49,8 +49,8 @@ class Lease:
         if owner and not (resumes or (auto_resume and owner["run"] == self._owner["run"])):
             run, url = f"the run {owner['run']!r:.80}", self._storage.url
             if owner.get("host") != self._owner["host"]:
-                self._notify(
-                    f"warning: {run} has used {url} without completing a checkpoint. If that run is"
+                warn(
+                    f"{run} has used {url} without completing a checkpoint. If that run is"
                     " still alive, it stops at its next checkpoint; use one location for each run"
                 )
             elif _is_alive(owner.get("process")):
@@ -78,7 +78,7 @@ class Lease:
             if self._is_claimed and self._read() == self._owner:
                 self._storage.remove(FILE)
         except StorageError as error:
-            self._notify(f"{FILE} stays, and the next run takes it over: {error}")
+            warn(f"{FILE} stays, and the next run takes it over: {error}")
 
     def _claim(self) -> None:
         self._is_claimed = True  # even a failed request may have taken effect

@@ -6,6 +6,7 @@ from typing import Any
 from decentral.clock.clock import Clock
 from decentral.errors import UserError, WorkerError
 from decentral.experiment import Experiment
+from decentral.messages import say
 from decentral.records.storage import StorageError
 from decentral.runs.engine import Engine
 
@@ -13,7 +14,7 @@ from decentral.runs.engine import Engine
 class Membership:
     """Applies membership changes to `engine`, and keeps `clock` consistent with its workers.
 
-    This includes unplanned worker failures. Messages about changes go to `notify`.
+    This includes unplanned worker failures.
 
     Attributes:
         defers_stops: Whether a scripted failure that ends the run sets `stop_reason` instead of
@@ -21,13 +22,10 @@ class Membership:
         stop_reason: That failure, or None.
     """
 
-    def __init__(
-        self, experiment: Experiment, engine: Engine, clock: Clock, notify: Callable[[str], None]
-    ):
+    def __init__(self, experiment: Experiment, engine: Engine, clock: Clock):
         self._experiment = experiment
         self._engine = engine
         self._clock = clock
-        self._notify = notify
         self.defers_stops = False
         self.stop_reason: str | None = None
         self._away: set[int] = set()  # workers that stay absent until config.faults adds them again
@@ -73,7 +71,7 @@ class Membership:
             if policy == "stop":
                 self.stop_reason = what
             else:
-                self._notify(what)
+                say(what)
         replaced = killed if policy == "replace" else ()
         new = sorted({*replaced, *changes.joined})
         away = changes.left if policy == "stop" else (*killed, *changes.left)  # a resume adds them
@@ -125,7 +123,7 @@ class Membership:
         self._clock.restore(state | {"clock": times})
         self._sync_clock()
         if before != workers or len(members) < len(state["members"]):
-            self._notify(f"{len(members)} of {len(state['members'])} workers continue")
+            say(f"{len(members)} of {len(state['members'])} workers continue")
         elif state["links"]:
             try:
                 self._clock.restore_links(state["links"])
@@ -136,7 +134,7 @@ class Membership:
         absent = sorted({*range(first, workers)} - {*members} - self._away)
         if new := absent[: started - len(members)]:
             self._regroup(sorted([*members, *new]), new)
-            self._notify(f"{len(new)} new workers start from their mean")
+            say(f"{len(new)} new workers start from their mean")
         elif members != state["members"]:
             self._regroup(members)  # reset the state that depends on the set of members
 

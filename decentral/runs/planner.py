@@ -119,8 +119,8 @@ class Planner:
             segment,
             record=stop == record,
             before_average=stop == average,
-            measure=stop == measured,
-            drift=diagnoses and diagnostics is not None and diagnostics.drift,
+            measures_noise=stop == measured,
+            measures_drift=diagnoses and diagnostics is not None and diagnostics.drift,
             batches=None if test is None else Batches(self.batches_per_step, start, self._drawn),
             load=self.batches_per_step / config.gradient.accumulate,
             pace=self.pace,
@@ -141,7 +141,7 @@ class Planner:
             graph: Their topology, if any.
         """
         square = report.gradient_square
-        if segment.watch and report.moved is not None:
+        if segment.informs_schedule and report.moved is not None:
             assert square is not None, "watched steps have it"
             assert graph is not None, "the models moved along its links"
             moved, norm = float(np.mean(report.moved)), float(np.mean(square))

@@ -15,8 +15,8 @@ from decentral.config.schema import Config
 from decentral.config.user_code import error_with_line
 from decentral.errors import UserError, first_line
 from decentral.evaluation.objective import Objective, split
-from decentral.evaluation.probe import plan_of
-from decentral.experiment import DTYPES, Experiment, build
+from decentral.evaluation.probe import plan_evaluation
+from decentral.experiment import DTYPES, Experiment, Trial, build
 from decentral.network.comm import accumulation_dtype
 from decentral.runs.best_model import criterion_of
 from decentral.tasks import Reader
@@ -42,27 +42,35 @@ def prepare(config: Config) -> Experiment:
             memory, or the task fails on its first batch.
     """
     experiment = build(config)
-    if not config.has_gpu_actors:  # the engine tries the task on a worker
-        try_task(experiment)
-    return experiment
+    return experiment if config.has_gpu_actors else tried(experiment)  # or a worker tries it
 
 
-def try_task(experiment: Experiment, model: FlatModel | None = None, processes: int = 1) -> None:
-    """Run one batch of the training and of the evaluation. Raise UserError if either fails.
+def tried(experiment: Experiment, model: FlatModel | None = None, processes: int = 1) -> Experiment:
+    """Run one batch of the training and of the evaluation, and return the experiment with `trial`.
 
     Args:
-        experiment: The experiment, which keeps the plan of its evaluation.
+        experiment: The experiment to try.
         model: A copy of the task's model on the device to try. Defaults to one on the CPU.
         processes: The number of processes that share a batch.
+
+    Raises:
+        UserError: If the task fails.
     """
     config, device = experiment.config, "cpu" if model is None else model.device
     with forked_generators(), restoring(loss=experiment.task.loss):
         _check_memory(experiment)
-        _try_first_batch(experiment, model or experiment.flat_model(), processes)
+        trial = _try_first_batch(experiment, model or experiment.flat_model(), processes)
+        experiment = replace(experiment, trial=trial)
         if config.diagnostics is not None and config.diagnostics.curvature:
             _try_curvature(experiment, device)
     experiment.unread_data.restore()
     criterion_of(experiment)
+    return experiment
+
+
+def with_evaluation(experiment: Experiment) -> Experiment:
+    """Return `experiment` with the plan of its evaluation, without trying to train."""
+    return replace(experiment, trial=experiment.trial or Trial(plan_evaluation(experiment)))
 
 
 def _check_memory(experiment: Experiment) -> None:
@@ -89,7 +97,7 @@ def _check_memory(experiment: Experiment) -> None:
             )
 
 
-def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -> None:
+def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -> Trial:
     """Compute one gradient and the metrics, and raise UserError if the task misbehaves."""
     name = experiment.config.task.name
     module = ModulePass(model, experiment.task, experiment.config.gradient.autocast)
@@ -130,23 +138,23 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
         is_empty = count is not None and count == 0 and not by_targets
         remedy = "; its first batch has no target, so set gradient.mean_over=targets" * is_empty
         raise UserError(f"the loss of {name} is {loss.item()} at the start{remedy}", "task.name")
-    experiment.batch_s = time.perf_counter() - started
+    batch_s = time.perf_counter() - started
     model.module.zero_grad()
     _check_state_dict(model)
-    plan = plan_of(experiment, model)
+    plan, found = plan_evaluation(experiment, model), []
     for parameter, gradient in gradients.items():
         parameter.grad = gradient
     if untrained := outside - {*experiment.task.model.parameters()}:
-        warning = (
+        found.append(
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
             " Freeze them, or put them into the model or a loss module in training mode"
         )
-        plan = experiment.evaluation = replace(plan, warnings=(*plan.warnings, warning))
     # With one target for each sample, all batches are equal.
     samples = size_of(tuple(part[0] for part in batch))
     may_differ = count is not None and not count == counts.positions == samples
     if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):
-        experiment.evaluation = replace(plan, warnings=(*plan.warnings, warning))
+        found.append(warning)
+    return Trial(replace(plan, warnings=(*plan.warnings, *found)), batch_s)
 
 
 def _unequal_batches(experiment: Experiment, model: FlatModel) -> str | None:

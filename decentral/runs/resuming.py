@@ -2,7 +2,8 @@
 
 import os
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -13,6 +14,7 @@ from decentral.config.reading import dump, load
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
+from decentral.messages import say, warn
 from decentral.optim.lr_schedules import check_schedule, length_option, warmup_length
 from decentral.records import clipping_rule, data_files, run_directory
 from decentral.runs import run_archive, task_file
@@ -47,18 +49,18 @@ class Resumed(NamedTuple):
     before: Config
     config: Config
 
-    def adopt(self, experiment: Experiment, notify: Callable[[str], None]) -> Experiment:
+    def adopt(self, experiment: Experiment) -> Experiment:
         """Verify the rebuilt `experiment`, and return it with the rules that the run began with."""
         if isinstance(experiment.task.model, WithLoss) and data.is_before_0_6(
             self.checkpoint.format
         ):
             experiment = build(load(self.config, {"optimizer.train_loss_module": False}))
-        task_file.check_unchanged(self.directory, experiment, notify)
+        task_file.check_unchanged(self.directory, experiment)
         kept = data.kept_extras(experiment, self.checkpoint.format)
         kept |= data.kept_fragments(experiment, self.checkpoint.format)
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
-            experiment.config = load(experiment.config, kept)
-        self._announce_schedule(experiment, notify)
+            experiment = replace(experiment, config=load(experiment.config, kept))
+        self._announce_schedule(experiment)
         return experiment
 
     @property
@@ -94,17 +96,17 @@ class Resumed(NamedTuple):
             )
             run_directory.write_atomically(directory / "config.yaml", dump(self.config).encode())
 
-    def _announce_schedule(self, experiment: Experiment, notify: Callable[[str], None]) -> None:
+    def _announce_schedule(self, experiment: Experiment) -> None:
         """Tell the user what added steps mean for the learning rate."""
         steps, schedule = self.config.steps, self.config.lr_schedule
         if schedule is None or experiment.make_scheduler is None or steps <= self.before.steps:
             return
         if schedule != self.before.lr_schedule:
-            notify(f"the learning rate now follows a schedule that ends at step {steps}")
+            say(f"the learning rate now follows a schedule that ends at step {steps}")
         rates = check_schedule(experiment.make_scheduler, experiment.make_optimizer, steps)
         if rates[-1] == 0 or "stretched_from" in schedule.options:
-            notify(
-                "warning: lr_schedule cannot follow the longer run, so added steps may have the"
+            warn(
+                "lr_schedule cannot follow the longer run, so added steps may have the"
                 f" learning rate {rates[-1]:.3g}; start a new run, with a longer schedule"
             )
 
@@ -276,6 +278,6 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
         raise UserError(
             f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"
             f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is the"
-            " same",
+            " same. In ray, processes_per_worker, fsdp and fragments_per_shard must stay the same",
             key,
         )

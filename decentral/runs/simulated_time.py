@@ -6,7 +6,6 @@ from decentral.clock.backward import early_sending
 from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.event_queue import EventQueue
-from decentral.clock.site_queue import SiteQueue
 from decentral.clock.timeline import Timeline
 from decentral.experiment import Experiment
 from decentral.runs.engine import Engine
@@ -39,22 +38,10 @@ def clock_of(experiment: Experiment, compute_s: np.ndarray) -> Clock:
 
 
 def queue_of(experiment: Experiment, clock: Clock, engine: Engine) -> EventHeap | None:
-    """Build the queue of simulated events for a run with sites or an asynchronous method.
-
-    Return None for a synchronous run.
-    """
+    """Build the queue of simulated events. Return None for a synchronous run."""
     rule = experiment.algorithm.rule
-    config = experiment.config
-    seconds = clock.compute_s_of, clock.bucket_s
-    if (replicas := engine.sites) is not None:
-        sites = replicas.sites, replicas.stores
-        return SiteQueue(*sites, config.steps, *seconds, replicas.lr_at, clock.timeline)
-    if config.over is not None:
-        from decentral.clock import format_1_queue
-
-        return format_1_queue.queue_of(experiment.plan, experiment.bucket, experiment.dtype, clock)
     if experiment.matchings is None:
-        return None
+        return engine.event_queue(clock)
     assert isinstance(rule, AsynchronousRule)
     size = experiment.message_size
 

@@ -4,11 +4,11 @@ A built-in task follows from its config and its files, which a resumed run compa
 """
 
 import json
-from collections.abc import Callable
 from pathlib import Path
 
 from decentral.errors import UserError
 from decentral.experiment import Experiment
+from decentral.messages import warn
 from decentral.records.run_directory import open_file
 from decentral.tasks.compiled import with_plain_names
 from decentral.tasks.fingerprint import (
@@ -29,7 +29,7 @@ def content(experiment: Experiment) -> bytes | None:
     config = experiment.config
     if ":" not in config.task.name:
         return None
-    model, data = experiment.fingerprints["model"], experiment.fingerprints["data"]
+    model, data = experiment.fingerprints()["model"], experiment.fingerprints()["data"]
     # A checkpoint replaces the trained parameters.
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
@@ -39,30 +39,30 @@ def content(experiment: Experiment) -> bytes | None:
 def unchecked(experiment: Experiment) -> str:
     """Return what the fingerprint of a user's task cannot cover, or "" if it covers everything."""
     is_own = ":" in experiment.config.task.name
-    return "; ".join(gaps(experiment.fingerprints["data"])) if is_own else ""
+    return "; ".join(gaps(experiment.fingerprints()["data"])) if is_own else ""
 
 
-def check_unchanged(directory: Path, experiment: Experiment, notify: Callable[[str], None]) -> None:
+def check_unchanged(directory: Path, experiment: Experiment) -> None:
     """Raise UserError if the run in `directory` has trained on another task."""
     try:
         with open_file(directory / NAME) as file:
             stored = json.loads(file.read())
         # A task may generate its data for the number of workers.
         data = stored["data"] if stored["workers"] == experiment.config.workers else {}
-        found = experiment.fingerprints
+        found = experiment.fingerprints()
         if experiment.was_compiled and "plain_names" not in stored:  # as version 0.7 wrote it
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
             found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
         names = differences(stored["model"] | data, found["model"] | found["data"])
         if not data and (other := differences(stored["data"], found["data"])):
-            notify(
-                f"warning: the task has changed in {other:.300}, which is right only if its data"
+            warn(
+                f"the task has changed in {other:.300}, which is right only if its data"
                 " depend on the number of workers"
             )
     except FileNotFoundError:
         if ":" in experiment.config.task.name:
-            notify(f"cannot verify that the task is unchanged, because the run has no {NAME}")
+            warn(f"cannot verify that the task is unchanged, because the run has no {NAME}")
         return
     except (OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError):
         raise UserError(f"{directory / NAME} is damaged; delete it", "--resume") from None

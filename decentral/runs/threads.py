@@ -9,10 +9,11 @@ import sys
 import threading
 import time
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from types import FrameType
 
+from decentral.messages import warn
 from decentral.tasks.generators import States, generator_states, set_generator_states
 
 POLL_S = 0.05
@@ -26,7 +27,7 @@ _lenders: dict[int, States] = {}  # the threads whose turn is borrowed, with the
 
 
 @contextmanager
-def exclusive_generators(notify: Callable[[str], None]) -> Iterator[None]:
+def exclusive_generators() -> Iterator[None]:
     """Keep the runs of other threads from seeding the global generators within the context."""
     thread = threading.get_ident()
     with _condition:
@@ -37,14 +38,14 @@ def exclusive_generators(notify: Callable[[str], None]) -> Iterator[None]:
         yield
         return
     if is_taken:
-        notify(
-            "warning: waiting for a run in another thread, because threads share their random"
+        warn(
+            "waiting for a run in another thread, because threads share their random"
             " numbers. Any that your own threads draw still change a run; use processes instead"
         )
     try:
         if _take_turn(MAX_BLOCKED_S):
-            notify(
-                "warning: the run in the other thread is waiting too, so this run goes first. If"
+            warn(
+                "the run in the other thread is waiting too, so this run goes first. If"
                 " the other continues meanwhile, random numbers may not follow from the seeds"
             )
         yield

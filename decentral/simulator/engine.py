@@ -12,6 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.clock.clock import Clock
+from decentral.clock.event_heap import EventHeap
 from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.own_models import own_metrics
@@ -24,7 +26,6 @@ from decentral.runs.state_files import CHANGED, apply_state, start_writing
 from decentral.runs.timing import step_seconds
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
-from decentral.sites.stacked import SiteReplicas
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.freed_memory import keep_freed_memory
@@ -43,7 +44,7 @@ class Simulator(Engine):
 
     def __init__(self, experiment: Experiment):
         keep_freed_memory()
-        self._experiment = experiment
+        self.experiment = experiment
         self._model = experiment.flat_model(experiment.config.sim.device)
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
         self._writing: Future[list[Written]] | None = None
@@ -58,17 +59,21 @@ class Simulator(Engine):
         """The sorted ids of the current workers, one per row of the stacked tensors."""
         return self._members
 
-    @property
-    def sites(self) -> SiteReplicas | None:
-        """The simulated sites if workers exchange through a bucket (except format 1), or None."""
-        return self.replica if isinstance(self.replica, SiteReplicas) else None
+    def event_queue(self, clock: Clock) -> EventHeap | None:
+        """Build the queue of the simulated sites, if workers exchange through a bucket."""
+        if self.experiment.config.over is None:
+            return None
+        from decentral.simulator import sites
+
+        assert isinstance(self.replica, StackedReplicas)
+        return sites.queue_of(self.experiment, self.replica, clock)
 
     def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica | StackedReplicas:
         """Build the stacked replica of all current workers, in its initial state.
 
         `modules` holds existing per-worker modules to reuse, for models that vmap cannot run.
         """
-        experiment, config = self._experiment, self._experiment.config
+        experiment, config = self.experiment, self.experiment.config
         n = len(self.members)
         sampler = experiment.sampler(list(self.members), self.members)
         algorithm = experiment.algorithm
@@ -97,12 +102,9 @@ class Simulator(Engine):
                 "estimates_consensus": experiment.estimates_consensus,
             }
             if config.over is not None:
-                options["plan"] = experiment.plan
-                if config.over.format == 1:
-                    from decentral.sites.format_1.stacked import SiteReplicas1
+                from decentral.simulator import sites
 
-                    return SiteReplicas1(*parts, *factories, **options)
-                return SiteReplicas(*parts, *factories, **options, over=experiment.bucket)
+                return sites.replicas_of(experiment, *parts, *factories, **options)
             return StackedReplicas(
                 *parts, *factories, **options, loss_scale=experiment.loss_scale(workers)
             )
@@ -123,7 +125,7 @@ class Simulator(Engine):
 
     def step_seconds(self) -> np.ndarray:
         """Time one worker's local step, and return that number of seconds for each worker."""
-        experiment, device = self._experiment, self._experiment.config.sim.device
+        experiment, device = self.experiment, self.experiment.config.sim.device
         model = experiment.flat_model(device)
         options = experiment.config.gradient.model_dump()
         gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), **options)
@@ -171,7 +173,7 @@ class Simulator(Engine):
         """Return the averaged model's metrics, and per-worker lists of local model metrics."""
         with self._using_threads():
             mean = self._mean()
-            values = averaged_metrics(self._gradient.model_of(0), self._experiment, *mean)
+            values = averaged_metrics(self._gradient.model_of(0), self.experiment, *mean)
         return values, self.evaluate_workers()
 
     def evaluate_workers(self) -> dict[str, list[float]]:
@@ -184,7 +186,7 @@ class Simulator(Engine):
                 model = self._gradient.model_of(row)
                 rows = slice(row, row + chunk)
                 local = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
-                for name, values in own_metrics(model, self._experiment, *local).items():
+                for name, values in own_metrics(model, self.experiment, *local).items():
                     metrics[name] += values
         return dict(metrics)
 
@@ -238,7 +240,7 @@ class Simulator(Engine):
     def _mean(self) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model."""
         replica = self.replica
-        x, buffers = mean_of_workers(replica, replica.step, self._experiment.parameters)
+        x, buffers = mean_of_workers(replica, replica.step, self.experiment.parameters)
         outer_model = replica.common if isinstance(replica, StackedReplicas) else None
         x, buffers = x[0] if outer_model is None else outer_model, buffers[0]
-        return x, averaged_buffers(self._gradient.model_of(0), self._experiment, x, buffers)
+        return x, averaged_buffers(self._gradient.model_of(0), self.experiment, x, buffers)

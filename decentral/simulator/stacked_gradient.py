@@ -10,6 +10,7 @@ from typing import Literal
 import torch
 from torch import Tensor
 
+from decentral.messages import warn
 from decentral.simulator.fast.cuda_graph import CudaGraphs
 from decentral.simulator.fast.parallel_passes import ParallelPasses
 from decentral.simulator.fast.recorded_pass import (
@@ -137,7 +138,7 @@ class StackedGradient:
             elif self.scaling is not None:
                 self._use_modules(Obstacle("float16 needs a loss scale for each worker", False))
             elif autocast is not None:
-                log.warning("autocast rounds differently under vmap, so workers run one by one")
+                warn("autocast rounds differently under vmap, so workers run one by one")
         if self.modules is not None:
             return
         self._stacked = replace(self._stacked, counts_targets=mean_over == "targets")
@@ -205,7 +206,7 @@ class StackedGradient:
     def _use_modules(self, obstacle: Obstacle) -> None:
         """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
         note = ". Checkpoints have only its tensors" if obstacle.has_state else ""
-        log.warning("workers run one by one, each with its own module: %s%s", obstacle.reason, note)
+        warn("workers run one by one, each with its own module: %s%s", obstacle.reason, note)
         self._model.takes_vmap = False
         self.chunk = 1
         self._graphs = self._parallel = self._recorded = None

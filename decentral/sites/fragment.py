@@ -39,7 +39,7 @@ from decentral.algorithms.fragments import (
 )
 from decentral.codecs.encoding import Whole
 from decentral.network.comm import accumulation_dtype, all_finite
-from decentral.sites.plan import Plan
+from decentral.sites.plan import RoundPlan
 
 BLOCK = 2**18  # elements that an outer step processes at a time, so that they stay in the CPU cache
 
@@ -82,7 +82,7 @@ def weights_of(contributions: Sequence[Amount]) -> list[float]:
     return [weight / largest for weight in weights]
 
 
-def is_short(plan: Plan, number: int, contributions: Sequence[Amount]) -> bool:
+def is_short(plan: RoundPlan, number: int, contributions: Sequence[Amount]) -> bool:
     """Return whether round `number` takes a plain average instead of an outer optimizer step.
 
     This is the case if every contribution has fewer than `plan.period` steps, except in round 0.
@@ -116,7 +116,7 @@ class Fragment:
 
     remembers = "state", "sent", "error", "messages"
 
-    def __init__(self, plan: Plan, place: slice, dtype: torch.dtype, piece: int):
+    def __init__(self, plan: RoundPlan, place: slice, dtype: torch.dtype, piece: int):
         self.plan = plan
         self.place = place
         self.dtype = dtype

@@ -4,20 +4,18 @@ A model is rebuilt from a saved model and the rounds after it. Joining sites, `d
 `decentral rollback` use this module.
 """
 
-import logging
 import re
 from collections.abc import Sequence
 from contextlib import suppress
 
 from torch import Tensor
 
+from decentral.messages import warn
 from decentral.records.storage import Damaged, StorageError
 from decentral.sites.files import FragmentFiles, create, numbers_in, read
 from decentral.sites.fragment import Fragment, is_short
 from decentral.sites.manifests import Closed, Head, Saved
 from decentral.sites.transfers import Copying, Merging
-
-log = logging.getLogger(__name__)
 
 SAVE_EVERY = 10  # rounds between two saved models
 STATE = re.compile(r"(\d{1,15})-[0-9a-f]{12}")
@@ -111,7 +109,7 @@ def restore(files: FragmentFiles, fragment: Fragment, number: int | None = None)
         except Damaged as error:  # an older model would need this round too
             raise errors[0] if errors else error from None
         if errors:
-            log.warning("%s. An older model and the rounds since then give the same.", errors[0])
+            warn("%s. An older model and the rounds since then give the same.", errors[0])
         return head
     raise errors[0] if errors else Damaged(f"{files.folder}/models is empty")
 

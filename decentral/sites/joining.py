@@ -16,7 +16,7 @@ from decentral.sites import history
 from decentral.sites.files import RUN, UPGRADE, FragmentFiles, create, read_json
 from decentral.sites.fragment import Fragment, Weights
 from decentral.sites.manifests import FORMAT, Head, Run
-from decentral.sites.plan import Plan, plan_of
+from decentral.sites.plan import RoundPlan, round_plan_of
 from decentral.sites.store import Store
 from decentral.training.flat_model import Layout
 
@@ -139,7 +139,7 @@ def dtypes_of(run: Run) -> Mapping[str, torch.dtype]:
     return dtypes
 
 
-def plan_for(run: Run, algorithm: Algorithm) -> Plan:
+def plan_for(run: Run, algorithm: Algorithm) -> RoundPlan:
     """Return the settings of `algorithm` for the run's model: outer optimizer, fragments, codec."""
     matrices = []
     start = 0
@@ -148,10 +148,10 @@ def plan_for(run: Run, algorithm: Algorithm) -> Plan:
         if each.is_matrix:
             matrices.append((slice(start, stop), torch.Size(each.shape)))
         start = stop
-    return plan_of(algorithm, layout_of(run), matrices)
+    return round_plan_of(algorithm, layout_of(run), matrices)
 
 
-def fragments_of(run: Run, plan: Plan) -> list[Fragment]:
+def fragments_of(run: Run, plan: RoundPlan) -> list[Fragment]:
     """Create the fragments of the run's model, without loading their tensors."""
     if plan.places[-1].stop > MAX_PIECES * run.piece:
         raise UserError("the model of the run has too many pieces; use another place")

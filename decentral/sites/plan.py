@@ -17,7 +17,7 @@ from decentral.training.flat_model import Layout
 from decentral.training.interfaces import Outer
 
 
-class Plan(NamedTuple):
+class RoundPlan(NamedTuple):
     """The settings of a method for one specific model.
 
     Attributes:
@@ -51,9 +51,9 @@ class Plan(NamedTuple):
         return like.nbytes if self.wire is None else self.wire.size(like)
 
 
-def plan_of(
+def round_plan_of(
     algorithm: Algorithm, layout: Layout, matrices: Sequence[tuple[slice, torch.Size]]
-) -> Plan:
+) -> RoundPlan:
     """Extract the settings that sites need from `algorithm`: outer optimizer, fragments, codec.
 
     Args:
@@ -68,9 +68,9 @@ def plan_of(
     sizes = layout.sizes(0, layout.size)
     if isinstance(rule, OuterSteps):
         places = cut_between_tensors(sizes, rule.fragments)
-        return Plan(rule.outer, period, places, rule.keep, rule.wire, rule.decay, clips)
+        return RoundPlan(rule.outer, period, places, rule.keep, rule.wire, rule.decay, clips)
     outer = (algorithm.outer or diloco(lr=1.0, momentum=0.0)).for_matrices(matrices)
-    return Plan(outer, period, cut_between_tensors(sizes, 1), clips=clips)
+    return RoundPlan(outer, period, cut_between_tensors(sizes, 1), clips=clips)
 
 
 @dataclass

@@ -22,7 +22,7 @@ from decentral.sites.fragment import Fragment, Weights, is_short
 from decentral.sites.heartbeats import EVERY_S, Roster, SiteClock
 from decentral.sites.joining import check_same_run
 from decentral.sites.manifests import Closed, Contribution, Head, Heartbeat, Run
-from decentral.sites.plan import Plan
+from decentral.sites.plan import RoundPlan
 from decentral.sites.rounds import Arrived, Rounds
 from decentral.sites.standing import Standing
 from decentral.sites.store import Store
@@ -84,7 +84,7 @@ class Site:
         self,
         store: Store,
         run: Run,
-        plan: Plan,
+        plan: RoundPlan,
         over: Bucket,
         weights: Weights,
         fragments: Sequence[Fragment],

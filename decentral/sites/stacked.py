@@ -1,54 +1,29 @@
 """Simulated workers that exchange through a bucket. Each runs the same `Site` as a real site."""
 
 import dataclasses
-import logging
 from typing import Any
 
 import torch
 from torch import Tensor
 
-from decentral.algorithms import Algorithm, Averaging
-from decentral.algorithms.schedules import Never
 from decentral.compat import data
+from decentral.messages import warn
 from decentral.sites import Bucket, history, manifests
 from decentral.sites.files import RUN, FragmentFiles, create, numbers_in
 from decentral.sites.fragment import Fragment
 from decentral.sites.heartbeats import SiteClock
 from decentral.sites.manifests import NOBODY, Head, Run
-from decentral.sites.plan import Plan, Turn
+from decentral.sites.plan import RoundPlan, Turn
 from decentral.sites.rounds import Arrived, Round
 from decentral.sites.simulated_store import Folders, SimulatedStore, remove
 from decentral.sites.site import COUNTING_BEATS, Site, Work
 from decentral.sites.transfers import Copying, Merging, Sending
-from decentral.training.asynchronous import AsynchronousRule, OwnModel, StackedReplicas
+from decentral.training.asynchronous import StackedReplicas
 from decentral.training.segment import AsyncEvent
 from decentral.training.shaped_optimizer import ShapedOptimizer
 
-log = logging.getLogger(__name__)
-
 KINDS = {kind.__name__: kind for kind in (Turn, Work, Round, Arrived, Sending, Merging, Copying)}
 MANIFESTS = {kind.__name__: kind for kind in manifests.Manifest.__subclasses__()}
-
-
-class Alone(AsynchronousRule):
-    """A step rule that takes only local steps and never communicates.
-
-    It wraps the algorithm `method`, whose outer steps the sites take separately, through a bucket.
-    """
-
-    exchanges = 0.0
-
-    def __init__(self, method: Algorithm):
-        self.method = method
-
-    def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
-        """Take a local optimizer step on the worker's model `own`. `time` is ignored."""
-        own.descend(gradient)
-
-
-def through_bucket(method: Algorithm) -> Algorithm:
-    """Wrap `method` as an asynchronous algorithm whose workers exchange only through a bucket."""
-    return Algorithm(Alone(method), Averaging.NOBODY, Never(), name=method.name)
 
 
 class FlatWeights:
@@ -73,7 +48,7 @@ class SiteReplicas(StackedReplicas):
     other arguments are passed to `StackedReplicas`.
     """
 
-    def __init__(self, *args: Any, plan: Plan, over: Bucket, **options: Any):
+    def __init__(self, *args: Any, plan: RoundPlan, over: Bucket, **options: Any):
         super().__init__(*args, **options)
         self._folders: Folders = {}
         self._run = Run(id=NOBODY, same={}, parameters=[])
@@ -89,7 +64,7 @@ class SiteReplicas(StackedReplicas):
             site.assume_equal_pace(len(self.sites) - 1)
             site.beat()
 
-    def _site(self, worker: int, plan: Plan, over: Bucket) -> Site:
+    def _site(self, worker: int, plan: RoundPlan, over: Bucket) -> Site:
         """Create the `Site` of `worker`, whose initial outer model is the worker's model."""
         x = self._local_models[worker].x
         store = self.stores[worker]
@@ -98,14 +73,16 @@ class SiteReplicas(StackedReplicas):
             fragment.state = plan.outer.start(x[fragment.place].cpu())
         has_warned = self._has_warned
 
-        def warn(text: str) -> None:
+        def warn_of_site(text: str) -> None:
             if worker not in has_warned:
                 has_warned.add(worker)
-                log.warning("Worker %d: %s", worker, text)
+                warn("Worker %d: %s", worker, text)
 
         parts = store, self._run, plan, over, FlatWeights(x), fragments, [Head()] * len(fragments)
         clock = SiteClock(lambda: store.now, lambda: store.now)
-        return Site(*parts, id=f"{worker + 1:012x}", label=f"{worker:06}", clock=clock, warn=warn)
+        return Site(
+            *parts, id=f"{worker + 1:012x}", label=f"{worker:06}", clock=clock, warn=warn_of_site
+        )
 
     @property
     def common(self) -> Tensor:

@@ -6,11 +6,10 @@ batch is a tuple of one `Nested`.
 """
 
 import inspect
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -19,10 +18,9 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from decentral.errors import UserError
+from decentral.messages import warn_once
 from decentral.tasks.generators import generator_states, set_generator_states
 from decentral.tasks.nests import is_flat, is_numeric, nodes, pinned, stack, stack_nests
-
-log = logging.getLogger(__name__)
 
 Batch: TypeAlias = tuple[Any, ...]
 Collate: TypeAlias = Callable[[list[Any]], Any]
@@ -152,17 +150,11 @@ def _stack_columns(optional: set[str], samples: list[Any]) -> dict[str, Any]:
         except (UserError, TypeError, RuntimeError):  # other shapes, or missing values
             if key not in optional:
                 raise
-            _warn_of_ragged(key)
+            warn_once(
+                f"Batches lack the column {key!r}, because it cannot be stacked. If the model or"
+                " the loss needs it, give the Task a `collate` function that pads it."
+            )
     return batch
-
-
-@cache
-def _warn_of_ragged(key: str) -> None:
-    log.warning(
-        "Batches lack the column %r, because it cannot be stacked. If the model or the loss needs"
-        " it, give the Task a `collate` function that pads it.",
-        key,
-    )
 
 
 def _as_tensor(part: Any) -> Any:
@@ -243,16 +235,13 @@ def call_with_dict(
     if not any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
         unused = [key for key in inputs if key not in accepted and not is_numeric(inputs[key])]
         for key in unused if len(unused) < len(inputs) else ():
-            _warn_of_unused(key)
+            warn_once(
+                "The model does not get the batch's %r, because it has no such parameter.", key
+            )
             del inputs[key]
         if len(inputs) == 1 and not inputs.keys() & accepted:
             return model(*inputs.values(), **target)
     return model(**inputs, **target)
-
-
-@cache
-def _warn_of_unused(key: str) -> None:
-    log.warning("The model does not get the batch's %r, because it has no such parameter.", key)
 
 
 def for_loss(batch: Any, forward: Callable[..., Any]) -> Any:

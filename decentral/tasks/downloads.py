@@ -1,7 +1,6 @@
 """Downloads the files of known data sets into a cache that all processes of a machine share."""
 
 import hashlib
-import logging
 import os
 import shutil
 import tarfile
@@ -15,8 +14,8 @@ from filelock import FileLock
 
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
+from decentral.messages import say
 
-log = logging.getLogger(__name__)
 TIMEOUT_S = 30  # maximum wait for data from the server
 
 
@@ -90,7 +89,7 @@ def _fetch(url: str, path: Path, md5: str) -> None:
     Raises:
         OSError: if the checksum is wrong. This detects broken connections, which urllib does not.
     """
-    log.warning("downloading %s to %s", url, path.parent)
+    say(f"downloading {url} to {path.parent}")
     partial = Path(f"{path}.partial")
     with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response, open(partial, "wb") as file:
         shutil.copyfileobj(response, file, 2**20)

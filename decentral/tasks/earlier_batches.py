@@ -4,7 +4,6 @@ The user's code gets a batch as a DataLoader would give it. Only if the code fai
 batch are the earlier forms tried.
 """
 
-import logging
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
@@ -12,11 +11,11 @@ from typing import Any, TypeAlias, TypeVar
 import torch
 
 from decentral.errors import first_line
+from decentral.messages import warn
 from decentral.tasks.collation import Collator, ordered_keys
 from decentral.tasks.generators import generator_states, set_generator_states
 from decentral.tasks.nests import is_flat, is_numeric, nodes
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
 Convert: TypeAlias = Callable[[Any], Any]
 
@@ -80,7 +79,7 @@ def _try_forms(
         else:
             if errors:
                 message = "%s fails on its batch (%s), so its batches have %s, as in version 0.5."
-                log.warning(message, subject, first_line(errors[0]), description)
+                warn(message, subject, first_line(errors[0]), description)
             return result
     raise errors[0]
 

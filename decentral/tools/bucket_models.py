@@ -3,7 +3,6 @@
 import json
 import math
 import secrets
-from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -15,6 +14,7 @@ from decentral.algorithms.selection import choose_algorithm
 from decentral.config.choices import choices_of
 from decentral.config.paths import expand_home
 from decentral.errors import RunError, UserError
+from decentral.messages import say, warn
 from decentral.records import run_directory
 from decentral.records.storage import Damaged, StorageError
 from decentral.sites import history, joining
@@ -26,19 +26,17 @@ from decentral.sites.store import BucketStore, RetryingStore
 from decentral.tools.units import written
 from decentral.validation import refuse, site_errors
 
-Notify = Callable[[str], None]
 MODEL_COPIES = 4  # in memory: the outer model, its momentum, a round's mean, and the result
 MAX_NAMES = 12  # of buffers in a warning; the metadata of the file lists all
 
 
-def export(url: str, out: Path, number: int | None = None, notify: Notify = print) -> None:
+def export(url: str, out: Path, number: int | None = None) -> None:
     """Write the sites' shared model to a safetensors file, without changing the bucket.
 
     Args:
         url: The bucket of the run.
         out: The file to write.
         number: The round after which to take the model; by default the latest.
-        notify: Receives the result and warnings.
 
     Raises:
         UserError: If the bucket does not have that model, or if `out` cannot be written.
@@ -59,8 +57,8 @@ def export(url: str, out: Path, number: int | None = None, notify: Notify = prin
     head = heads[0]
     if models.has_guessed:
         names = ", ".join(each.name for each in run.parameters if each.is_matrix)
-        notify(
-            "warning: this bucket of decentral 0.2 does not say which parameters are hidden"
+        warn(
+            "this bucket of decentral 0.2 does not say which parameters are hidden"
             f" matrices, so export assumes {names or 'none'}. To be sure, let a site of this"
             " version join once, and export again"
         )
@@ -72,17 +70,17 @@ def export(url: str, out: Path, number: int | None = None, notify: Notify = prin
         write_model(out, run, flat, metadata)
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror or error}", "--out") from None
-    notify(f"the model of round {head.number}, with {head.steps:,} steps of all sites, is in {out}")
-    notify("load it before torch.compile or DistributedDataParallel, which rename the parameters")
+    say(f"the model of round {head.number}, with {head.steps:,} steps of all sites, is in {out}")
+    say("load it before torch.compile or DistributedDataParallel, which rename the parameters")
     if buffers is None:
-        notify(
+        say(
             "the file has no buffers, such as the statistics of BatchNorm. This bucket does not"
             " record whether the model has any: see the missing_keys of load_state_dict"
         )
     elif buffers:
         more = f" and {len(buffers) - MAX_NAMES} more" if len(buffers) > MAX_NAMES else ""
-        notify(
-            f"warning: the file lacks the buffers {', '.join(buffers[:MAX_NAMES])}{more}, which"
+        warn(
+            f"the file lacks the buffers {', '.join(buffers[:MAX_NAMES])}{more}, which"
             " stay at each site. If training changes them, the model is wrong without them: save"
             " model.state_dict() at a site after its loop"
         )
@@ -99,7 +97,7 @@ def _where_model(directory: str) -> str:
     )
 
 
-def rollback(url: str, number: int, notify: Notify = print) -> None:
+def rollback(url: str, number: int) -> None:
     """Make the run continue from its model after round `number`. Sites may be running.
 
     Raises:
@@ -122,7 +120,7 @@ def rollback(url: str, number: int, notify: Notify = print) -> None:
         ]
     except StorageError as error:
         raise RunError(f"{error}; fix that, and repeat this command") from None
-    notify(
+    say(
         f"round {rounds[0]} takes the run back to round {number}, with {heads[0].steps:,} steps of"
         " all sites. Running sites follow, and discard their training since that round"
     )

@@ -24,7 +24,7 @@ from decentral.records.storage import StorageError
 from decentral.runs import shared_tensors
 from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.model_files import read_state
-from decentral.runs.preflight import prepare
+from decentral.runs.preflight import prepare, with_evaluation
 from decentral.runs.state_files import apply_state
 from decentral.simulator.engine import FILE
 from decentral.tasks.generators import forked_generators
@@ -118,7 +118,7 @@ def connectivity(
     data = data or ("train" if task.test is None else "test")
     if data == "train":
         task = replace(task, test=task.train)
-        experiment = replace(experiment, task=task, evaluation=None)
+        experiment = with_evaluation(replace(experiment, task=task, trial=None))
     if task.test is None:
         raise UserError("the task has no test data; use --data train", "--data")
     scoring = scorings_of(experiment)["eval"]

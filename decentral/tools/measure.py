@@ -7,7 +7,6 @@ both directions at the same time. The result is a graph file for `topology.file`
 import datetime
 import importlib.metadata
 import itertools
-import logging
 import math
 import platform
 import statistics
@@ -25,12 +24,11 @@ from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.experiment import build
+from decentral.messages import say
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.distance import carried, send_buffer
 from decentral.runs.preflight import prepare
 from decentral.topology import Topology
-
-log = logging.getLogger(__name__)
 
 Pair = tuple[int, int]
 Pairs = list[Pair]
@@ -44,9 +42,7 @@ MIN_MESSAGE_BYTES = 2**18  # the large message is doubled until it takes long en
 MAX_MESSAGE_BYTES = 2**26
 
 
-def measure(
-    config: Config, notify: Callable[[str], None] = log.info, seconds: float = 60
-) -> nx.Graph:
+def measure(config: Config, seconds: float = 60) -> nx.Graph:
     """Measure the workers of `config` and their links, in about `seconds` seconds.
 
     Returns:
@@ -69,12 +65,12 @@ def measure(
         key = "ray.processes_per_worker"
         raise UserError(f"must be 1 to measure; got {processes}", key)
     experiment = build(config) if config.ray.gpus_per_worker else prepare(config)
-    engine = RayEngine(experiment, notify)
+    engine = RayEngine(experiment)
     try:
         nodes = [*engine.machines.values()]
         rounds = rounds_of(nodes)
         round_s = min(ROUND_S, seconds / (len(rounds) + 1))
-        notify(f"measuring {math.comb(n, 2)} links, about {round_s * len(rounds):.0f} s")
+        say(f"measuring {math.comb(n, 2)} links, about {round_s * len(rounds):.0f} s")
         began = time.monotonic()
         steps_s = engine.ask(_step_s)
         distances = engine.ask(_distances)
@@ -83,7 +79,7 @@ def measure(
             for worker_links in engine.ask(_links, pairs, round_s):
                 links |= worker_links
         mean_bandwidth = statistics.median(engine.ask(_all_reduce, round_s))
-        notify(f"measured in {time.monotonic() - began:.0f} s")
+        say(f"measured in {time.monotonic() - began:.0f} s")
     finally:
         engine.close()
     fastest = min(steps_s)
@@ -124,13 +120,7 @@ def thin(cluster: nx.Graph, topology: Topology) -> nx.Graph:
     return thinned
 
 
-def measure_command(
-    config: Config,
-    out: Path,
-    notify: Callable[[str], None] = log.info,
-    seconds: float = 60,
-    used: bool = False,
-) -> nx.Graph:
+def measure_command(config: Config, out: Path, seconds: float = 60, used: bool = False) -> nx.Graph:
     """Measure a cluster, write its graph to the GML file `out`, and return the graph.
 
     If `used` is set, the graph has only the links that the config's topology uses.
@@ -145,14 +135,14 @@ def measure_command(
     topology = prepare(config).topology if used else None
     if used and topology is None:
         raise UserError("--used needs a topology; set one, or remove --used", "topology")
-    cluster = measure(config, notify, seconds)
+    cluster = measure(config, seconds)
     if topology is not None:
         cluster = thin(cluster, topology)
     nx.write_gml(cluster, out)
     return cluster
 
 
-def measure_for_plan(config: Path, out: Path | None, notify: Callable[[str], None]) -> None:
+def measure_for_plan(config: Path, out: Path | None) -> None:
     """Measure the cluster for `decentral plan --measure`, and write its graph file to `out`.
 
     `config` is the config file that defines the workers. Raises UserError if `out` is None or
@@ -164,8 +154,8 @@ def measure_for_plan(config: Path, out: Path | None, notify: Callable[[str], Non
         raise UserError(
             f"{out} exists already; choose another name, or remove --measure to use it", "--cluster"
         )
-    measure_command(load(config), out, notify)
-    notify(f"written to {out}")
+    measure_command(load(config), out)
+    say(f"written to {out}")
 
 
 def overrides(cluster: nx.Graph, out: Path) -> list[str]:

@@ -4,6 +4,7 @@ import time
 from collections.abc import Callable, Iterator
 
 from decentral.errors import UserError
+from decentral.messages import say, warn
 from decentral.records.storage import StorageError
 from decentral.sites.manifests import Closed
 from decentral.sites.overview import Overview, mean_loss
@@ -14,16 +15,13 @@ SITES_EVERY = 15  # polls between two reads of the sites' heartbeats
 TABLE_EVERY = 10  # rounds between two tables, unless the state of a site changes
 
 
-def watch_sites(
-    url: str, notify: Callable[[str], None], wait: Callable[[], None] = lambda: time.sleep(POLL_S)
-) -> None:
+def watch_sites(url: str, wait: Callable[[], None] = lambda: time.sleep(POLL_S)) -> None:
     """Show the finished rounds of a run and the status of its sites, until interrupted.
 
     If the model is synchronized in several fragments, only the rounds of the first are shown.
 
     Args:
         url: The bucket of the run.
-        notify: Receives each line of output.
         wait: Called between polls.
 
     Raises:
@@ -38,7 +36,7 @@ def watch_sites(
             overview.update(None if polls % SITES_EVERY == 0 else 1)
             rounds = overview.rounds[0] if overview.rounds else []
             for number, closed in enumerate(rounds[shown:], shown + 1):
-                notify(line(number, closed, previous_sites))
+                say(line(number, closed, previous_sites))
                 previous_sites = (
                     {each.site for each in closed.counted} if closed else previous_sites
                 )
@@ -52,13 +50,13 @@ def watch_sites(
                     last_table_round = shown
                     progress = overview.progress()
                     for text in (*_table(rows), *reported_errors(sites)):
-                        notify(text)
+                        say(text)
                     if progress is not None:
-                        notify(f"the run has {progress}")
+                        say(f"the run has {progress}")
         except StorageError as error:
             if not polls:
                 raise UserError(f"{error}; check the URL and the keys", "DIR") from None
-            notify(f"warning: {error}")
+            warn(str(error))
         polls += 1
         wait()
 

@@ -1,12 +1,11 @@
 """Collects the metrics of a topology that `decentral topology` prints."""
 
-import logging
 import math
-from functools import cache
 from typing import Any
 
 import numpy as np
 
+from decentral.messages import warn_once
 from decentral.topology.core import Topology
 from decentral.topology.theory import (
     Transient,
@@ -19,8 +18,6 @@ from decentral.topology.theory import (
     step_cost_s,
     transient_steps,
 )
-
-log = logging.getLogger(__name__)
 
 GAMMAS = (0.9, 0.99)  # the values of gamma at which effective neighbours are reported
 SCALAR_BITS = 32  # of a float32 parameter
@@ -117,18 +114,11 @@ def describe(
 def warn_of_unknown_columns(topology: Topology) -> None:
     """Warn if the topology's edge-list file has extra columns and none of them is recognised."""
     if columns := topology.graphs[0].graph.get("unknown_columns"):
-        _warn_of_columns(topology.name, ", ".join(columns))
-
-
-@cache
-def _warn_of_columns(name: str, columns: str) -> None:
-    """Warn that the simulated clock ignores the `columns` of the file `name`, once per file."""
-    log.warning(
-        "warning: the simulated clock does not know the columns %s of %s; it takes latencies from"
-        " latency_ms, and bandwidths from bandwidth_gbps",
-        columns,
-        name,
-    )
+        warn_once(
+            f"the simulated clock does not know the columns {', '.join(columns)} of"
+            f" {topology.name}; it takes latencies from latency_ms, and bandwidths from"
+            " bandwidth_gbps"
+        )
 
 
 def _scaled(order: Transient, factor: float) -> dict[str, float | None]:

@@ -3,13 +3,12 @@
 import gzip
 import inspect
 import json
-import logging
 import math
 import os
 import re
 import unicodedata
 from collections.abc import Callable, Collection, Mapping
-from functools import cache, partial
+from functools import partial
 from io import BytesIO
 from pathlib import Path
 from typing import Any
@@ -20,10 +19,9 @@ from networkx.readwrite.graph6 import data_to_n
 from decentral.config.decoding import decode
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
+from decentral.messages import warn_once
 from decentral.topology.link_lists import other_spellings, parse_links, whole_number
 from decentral.topology.own import of_workers
-
-log = logging.getLogger(__name__)
 
 EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers above 0
 NODE_ATTRIBUTES = ("compute_scale",)
@@ -87,7 +85,7 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
         ) from error
     graph = of_workers(graph, [whole_number(name) for name in graph])
     if graph.graph.pop("unnamed_column", False) and not nx.get_edge_attributes(graph, "mixing"):
-        _warn(
+        warn_once(
             f"the third column of {path.name} has no name, so it is not used; begin the file with a"
             " line such as source,target,latency_ms"
         )
@@ -118,14 +116,8 @@ def _with_one_spelling(graph: nx.Graph, file: str, workers: int | None) -> nx.Gr
     pairs = "; ".join(f"{first} and {other}" for other, first in [*spellings.items()][:5])
     are_apart = len(graph) == workers
     taken = f"different workers, because workers is {workers}" if are_apart else "the same worker"
-    _warn(f"in {file}, {pairs} count as {taken}; write each worker's name in one way")
+    warn_once(f"in {file}, {pairs} count as {taken}; write each worker's name in one way")
     return graph if are_apart else nx.relabel_nodes(graph, spellings)
-
-
-@cache
-def _warn(text: str) -> None:
-    """Log each distinct warning once, because a sweep reads the same file in many runs."""
-    log.warning("warning: %s", text)
 
 
 def _text(path: Path) -> str:

@@ -1,6 +1,5 @@
 """Groups parameters into gradient buckets, and reports when a backward pass has finished each."""
 
-import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -11,9 +10,8 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.training.gradients import autograd_nodes, parameters_of
-
-log = logging.getLogger(__name__)
 
 BUCKETS = 8  # for models between BUCKETS * MIN_BUCKET_BYTES and BUCKETS * MAX_BUCKET_BYTES
 MIN_BUCKET_BYTES = 2**18  # limits the overhead per message; this size takes 0.2 ms at 10 Gbit/s
@@ -158,4 +156,4 @@ class GradientBuckets:
 
     def _release_at_end(self, reason: str) -> None:
         self._releases_at_end = True
-        log.warning("Messages leave only after the backward pass, because %s.", reason)
+        warn("Messages leave only after the backward pass, because %s.", reason)

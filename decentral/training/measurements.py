@@ -64,9 +64,9 @@ class Measurements:
         """
         self.is_record = last and segment.record
         self.wants_distances = last and (segment.record or segment.before_average)
-        self.wants_drift = last and segment.drift
-        self.wants_movement = last and segment.watch
-        self.wants_gradient_norm = last and (segment.watch or segment.measure)
+        self.wants_drift = last and segment.measures_drift
+        self.wants_movement = last and segment.informs_schedule
+        self.wants_gradient_norm = last and (segment.informs_schedule or segment.measures_noise)
 
     def add_losses(self, step: int, losses: Tensor, weights: Tensor | None = None) -> None:
         """Add each worker's loss at `step` to its running sum.

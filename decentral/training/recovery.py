@@ -4,7 +4,6 @@ In both cases the worker takes the mean of the other workers. The state of an op
 shapes is copied from one of them instead, because a mean of preconditioners need not be one.
 """
 
-import logging
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
@@ -13,14 +12,13 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
+from decentral.messages import warn
 from decentral.network.checksums import checksum_bits, is_unanimous
 from decentral.network.comm import Comm
 from decentral.network.peer import PeerComm
 from decentral.training.flat_model import local
 from decentral.training.shaped_optimizer import WORKERS, ShapedOptimizer, with_workers
 from decentral.training.synchronous import SynchronousReplica
-
-log = logging.getLogger(__name__)
 
 
 class Repair:
@@ -58,7 +56,7 @@ class Repair:
             place, size = locations[row]
             worker = self._workers[row if replica.x.dim() > 1 else 0] if self._workers else row
             where = f", first in {self._name_at(place)}" if size == replica.x.shape[-1] else ""
-            log.warning(
+            warn(
                 "Worker %d is not finite after step %d%s. Averages exclude it, and it continues"
                 " from the average of the other workers. Check its data, GPU and learning rate.",
                 worker,

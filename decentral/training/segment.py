@@ -70,10 +70,10 @@ class Segment:
     stop: int
     between: Averaging  # with whom to average before the last step
     global_average: bool  # whether everyone averages at the last step
-    record: bool  # measure the consensus distance at the last step
-    watch: bool = False  # measure what an adaptive averaging schedule asks for
-    measure: bool = False  # measure the noise of the gradient
-    drift: bool = False  # measure the drift; only where `record` is set too
+    record: bool  # whether the last step has a record, for which the consensus distance is measured
+    informs_schedule: bool = False  # whether to measure what an adaptive schedule needs
+    measures_noise: bool = False  # of the gradient, for the norm test
+    measures_drift: bool = False  # only where `record` is set too
     batches: Batches | None = None  # set where the number of batches per step changes
     load: float = 1.0  # batches per step, relative to the number in the config
     pace: tuple[float, ...] | None = None  # of each worker: see pace.py

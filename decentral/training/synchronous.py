@@ -120,7 +120,7 @@ class SynchronousReplica(Replica):
                 self._complete_step(segment)
         return passes.measured.report(
             stop=stop,
-            variance=per_worker(passes.gradient.variance if segment.measure else None),
+            variance=per_worker(passes.gradient.variance if segment.measures_noise else None),
             bytes_sent=self.comm.bytes_sent,
             events=self.comm.take_events(),
             lr=lr,
@@ -139,7 +139,7 @@ class SynchronousReplica(Replica):
         self._prepare_step(segment, step)
         passes = self.passes
         is_last = step == segment.stop - 1
-        if segment.measure:
+        if segment.measures_noise:
             passes.gradient.measures = is_last
         passes.has_loss = False
         address = self.x.data_ptr()

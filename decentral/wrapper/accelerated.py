@@ -7,7 +7,6 @@ the parts if all of them exist.
 """
 
 import gc
-import logging
 import sys
 import weakref
 from collections.abc import Callable
@@ -18,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.wrapper.checkpoint import RankState, load_source, never_trained
 from decentral.wrapper.core.model import unwrapped
 from decentral.wrapper.optimizer import AveragingOptimizer
@@ -26,8 +26,6 @@ from decentral.wrapper.replaced import Replaced
 from decentral.wrapper.saving.disks import find_source
 from decentral.wrapper.saving.folder import FOLDER, write_alone
 from decentral.wrapper.saving.state import check_states
-
-log = logging.getLogger(__name__)
 
 
 def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None:
@@ -43,7 +41,7 @@ def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None
         return
     is_prepared = any(hasattr(each, "gradient_state") for each in given)
     if is_prepared and peers.is_new and peers.optimizers.state and dist.get_rank() == 0:
-        log.warning(
+        warn(
             "The optimizer already has a state, but the method starts afresh. If that state is from"
             " accelerator.load_state, call it after wrap, so that each worker resumes from its own."
         )
@@ -111,7 +109,7 @@ class Workers:
                     unwrapped(peers.model.module), peers, others, [*unchanged], unchanged
                 )
             except UserError as error:
-                log.warning("save_state keeps only the first worker, because %s", error)
+                warn("save_state keeps only the first worker, because %s", error)
                 return
             write_part = part.copy(with_common=False)
         groups = peers.replica_groups
@@ -129,7 +127,7 @@ class Workers:
             return
         peers = optimizer.checkpoint_peers()
         if (source := find_source(self._loaded, peers, needs_all=True)) is None:
-            log.warning(
+            warn(
                 "%s does not have all workers, so they resume from the single model that Accelerate"
                 " loaded. To resume exactly, call save_state on every process, after wrap.",
                 self._loaded,

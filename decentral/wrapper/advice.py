@@ -3,10 +3,8 @@
 Each warning is logged once, by the first process of the first worker.
 """
 
-import logging
 import re
 from collections.abc import Mapping
-from functools import cache
 from typing import Any
 
 import numpy as np
@@ -16,14 +14,13 @@ import torch.distributed as dist
 from decentral.algorithms import PRESETS, Algorithm
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.config.choices import Choices
+from decentral.messages import warn_once
 from decentral.network.comm import all_reduce_bytes
 from decentral.sites import Bucket
 from decentral.topology import Topology
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.site.site import SiteStrategy
-
-log = logging.getLogger(__name__)
 
 # Matches the `Rule.sends` text of rules that send whole models.
 WHOLE_MODELS = re.compile(r"(?:(\d+) )?D(?: \+ 1)? to each neighbour")
@@ -126,9 +123,4 @@ def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) ->
 def _warn(replica_groups: ReplicaGroups, text: str) -> None:
     """Log the warning `text` once, on the first process of the first worker only."""
     if replica_groups.number == 0 and dist.get_rank() == replica_groups.local_ranks[0]:
-        _log_once(text)
-
-
-@cache
-def _log_once(text: str) -> None:
-    log.warning("%s.", text)
+        warn_once(f"{text}.")

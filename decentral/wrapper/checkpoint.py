@@ -31,6 +31,7 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.network.agreement import find_disagreement, gather
 from decentral.network.comm import all_finite
 from decentral.records.run_directory import atomic
@@ -302,7 +303,7 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
     metadata = source.metadata
     replica_groups = peers.replica_groups
     if source.lost:
-        log.warning(
+        warn(
             "No machine has all the files that the workers %s saved at %s. They start from the mean"
             " of the others.",
             source.lost,

@@ -5,7 +5,6 @@ After a failed exchange, or when the driver asks for it, all workers hold a rend
 taken then. The user's loop does not notice any of this.
 """
 
-import logging
 import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
@@ -21,6 +20,7 @@ from decentral.elastic.control_channel import ControlChannel
 from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import group_of_one
@@ -39,7 +39,6 @@ from decentral.wrapper.peers.peers import Peers
 from decentral.wrapper.saving.folder import NotWrittenError, WorkersChanged
 from decentral.wrapper.saving.state import add_tensors, check_states, load_extra_state, state_of
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
@@ -176,7 +175,7 @@ class ElasticPeers(Peers):
         """
         result, is_of_all = self._elastic.together(purpose, exchange)
         if not is_of_all:
-            log.warning("Without the others at step %d, the mean is this model alone.", self.steps)
+            warn("Without the others at step %d, the mean is this model alone.", self.steps)
         return result
 
     def shared(self, text: str) -> str:

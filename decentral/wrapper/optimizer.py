@@ -1,6 +1,5 @@
 """The optimizer that `wrap` returns. It presents a `Strategy` to the user's training loop."""
 
-import logging
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
@@ -10,6 +9,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.wrapper.core.ddp import DataParallel
 from decentral.wrapper.core.loaders import Source
 from decentral.wrapper.core.mean import Copy, Mean
@@ -20,8 +20,6 @@ from decentral.wrapper.peers.peers import Peers
 from decentral.wrapper.site import job
 from decentral.wrapper.site.schedule import Scheduler
 from decentral.wrapper.site.site import IN_BUCKET, SiteStrategy
-
-log = logging.getLogger(__name__)
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -327,7 +325,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
                 yield
                 if not self._has_warned_of_changes and mean.has_modified_parameters():
                     self._has_warned_of_changes = True
-                    log.warning(
+                    warn(
                         "Parameters were modified inside averaged(), which discards the changes. To"
                         " keep them, call optimizer.average(), modify the model on all workers, and"
                         " call optimizer.restart()."

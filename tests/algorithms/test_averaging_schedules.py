@@ -93,7 +93,7 @@ def test_a_watched_segment_reports_the_change_by_mixing_and_the_gradient():
     replica = replica_of(PRESETS["gossip_sgd"](), problem, ring())
     replica.run(Segment(0, 4, Averaging.NEIGHBOURS, False, False))
     x = replica.x.numpy().copy()
-    report = replica.run(Segment(4, 5, Averaging.NEIGHBOURS, False, False, watch=True))
+    report = replica.run(Segment(4, 5, Averaging.NEIGHBOURS, False, False, informs_schedule=True))
     half = local_steps(problem, x, 1)
     moved = ((ring().matrix(0) @ half - half) ** 2).sum(1)
     assert report.moved is not None

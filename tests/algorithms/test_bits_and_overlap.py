@@ -18,6 +18,7 @@ from decentral.counter_random import hash64
 from decentral.experiment import build
 from decentral.network.stacked import StackedComm
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.states import copy_to_host
 from decentral.training.measurements import sketch
@@ -65,7 +66,7 @@ def config_of(n=5, name="gossip_pga", config=(), **options):
 
 def steps_of(config):
     """Yield the simulator's replica after each step."""
-    simulator = Simulator(experiment := build(load(config)))
+    simulator = Simulator(experiment := prepare(load(config)))
     for _ in Coordinator(experiment, simulator).run():
         yield simulator.replica
 

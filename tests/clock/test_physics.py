@@ -12,6 +12,7 @@ import decentral
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.runs.simulated_time import clock_of
 from decentral.simulator.engine import Simulator
 from tests.helpers.method_cases import ASYNCHRONOUS, METHODS
@@ -55,7 +56,7 @@ def config_of(case, buffers, **network):
 @cache
 def traced(case, buffers):
     """Return the events and the bytes of a run. A synchronous run has the same on all networks."""
-    experiment, events = build(config_of(case, buffers)), []
+    experiment, events = prepare(config_of(case, buffers)), []
 
     class Tracing(Simulator):
         def run(self, *arguments):

@@ -12,7 +12,7 @@ from decentral.cluster.worker_parts import build_model
 from decentral.cluster.worker_start import Loaded, try_on_worker
 from decentral.config.reading import load
 from decentral.errors import UserError
-from decentral.evaluation.probe import plan_of, try_batch
+from decentral.evaluation.probe import plan_evaluation, try_batch
 from decentral.experiment import build
 from tests.helpers.bucketed_task import assert_same_weights
 from tests.helpers.processes import run_on_ranks
@@ -98,7 +98,7 @@ def trials(rank, fsdp, stores):
     experiment = build(with_processes(fsdp, {"task.stores": stores}), check=False)
     place = SimpleNamespace(processes=2)
     first = try_on_worker(SimpleNamespace(state=Loaded(experiment, []), place=place, device="cpu"))
-    plan = plan_of(build(load(CONFIG)))
+    plan = plan_evaluation(build(load(CONFIG)))
     with pytest.raises(UserError) as second:
         try_batch(experiment, plan, build_model(experiment, experiment.task.model, "cpu", 2))
     assert dist.get_world_size() == 2

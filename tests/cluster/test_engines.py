@@ -15,6 +15,7 @@ from decentral.cluster.engine import RayEngine
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.simulator.fast.recorded_pass import CALLS_BEFORE
 from decentral.tasks.models import build_model
@@ -277,7 +278,7 @@ def test_a_killed_worker_is_named_at_once(cluster):
             "on_worker_failure": "stop",
         },
     )
-    experiment = build(config)
+    experiment = prepare(config)
     engine = RayEngine(experiment, clock=ManualClock())  # so no deadline of the driver passes
     try:
         coordinator = Coordinator(experiment, engine)
@@ -388,7 +389,7 @@ def test_the_simulator_computes_the_same_with_any_number_of_cores(model, side, w
     try:
         for cores in (1, 2, 3, 8):
             torch.set_num_threads(cores)
-            simulator = Simulator(experiment := build(load(config)))
+            simulator = Simulator(experiment := prepare(load(config)))
             list(Coordinator(experiment, simulator).run())
             ends.append(simulator.replica.x)
     finally:

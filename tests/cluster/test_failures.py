@@ -19,10 +19,10 @@ import yaml
 from decentral.cluster import local_head, ray_cluster
 from decentral.config.reading import load
 from decentral.errors import WorkerError
-from decentral.experiment import build
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
+from decentral.runs.preflight import prepare
 from decentral.training.segment import Report
 from tests.helpers.manual_clock import ManualClock
 
@@ -138,7 +138,7 @@ def ahead(quick, seconds=1000.0, **changes):
     config = load(quick | {"workers": 3, "steps": 24, "record": record} | changes)
     engine = Scripted()
     engine.ahead_s = seconds
-    return Coordinator(build(config), engine), engine
+    return Coordinator(prepare(config), engine), engine
 
 
 def test_segments_are_announced_up_to_the_next_evaluation(quick):

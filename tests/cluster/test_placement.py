@@ -24,8 +24,8 @@ from decentral.cluster.placement import (
     traffic,
 )
 from decentral.config.reading import load
-from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from tests.helpers.runs import assert_same_records
 
 
@@ -200,11 +200,10 @@ def scattered(cluster, monkeypatch):
 @pytest.mark.system
 @pytest.mark.parametrize("placement", ["neighbours", "rank"])
 @pytest.mark.nightly_except("neighbours")
-def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, placement):
+def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, placement, said):
     config = load(quick, {"workers": 6, "ray.placement": placement})
-    said: list[str] = []
-    experiment = build(config)
-    engine = RayEngine(experiment, said.append)
+    experiment = prepare(config)
+    engine = RayEngine(experiment)
     try:
         records = [record for record in Coordinator(experiment, engine).run() if record]
         nodes = [*engine.machines.values()]

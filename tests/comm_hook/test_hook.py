@@ -2,7 +2,6 @@
 
 import copy
 import io
-import logging
 import math
 from unittest import mock
 
@@ -20,6 +19,7 @@ from decentral.averaging.encoded import average_in_stages
 from decentral.codecs.chunks import split_into_chunks
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.messages import sent_to
 from decentral.network.stacked import StackedComm
 from decentral.tasks.data import fetch
 from tests.helpers.processes import run_on_ranks
@@ -262,14 +262,14 @@ def test_each_machine_averages_exactly_and_sends_one_copy():
 
 
 def with_launcher(rank, node_ranks):
-    ddp, log = DistributedDataParallel(net()), logging.getLogger("decentral.comm_hook.hook")
+    ddp, said = DistributedDataParallel(net()), []
     with (
         mock.patch.dict("os.environ", GROUP_RANK=node_ranks[rank]),
-        mock.patch.object(log, "handle") as handle,
+        sent_to(said.append),
     ):
         compression = decentral.compress_gradients(ddp)
     ddp(batch(0, rank)).backward()
-    return compression.bytes_sent > 0, [c.args[0].getMessage() for c in handle.call_args_list]
+    return compression.bytes_sent > 0, said
 
 
 def test_machines_are_those_of_the_launcher_and_a_single_one_gets_a_warning():

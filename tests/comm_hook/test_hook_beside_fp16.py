@@ -3,7 +3,6 @@
 import copy
 import gc
 import io
-import logging
 import time
 import weakref
 from datetime import timedelta
@@ -21,6 +20,7 @@ from torch.nn.utils import prune
 
 import decentral
 from decentral.comm_hook.exchanges import LocalExchanges
+from decentral.messages import sent_to
 from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
@@ -169,13 +169,11 @@ def warnings_of(rank):
     def warned(script, mask=1):
         model = ddp()
         model.module[0].weight.data *= mask
-        with mock.patch.object(
-            logging.getLogger("decentral.comm_hook.script_checks"), "warning"
-        ) as w:
+        with sent_to((said := []).append):
             ours(model)
             for _ in range(3):
                 script(model)
-        return [call.args[0] for call in w.call_args_list]
+        return said
 
     def accumulate(model):
         with model.no_sync():

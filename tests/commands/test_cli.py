@@ -34,6 +34,7 @@ from decentral.tools.plan.options import PlanOptions
 from decentral.tools.report import write
 from tests.helpers.command_line import ROOT, call
 from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import command
 
 COMMANDS = [*get_command(app).commands]  # pyright: ignore
 
@@ -413,10 +414,11 @@ def test_topology_says_what_each_method_costs_and_how_long_its_transient_stage_i
     assert shown == [f"{cost:.3g}", *expected]
 
 
-def test_topology_warns_of_columns_that_it_does_not_know(capsys, place, caplog):
+def test_topology_warns_of_columns_that_it_does_not_know(capsys, place):
     (place / "pings.csv").write_text("source,target,Ping (ms)\na,b,120\nb,c,3\n")
-    assert "25,557,032 numbers" in call(capsys, "topology", "pings.csv")
-    assert "does not know the columns ping_ms of pings.csv" in caplog.text
+    _, said = command("topology", "pings.csv")
+    assert "25,557,032 numbers" in said
+    assert "warning: the simulated clock does not know the columns ping_ms of pings.csv" in said
 
 
 def test_topology_says_what_the_theory_does_not_hold_for(capsys, place):

@@ -20,6 +20,7 @@ from decentral.evaluation.diagnostics import gradient_norms, hutchinson, top_eig
 from decentral.evaluation.objective import MAX_PASS_SAMPLES, Objective, fixed_sample, split
 from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.tasks import Task
 from decentral.training.flat_model import FlatModel
@@ -266,7 +267,7 @@ def test_drift_is_the_distance_from_the_last_global_average(quick, algorithm):
     period = {"schedule": {"name": "every", "period": 4}} if algorithm == "ad_psgd" else {}
     period = {"period": 4} if algorithm == "local_sgd" else period
     quick |= {"algorithm": {"name": algorithm, **period}, "record": {"every": 1}, "steps": 7}
-    experiment = build(load(quick, {"diagnostics": {"every": 1, "drift": True}}))
+    experiment = prepare(load(quick, {"diagnostics": {"every": 1, "drift": True}}))
     engine = Simulator(experiment)
     x = engine.replica.x
     start, models, rows = x[0].clone(), [], []
@@ -298,7 +299,7 @@ def test_a_new_workers_drift_starts_where_the_others_does(quick):
         {"kind": "kill", "worker": 2, "step": 10},
         {"kind": "join", "worker": 2, "step": 18},
     ]
-    experiment = build(
+    experiment = prepare(
         load(
             quick,
             {

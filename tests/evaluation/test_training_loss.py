@@ -77,7 +77,7 @@ def test_step_0_is_in_the_curves_and_in_no_row(tmp_path):
     assert [json.loads(line)["step"] for line in lines] == [1, 2, 3, 4, 5, 6]
     assert result.metrics.loss.equals(decentral.run(CONFIG).metrics.loss)
     decentral.resume(tmp_path, steps=9)
-    (group,) = groups.group([runs.read(tmp_path)], print)
+    (group,) = groups.group([runs.read(tmp_path)])
     task = quadratic(3, 0, curvature_spread=0.5)
     for column in ("eval_loss", "train_loss_of_mean", "loss", "eval_loss_best"):
         curve = curves.curve(0, group, column)

@@ -12,7 +12,6 @@ from torch.nn.utils.rnn import pad_sequence
 
 import decentral
 from decentral.config.reading import load
-from decentral.evaluation.probe import plan_of
 from decentral.runs.preflight import prepare
 from tests.helpers.layered import as_format
 from tests.helpers.runs import Diary, rows_of, same_model, saved, summary_of
@@ -93,7 +92,7 @@ class WronglyMerged(Counted):
 
 def test_a_metric_is_merged_only_if_that_gives_the_result_of_one_object():
     task = task_of(metrics={"right": Summed(), "wrong": WronglyMerged(), "plain": Counted()})
-    assert plan_of(prepare(load(config_of(task)))).unmergeable == ("wrong", "plain")
+    assert prepare(load(config_of(task))).evaluation.unmergeable == ("wrong", "plain")
 
 
 def test_workers_merge_their_parts_of_a_metric(cluster):
@@ -137,7 +136,7 @@ def test_the_logits_of_a_language_model_are_not_gathered():
         "peak": lambda output, target: output["logits"].max(),
     }
     config = config_of(decentral.Task(LanguageModel(2, 20_000), None, data, data, metrics=metrics))
-    plan = plan_of(prepare(load(config)))
+    plan = prepare(load(config)).evaluation
     assert (plan.kept, plan.gathered) == ((True, False), ("perplexity",))
     summary = decentral.run(config, steps=1).summary
     final, warning = summary["final"], summary["warnings"][0]
@@ -295,7 +294,7 @@ def wide(inputs, outputs):
 
 @pytest.mark.parametrize(("kind", "size"), [(nn.Linear, 2**16), (wide, 64), (Full, 4)])
 def test_the_default_batch_follows_the_memory_of_a_sample(kind, size):
-    assert plan_of(prepare(load(config_of(task_of(kind), record={})))).batch_size == size
+    assert prepare(load(config_of(task_of(kind), record={}))).evaluation.batch_size == size
 
 
 def test_a_batch_that_does_not_fit_is_refused_before_the_first_step():
@@ -312,7 +311,7 @@ def test_a_large_model_has_fewer_extras_unless_an_earlier_release_began_the_run(
     monkeypatch.setattr("decentral.experiment.MIN_LARGE_PARAMETERS", 100)
     experiment = prepare(load(quick))
     assert len(experiment.train_samples) == experiment.worker_test_size == 100
-    assert plan_of(experiment).batch_size == quick["task"]["batch_size"]
+    assert experiment.evaluation.batch_size == quick["task"]["batch_size"]
     final = decentral.resume(tmp_path).summary["final"]
     for column in ("train_loss_of_mean", "eval_accuracy_workers"):
         assert final[column] == pytest.approx(expected[column])

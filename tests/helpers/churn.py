@@ -24,8 +24,9 @@ import torch
 from torch import Tensor
 
 from decentral.config.reading import load
-from decentral.experiment import Experiment, build
+from decentral.experiment import Experiment
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.simulator.worker_modules import WorkerModules
 from decentral.training.synchronous import SynchronousReplica
@@ -60,7 +61,7 @@ def measure(topology: str, churn: str | None, lost: str | None, steps: int) -> d
     if lost is not None:
         script.append({"kind": "lose", "probability": LOST, "of": lost})
     config = CONFIG | {"steps": steps, "topology": TOPOLOGIES[topology], "faults": script}
-    experiment = build(load(config))
+    experiment = prepare(load(config))
     engine = WatchedSimulator(experiment, steps)
     for _ in Coordinator(experiment, engine).run():
         pass
@@ -107,7 +108,7 @@ class WatchedSimulator(Simulator):
     def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica:
         replica = super()._replicas(modules)
         assert isinstance(replica, SynchronousReplica)
-        topology = self._experiment.topology_of(self.members)
+        topology = self.experiment.topology_of(self.members)
         assert topology is not None
         links = topology.matrices[0].tocoo()  # a self weight counts for nothing: x_i - x_i
         receiver, sender = torch.from_numpy(links.row), torch.from_numpy(links.col)

@@ -15,6 +15,8 @@ from decentral.elastic.rendezvous import RendezvousClient
 from decentral.elastic.rendezvous_server import Participant, RendezvousServer
 from decentral.experiment import build
 from decentral.network.tcp.sockets import open_store
+from decentral.runs.engine import Engine
+from decentral.runs.preflight import with_evaluation
 from decentral.training.segment import joined
 
 LOCAL = "127.0.0.1"
@@ -64,7 +66,9 @@ def rendezvous(port, worker, address=LOCAL):
 
 def joined_worker(config, port, number, device="cpu", address=LOCAL):
     """A worker that has met the others."""
-    made = ClusterWorker(build(load(config)), number, rendezvous(port, number, address), device)
+    made = ClusterWorker(
+        with_evaluation(build(load(config))), number, rendezvous(port, number, address), device
+    )
     try:
         made.rendezvous()
     except BaseException:
@@ -87,11 +91,12 @@ def alone(config, number=0):
 class OneProcess:
     """The engine of a process that is one worker. Each process runs its own coordinator."""
 
-    ahead_s, absent, sites, failures, machines = 0.0, {}, None, (), {}
+    ahead_s, absent, failures, machines = 0.0, {}, (), {}
+    event_queue = Engine.event_queue
 
     def __init__(self, worker, workers):
         self._worker, self.members = worker, tuple(range(workers))
-        self._shared = SharedEvaluation(worker._experiment, self._call, lambda: self.members, print)
+        self._shared = SharedEvaluation(worker._experiment, self._call, lambda: self.members)
         self.evaluate, self.average_model = self._shared.evaluate, self._shared.average_model
         self.evaluate_workers = self._shared.evaluate_workers
 

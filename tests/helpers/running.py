@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from decentral.cluster.engine import RayEngine, on_worker
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.messages import sent_to
 from decentral.network.wall_clock import REAL_TIME
 from decentral.runs.coordinator import Coordinator
 
@@ -14,11 +15,11 @@ from decentral.runs.coordinator import Coordinator
 class Running:
     """A run on Ray, and its messages."""
 
-    def __init__(self, config, clock):
-        self.lines = []
-        self.experiment = build(load(config))
-        self.engine = RayEngine(self.experiment, self.lines.append, clock)
-        self.coordinator = Coordinator(self.experiment, self.engine, self.lines.append)
+    def __init__(self, config, clock, lines):
+        self.lines = lines
+        self.engine = RayEngine(build(load(config)), clock)
+        self.experiment = self.engine.experiment
+        self.coordinator = Coordinator(self.experiment, self.engine)
         self._segments = self.coordinator.run()
         self.records = []
 
@@ -63,8 +64,9 @@ class Running:
 def running(config, clock=REAL_TIME, **changes):
     # Segment by segment, so that the workers hear of what a test does between two before the next.
     options = {"ahead_s": 0} | changes.pop("ray", {})
-    run = Running(config | {"engine": "ray", "ray": options} | changes, clock)
-    try:
-        yield run
-    finally:
-        run.engine.close()
+    with sent_to((lines := []).append):
+        run = Running(config | {"engine": "ray", "ray": options} | changes, clock, lines)
+        try:
+            yield run
+        finally:
+            run.engine.close()

@@ -21,6 +21,7 @@ from decentral.elastic.control_channel import ControlChannel
 from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import PeerError
+from decentral.messages import sent_to
 from decentral.network.peer import Left
 from decentral.network.timeout import FixedTimeout
 from tests.helpers.manual_clock import LockstepClock
@@ -57,9 +58,7 @@ class Cluster:
         self._has_begun, self.starts, self.silent = False, [], []
         self.nodes, self.free_nodes = defaultdict(str), []
         needs = Needs(workers, [1] * workers, cpus=4, gpus=0, **needs)
-        self.group = WorkerGroup(
-            needs, room, self._begin, self.said.append, clock=self.clock, processes=self
-        )
+        self.group = WorkerGroup(needs, room, self._begin, clock=self.clock, processes=self)
         for worker in range(workers):
             self.group.start(worker)
 
@@ -296,7 +295,8 @@ def scripted(*faults, workers=3, timeout_s=NEVER_S, room=None, **needs):
     """A `Cluster`. At the end, all its faults must have happened."""
     cluster = Cluster(workers, faults, timeout_s, room or workers, **needs)
     try:
-        yield cluster
+        with sent_to(cluster.said.append):
+            yield cluster
     finally:
         # The server would wait in real time for threads that only the manual clock wakes.
         with mock.patch("decentral.elastic.rendezvous_server.LEAVING_S", 0):

@@ -22,7 +22,7 @@ from decentral.sites.files import RUN, FragmentFiles, create
 from decentral.sites.fragment import Fragment
 from decentral.sites.heartbeats import SiteClock
 from decentral.sites.manifests import Run
-from decentral.sites.plan import Plan
+from decentral.sites.plan import RoundPlan
 from decentral.sites.simulated_store import SimulatedStore
 from decentral.sites.site import Site
 from decentral.sites.stacked import FlatWeights
@@ -176,7 +176,7 @@ class World:
     def __init__(self, over=None, period=3, places=(0, SIZE), outer="plain", seed=0, **options):
         self.over, self.outer, self.draws = over or Bucket(""), outer, random.Random(seed)
         slices = [slice(start, stop) for start, stop in pairwise(places)]
-        self.plan = Plan(OPTIMIZERS[outer], period, slices)
+        self.plan = RoundPlan(OPTIMIZERS[outer], period, slices)
         self.run = Run(id="f" * 12, same={}, parameters=[], **options)
         self.folders, self.now, self.processes = {}, 0.0, []
         self.models, self.gradients = {}, {}

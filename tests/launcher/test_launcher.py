@@ -166,7 +166,7 @@ def test_a_short_launched_run_of_diloco_warns_of_the_default_momentum(launch, tm
 
 
 def warnings_of(loop, worker):
-    with mock.patch("decentral.wrapper.advice._log_once") as warn:
+    with mock.patch("decentral.wrapper.advice.warn_once") as warn:
         loop(worker)
     return [call.args[0] for call in warn.call_args_list]
 

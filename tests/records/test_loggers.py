@@ -187,7 +187,7 @@ def test_a_failing_logger_is_reported_once_and_the_run_continues(own, quick, tmp
     assert (len(steady.records), steady.status) == (8, "done")
     assert [line for line in told.said if "fails" in line] == [
         "fails: here",
-        "fails failed, and the run continues without it: OSError: the server is gone",
+        "warning: fails failed, and the run continues without it: OSError: the server is gone",
     ]
 
 
@@ -200,9 +200,9 @@ def test_a_logger_that_cannot_start_ends_the_run_and_closes_the_others(own, quic
     assert rows_of(tmp_path / "out") == []
 
 
-def test_a_run_does_not_wait_for_a_logger_that_hangs(monkeypatch):
+def test_a_run_does_not_wait_for_a_logger_that_hangs(monkeypatch, said):
     monkeypatch.setattr("decentral.records.loggers.CLOSE_S", 0.05)
-    free, lines = threading.Event(), []
+    free = threading.Event()
 
     class Hangs(Steady):
         def log(self, record):
@@ -210,14 +210,14 @@ def test_a_run_does_not_wait_for_a_logger_that_hangs(monkeypatch):
             super().log(record)
 
     logger = Hangs(None, None)
-    loggers = Loggers({"slow": logger}, lines.append)
+    loggers = Loggers({"slow": logger})
     loggers.start(0)
     (thread,) = loggers._threads
     for step in range(1000):
         loggers.log({"step": step})
     assert logger.records == []  # and this line was reached
     loggers.close("done")
-    assert lines[1:] == ["slow has not ended after 0.05 s; its last records may be missing"]
+    assert said[1:] == ["warning: slow has not ended after 0.05 s; its last records may be missing"]
     free.set()
     thread.join(10)
     assert (len(logger.records), logger.status) == (1000, "done")

@@ -301,7 +301,7 @@ def test_a_nan_label_is_reported_with_worker_and_step(spoilt, tmp_path, algorith
     spoilt["checkpoint"] = {"every": 10, "keep": 1}
     diary = Diary()
     result = decentral.run(spoilt, out=tmp_path / "run", watcher=diary)
-    warnings = [line for line in diary.said if "warning" in line]
+    warnings = [line for line in diary.said if "warning" in line and "Averages exclude" not in line]
     # After the next average of all, the worker has the model of the others. ad_psgd has none.
     is_broken = algorithm == "ad_psgd"
     assert warnings == [
@@ -426,7 +426,7 @@ def test_a_warning_names_a_file_system_without_locks(tmp_path, monkeypatch, capl
     monkeypatch.setattr(fcntl, "flock", none)
     with records.locked(tmp_path / "run"):
         pass
-    assert f"the file system of {tmp_path / 'run'} has no locks" in caplog.text
+    assert f"{tmp_path / 'run'} is on a file system without locks" in caplog.text
     assert not (tmp_path / "run").exists()
 
 
@@ -642,7 +642,7 @@ def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
     assert_same_run(whole, decentral.resume(crashed, watcher=diary))
     said = [line for line in diary.said if "waiting" not in line]  # steps are shorter than writes
     assert len(said) == 1
-    assert said[0].startswith(f"checkpoint step-00000010 is damaged: {name} {told}")
+    assert said[0].startswith(f"warning: checkpoint step-00000010 is damaged: {name} {told}")
     assert said[0].endswith("; taking step-00000005")
     assert saved(crashed) == ["step-00000015", "step-00000020"]  # newer ones drop the damaged
     for checkpoint in (crashed / "checkpoints").iterdir():
@@ -676,7 +676,7 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     decentral.run(small, out=tmp_path)
     state = torch.load(tmp_path / "checkpoints/step-00000020/workers.pt", weights_only=True)
     coordinator = "averaged away batches before_average bytes_sent clock config drawn format"
-    coordinator += " last_round links members monitors pace queue"
+    coordinator += " links members monitors pace queue"
     rest = "recorded rounds schedule seconds sends_early serial_exchanges step unwritten version"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))

@@ -8,8 +8,8 @@ import pytest
 import torch
 
 import decentral
-from decentral.experiment import build
 from decentral.runs.planner import NormTest
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.training.segment import Batches
 from tests.helpers.runs import Diary
@@ -134,7 +134,7 @@ def test_no_batch_is_drawn_twice(quick, monkeypatch):
     """The sampler's batches follow each other, however many a step takes."""
     drawn = []
     config = decentral.config.reading.load(quick, GROWING)
-    experiment = build(config)
+    experiment = prepare(config)
     sampler = type(experiment.sampler([0]))
     indices = sampler.indices
     engine = Simulator(experiment)

@@ -13,10 +13,10 @@ from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.schedules import Every
 from decentral.config.reading import load
 from decentral.evaluation.own_models import columns
-from decentral.experiment import build
 from decentral.network.stacked import StackedComm
 from decentral.records.run_directory import BEFORE_AVERAGE, CONSENSUS, read_workers
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.training.rule import StepRule
 from tests.helpers.layered import as_format
@@ -102,7 +102,7 @@ def config_of(name, **changes):
 
 def records_of(config) -> dict[Any, Any]:
     """The records and the workers' metrics, by step."""
-    experiment = build(config)
+    experiment = prepare(config)
     coordinator = Coordinator(experiment, Simulator(experiment))
     records = filter(None, coordinator.run())
     return {record["step"]: (record, coordinator.worker_metrics) for record in records}
@@ -116,7 +116,7 @@ def regression(workers, seed):
 def test_local_sgd_has_the_values_of_a_loop_by_hand():
     task = {"name": regression, "sampling": "full"}
     config = load(BASE, {"task": task, "algorithm": LOCAL | {"period": 5}, "lr_schedule": None})
-    experiment = build(config)
+    experiment = prepare(config)
     data, model = experiment.task.train, experiment.task.model
     a, b = (tensor.double().numpy() for tensor in data[:])  # pyright: ignore
     x = np.tile(next(model.parameters()).detach().double().numpy(), (4, 1))
@@ -172,7 +172,7 @@ def test_the_measurement_needs_no_exchange(name, monkeypatch):
 
 
 def test_only_the_averages_that_records_show_are_measured(monkeypatch):
-    experiment = build(config_of("local_sgd", record={"every": 10, "evaluate_every": 20}))
+    experiment = prepare(config_of("local_sgd", record={"every": 10, "evaluate_every": 20}))
     simulator, segments, evaluated = Simulator(experiment), [], []
     run, evaluate = simulator.run, simulator.evaluate_workers
     monkeypatch.setattr(simulator, "run", lambda each, _: segments.append(each) or run(each))

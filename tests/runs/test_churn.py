@@ -8,8 +8,8 @@ import pytest
 import torch
 
 from decentral.config.reading import load
-from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from tests.helpers import churn
 
 STEPS = 1_000
@@ -45,8 +45,8 @@ def test_the_check_sees_a_mean_that_moves():
     """Losing single messages moves the mean, by far more than round-off."""
     script = [{"kind": "lose", "probability": 0.05, "of": "messages"}]
     config = churn.CONFIG | {"steps": 50, "topology": {"name": "ring"}, "faults": script}
-    engine = churn.WatchedSimulator(build(load(config)), 50)
-    list(Coordinator(engine._experiment, engine).run())
+    engine = churn.WatchedSimulator(prepare(load(config)), 50)
+    list(Coordinator(engine.experiment, engine).run())
     assert engine.mixing_error > 1e-6
 
 
@@ -62,10 +62,10 @@ def test_without_learning_the_live_workers_reach_consensus():
         "faults": script,
         "on_worker_failure": "shrink",
     }
-    engine = churn.WatchedSimulator(build(load(config)), 400)
+    engine = churn.WatchedSimulator(prepare(load(config)), 400)
     start = torch.randn(16, 10, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
     engine.replica.x.copy_(start)
-    list(Coordinator(engine._experiment, engine).run())
+    list(Coordinator(engine.experiment, engine).run())
     assert engine.members == tuple(range(6, 16))
     assert engine.change_error < ROUND_OFF
     assert engine.mixing_error < ROUND_OFF

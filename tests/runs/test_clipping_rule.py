@@ -85,7 +85,7 @@ def test_a_report_separates_old_and_new_runs_only_if_the_rule_matters(tmp_path, 
     decentral.run(CLIPS | changes, out=tmp_path / "old", **{KEY: True})
     remove_key(tmp_path)
     decentral.run(CLIPS | changes, out=tmp_path / "new", seed=1)
-    found = group(read_all([tmp_path], print), print)
+    found = group(read_all([tmp_path]))
     assert len(found) == groups
     assert all(("clip_before_average" in each.label) == (groups == 2) for each in found)
 
@@ -103,7 +103,7 @@ def test_a_stored_sweep_keeps_its_runs_and_gives_added_runs_the_same_rule(tmp_pa
     before = (stored / "summary.json").read_bytes()
     decentral.compare(sweep, out=tmp_path, **{"compare.seeds": 2})
     assert (stored / "summary.json").read_bytes() == before
-    [found] = group(read_all([tmp_path], print), print)
+    [found] = group(read_all([tmp_path]))
     assert [run.config.gradient.clip_before_average for run in found.runs] == [True, True]
     shutil.rmtree(stored)
     assert read_sweep(sweep, out=tmp_path).points[0].name == stored.name

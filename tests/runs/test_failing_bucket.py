@@ -2,7 +2,6 @@
 
 import io
 import json
-import logging
 import random
 import socket
 from types import SimpleNamespace
@@ -167,12 +166,11 @@ def test_each_request_may_fail(tmp_path, phase, failures):
         assert again.metrics.loss.equals(whole.metrics.loss), request
 
 
-def test_a_stop_outlasts_an_outage_and_reports_it(tmp_path, pauses, caplog):
+def test_a_stop_outlasts_an_outage_and_reports_it(tmp_path, pauses):
     refuse("put", "3/workers.pt", times=len(LONG_PAUSES_S))
-    with caplog.at_level(logging.WARNING):
-        command(tmp_path, stop=3)
+    result, _ = command(tmp_path, stop=3)
     assert (complete(), pauses) == ([3], [*LONG_PAUSES_S])
-    assert "workers.pt: try later; trying again for up to 115 s" in caplog.text
+    assert "workers.pt: try later; trying again for up to 115 s" in result.summary["warnings"][0]
 
 
 def test_a_lasting_outage_delays_only_the_first_checkpoint_for_long(tmp_path, pauses):

@@ -54,7 +54,7 @@ def test_a_simulated_run_divides_its_samples_by_simulated_time(small, changes, p
 def test_a_report_has_their_charts_but_no_results_of_them(small, tmp_path):
     decentral.run(small, out=tmp_path / "a")
     decentral.run(small, out=tmp_path / "b", algorithm={"name": "zo_sgd"}, topology=None)
-    groups = group(read_all([tmp_path], print), print)
+    groups = group(read_all([tmp_path]))
     charts = {chart.column: chart for chart in curves.charts(groups)}
     assert [curve.group for curve in charts["gradient_norm"].curves] == [0]
     assert all(map(math.isfinite, charts["sim_samples_per_s"].curves[1].mean))

@@ -150,7 +150,7 @@ def test_a_second_run_is_refused_and_a_restarted_one_takes_over(spot, tmp_path):
 
 
 def test_a_process_that_has_been_taken_over_leaves_the_new_lease(tmp_path):
-    old, new = (Lease(Storage(str(tmp_path)), "run", print) for _ in range(2))
+    old, new = (Lease(Storage(str(tmp_path)), "run") for _ in range(2))
     for lease in old, new:
         lease.acquire(resumes=False, auto_resume=True)
     old.release()

@@ -14,8 +14,10 @@ import decentral
 from decentral import Task
 from decentral.config.reading import load, parse_overrides
 from decentral.experiment import build
+from decentral.messages import sent_to
 from decentral.runs import waiting_advice
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import with_evaluation
 from decentral.simulator.engine import Simulator
 
 pytestmark = pytest.mark.slow
@@ -51,10 +53,11 @@ def messages(share=lambda step: 0.3, nodes="abcd", keys=None):
             wait_s = sum(np.broadcast_to(share(step), 4) for step in steps)
             return replace(super().run(segment), wait_s=wait_s, busy_s=len(steps) - wait_s)
 
-    experiment, said = build(load(CONFIG, keys)), {}
+    experiment, said = with_evaluation(build(load(CONFIG, keys))), {}
     with closing(Timed(experiment)) as engine:
-        coordinator = Coordinator(experiment, engine, lambda m: said.update({coordinator.step: m}))
-        list(coordinator.run())
+        coordinator = Coordinator(experiment, engine)
+        with sent_to(lambda line: said.update({coordinator.step: line})):
+            list(coordinator.run())
     return said
 
 

@@ -13,7 +13,7 @@ from decentral.sites import closing, fragment
 from decentral.sites.files import FragmentFiles
 from decentral.sites.fragment import Fragment, weights_of
 from decentral.sites.manifests import Contribution, Head
-from decentral.sites.plan import Plan
+from decentral.sites.plan import RoundPlan
 from decentral.sites.simulated_store import SimulatedStore
 from decentral.sites.stacked import FlatWeights
 from decentral.sites.standing import _have_same_data
@@ -28,7 +28,7 @@ def numbers(*values):
 
 def fragment_of(phi, outer=None, piece=100, **options):
     place = slice(0, len(phi))
-    plan = Plan(outer or diloco(lr=1.0, momentum=0.0), 10, [place], **options)
+    plan = RoundPlan(outer or diloco(lr=1.0, momentum=0.0), 10, [place], **options)
     made = Fragment(plan, place, phi.dtype, piece)
     made.state = plan.outer.start(phi)
     return made

@@ -21,6 +21,7 @@ from torch.utils.data import DataLoader
 
 import decentral
 from decentral import Bucket, RunError, UserError
+from decentral.messages import sent_to
 from decentral.sites.overview import Overview
 from decentral.tools.watch_sites import watch_sites
 from decentral.wrapper.site.start import ensure_process_group
@@ -333,8 +334,8 @@ def test_watch_and_report_show_each_site_and_who_does_not_count(tmp_path, capsys
     def wait():
         raise KeyboardInterrupt
 
-    with pytest.raises(KeyboardInterrupt):
-        watch_sites("run", said.append, wait)
+    with pytest.raises(KeyboardInterrupt), sent_to(said.append):
+        watch_sites("run", wait)
     assert (
         said[2] == "round 3: 0 sites, 0 steps, loss nan; without home; left out as too large: wild"
     )
@@ -426,9 +427,9 @@ def test_the_trainer_takes_data_schedule_and_end_from_the_run(tmp_path, total, c
 
 def in_a_run_of_20_steps(rank, folder, *arguments):
     """Returns the learning rates, and the warnings of the callback."""
-    with mock.patch("decentral.hf.log") as log:
+    with mock.patch("decentral.hf.warn") as warn:
         _, rates, _ = in_a_trainer(rank, folder, *arguments, total_steps=20)
-    return rates, " ".join(each.args[0] % each.args[1:] for each in log.warning.call_args_list)
+    return rates, " ".join(each.args[0] % each.args[1:] for each in warn.call_args_list)
 
 
 @pytest.mark.system

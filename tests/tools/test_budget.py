@@ -321,7 +321,7 @@ def test_a_moved_file_keeps_its_runs_and_a_changed_one_does_not(tmp_path, runner
     assert compare(tmp_path / "a") == 3
     moved = (tmp_path / "a").rename(tmp_path / "b")
     assert compare(moved) == 0
-    stored = runs.read_all([tmp_path / "out"], pytest.fail)
+    stored = runs.read_all([tmp_path / "out"])
     assert sorted(run.config.lr_schedule.options["T_max"] for run in stored) == [5, 20, 40]
     assert {run.config.task.options["file"] for run in stored} == {str(moved / "t.csv")}
     (moved / "t.csv").write_text(rows + "3,1\n")
@@ -402,7 +402,7 @@ class TestReport:
         from decentral.tools.report import figure_files
 
         rows = race.best[race.best.method == "One-machine"]
-        made = groups.group(runs.read_all(list(rows.directory), print), print)
+        made = groups.group(runs.read_all(list(rows.directory)))
         charts = {chart.column: chart for chart in curves.charts(made)}
         (curve,) = charts["eval_accuracy"].curves
         assert curve.floor == curve.low[curve.x["step"] >= 20].min() > curve.mean[0]

@@ -285,7 +285,7 @@ def test_a_machine_that_was_ended_is_no_problem(cluster, monkeypatch):
         for name, reason in reasons.items()
     ]
     monkeypatch.setattr(ray, "nodes", lambda: [*nodes(), *gone])
-    silent = probes.diagnose(RayConfig(), lambda line: None).silent
+    silent = probes.diagnose(RayConfig()).silent
     assert set(silent) == {"UNSPECIFIED", "UNEXPECTED_TERMINATION"}
 
 

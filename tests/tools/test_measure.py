@@ -105,7 +105,7 @@ def figures(nodes, monkeypatch, quick, links, distant=()):
     class Engine:
         machines = property(lambda _: dict(enumerate(nodes)))
 
-        def __init__(self, experiment, say):
+        def __init__(self, experiment):
             self.closed = False
 
         def ask(self, function, *arguments):
@@ -181,13 +181,12 @@ def test_what_cannot_be_measured_is_refused_at_once(
 
 
 @pytest.mark.nightly
-def test_this_machine_measured_is_a_file_that_a_run_reads(alone, quick, tmp_path):
+def test_this_machine_measured_is_a_file_that_a_run_reads(alone, quick, tmp_path, said):
     out = tmp_path / "cluster.gml"
     config = load(quick, {"workers": 3})
-    lines: list[str] = []
-    measure_command(config, out, lines.append, seconds=3)
+    measure_command(config, out, seconds=3)
     assert not ray.is_initialized()  # its cluster is gone
-    assert lines[0].startswith("3 workers on 1 node")
+    assert said[0].startswith("3 workers on 1 node")
     cluster = topologies.read(out)
     assert sorted(cluster.edges()) == [(0, 1), (0, 2), (1, 2)]
     for _, _, link in cluster.edges(data=True):

@@ -359,7 +359,7 @@ def test_halving_keeps_the_best_and_spends_little():
     """Arm i closes a gap of 1 at 1 / (40 + 10 i) a second: arm 0 is there at 40."""
     curves = {i: lambda t, i=i: 1 - t / (40 + 10 * i) for i in range(32)}
     advance, costs = racing(curves)
-    latest = race(list(curves), advance, 2.0, lambda line: None)
+    latest = race(list(curves), advance, 2.0)
     there = {arm: p.reached_s for arm, p in latest.items() if p.reached_s is not None}
     assert min(there.values()) == there[0] == 40
     assert sum(costs.values()) < sum(40 + 10 * i for i in range(32)) / 10
@@ -380,7 +380,7 @@ def test_an_arm_too_slow_to_be_looked_at_is_not_dropped():
         done = ArmProgress(0.0, 50.0, True, 1) if late(budget_s) is not None else before
         return [done if arm == "late" else next(others) for arm in arms]
 
-    latest = race([*curves, "late"], with_late, 2.0, lambda line: None)
+    latest = race([*curves, "late"], with_late, 2.0)
     assert latest["late"].reached_s == 50
 
 
@@ -389,7 +389,7 @@ def test_those_that_were_dropped_go_on_if_no_other_gets_there():
     curves = {i: lambda t: max(0.2, 1 - t / 5) for i in range(8)}
     curves[8] = lambda t: 1 - (t / 60) ** 3
     advance, _ = racing(curves, max_time=100)
-    latest = race(list(curves), advance, 2.0, lambda line: None)
+    latest = race(list(curves), advance, 2.0)
     assert latest[8].reached_s == 60
     assert all(latest[i].reached_s is None for i in range(8))
 

@@ -32,7 +32,7 @@ def fake(quick, tmp_path):
 
 def grouped(tmp_path):
     found = [runs.read(path) for path in runs.find([tmp_path / "runs"])]
-    return groups.group(found, lambda line: None)
+    return groups.group(found)
 
 
 # Differences and chance.
@@ -139,18 +139,17 @@ def test_a_label_is_a_method_and_what_differs():
 
 
 @pytest.mark.slow
-def test_runs_are_grouped_whatever_their_seeds_and_names(fake, tmp_path):
+def test_runs_are_grouped_whatever_their_seeds_and_names(fake, tmp_path, said):
     for seed in (2, 0, 1):
         fake(f"a{seed}", [record(9, 1.0)], seed=seed, name=f"other{seed}")
     fake("again", [record(9, 3.0)], seed=1)
     fake("b0", [record(9, 2.0)], optimizer__lr=0.05)
-    told = []
-    found = groups.group([runs.read(p) for p in runs.find([tmp_path / "runs"])], told.append)
+    found = groups.group([runs.read(p) for p in runs.find([tmp_path / "runs"])])
     assert [group.label for group in found] == ["lr 0.1", "lr 0.05"]
     assert [run.config.seed for run in found[0].runs] == [0, 1, 2]
     assert found[0].runs[1].final("loss") == 1.0
-    assert len(told) == 1
-    assert "again: left out" in told[0]
+    assert len(said) == 1
+    assert "again: left out" in said[0]
     assert groups.differing([group.config for group in found]) == ["optimizer.lr"]
 
 
@@ -328,15 +327,15 @@ def test_a_report_has_launched_runs_of_the_first_release_that_wrote_them(fake, t
     assert len(labels) == 2
 
 
-def test_a_report_does_not_run_the_code_that_a_config_names(fake, tmp_path):
+def test_a_report_does_not_run_the_code_that_a_config_names(fake, tmp_path, said):
     fake("a", [record(9, 1.0)], workers=3, topology={"name": "networkx:path_graph"})
-    made, told = grouped(tmp_path), []
-    assert networks.networks(made, told.append) == []
-    assert "does not run the code" in told[0]
-    assert len(networks.networks(made, print, runs_code=True)) == 1  # that of one's own sweep
+    made = grouped(tmp_path)
+    assert networks.networks(made) == []
+    assert "does not run the code" in said[0]
+    assert len(networks.networks(made, runs_code=True)) == 1  # that of one's own sweep
 
 
-def test_a_topology_has_bandwidths_on_its_links_and_labels_at_its_workers(fake, tmp_path):
+def test_a_topology_has_bandwidths_on_its_links_and_labels_at_its_workers(fake, tmp_path, said):
     graph = tmp_path / "pair.gml"
     graph.write_text(
         'graph [ node [ id 0 label "A" ] node [ id 1 label "B" ] node [ id 2 label "C" ]'
@@ -346,7 +345,7 @@ def test_a_topology_has_bandwidths_on_its_links_and_labels_at_its_workers(fake, 
     counts = np.array([[4, 0], [1, 2], [0, 8]], np.int32)
     np.savez(folder / "split.npz", classes=np.array([3, 7]), label_counts=counts)
     made = grouped(tmp_path)
-    (network,) = networks.networks(made, print)
+    (network,) = networks.networks(made)
     picture = network.picture
     assert [link.label for link in picture.links] == ["10", ""]
     assert [worker.name for worker in picture.workers] == ["0 A", "1 B", "2 C"]
@@ -354,9 +353,8 @@ def test_a_topology_has_bandwidths_on_its_links_and_labels_at_its_workers(fake, 
     heights = [bar[3] for bar in picture.workers[1].bars]
     assert heights[0] == pytest.approx(heights[1] / 2)
     graph.unlink()
-    told = []
-    assert networks.networks(made, told.append) == []
-    assert "pair.gml no longer exists" in told[0]
+    assert networks.networks(made) == []
+    assert "pair.gml no longer exists" in said[0]
 
 
 def test_links_have_the_bandwidths_of_the_cluster_where_the_topology_says_none(fake, tmp_path):
@@ -368,7 +366,7 @@ def test_links_have_the_bandwidths_of_the_cluster_where_the_topology_says_none(f
     cluster.write_text(f"graph [ {nodes} {cables} ]")
     network = {"file": str(cluster), "compute_ms": 1}
     fake("a", [record(9, 1.0)], workers=4, topology={"name": "ring"}, network=network)
-    (network,) = networks.networks(grouped(tmp_path), print)
+    (network,) = networks.networks(grouped(tmp_path))
     picture = network.picture
     assert sorted(link.label for link in picture.links) == ["1", "2", "3", "4"]
     thickness = {link.label: link.thickness for link in picture.links}

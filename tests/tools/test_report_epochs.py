@@ -13,7 +13,7 @@ pytestmark = pytest.mark.slow
 
 
 def results_in(folder):
-    found = groups.group(runs.read_all([folder], pytest.fail), pytest.fail)
+    found = groups.group(runs.read_all([folder]))
     return tables.final_results(found, found[0], [])
 
 

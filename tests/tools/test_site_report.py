@@ -37,7 +37,7 @@ def bucket(tmp_path):
 
 
 def test_rounds_are_the_records_of_a_run(bucket):
-    [run] = runs.read_all([bucket], print)
+    [run] = runs.read_all([bucket])
     columns = {name: values.tolist() for name, values in run.columns.items()}
     losses = [45.5 / 19, 49.5 / 21, 37.5 / 15, 45.5 / 19]
     assert columns.pop("loss") == pytest.approx(losses)
@@ -57,7 +57,7 @@ def test_the_bytes_are_those_of_all_fragments_of_the_model(tmp_path):
         place = write_rounds(
             tmp_path, [contribution("a", 3)], [contribution("a", 4)], fragment=fragment
         )
-    [run] = runs.read_all([place], print)
+    [run] = runs.read_all([place])
     assert run.columns["bytes_sent"].tolist() == [16, 32]
 
 
@@ -95,13 +95,13 @@ def test_a_loss_that_no_site_tells_is_left_out(tmp_path):
     place = write_rounds(
         tmp_path / "run", [contribution("a", 2, None)], [contribution("a", 2, None)]
     )
-    [run] = runs.read_all([place], print)
+    [run] = runs.read_all([place])
     assert "loss" not in run.columns
     assert write([place], tmp_path / "out", figures=False).exists()
 
 
 def test_a_place_without_rounds_is_refused(tmp_path):
     with pytest.raises(UserError, match=r"no round of .* is closed yet"):
-        runs.read_all([write_rounds(tmp_path)], print)
+        runs.read_all([write_rounds(tmp_path)])
     with pytest.raises(UserError, match="no site has started at"):
-        runs.read_all([f"file://{tmp_path}/other"], print)
+        runs.read_all([f"file://{tmp_path}/other"])

@@ -125,23 +125,23 @@ def resumed_elsewhere(rank, folder):
     good, checkpoint = diloco("good"), folder / "good/checkpoint-6"
     ends = [trained(good)]
     trained(diloco("used", learning_rate=0.5))  # has left another checkpoint-6
-    with mock.patch("decentral.wrapper.trainers.training.log") as log:
+    with mock.patch("decentral.wrapper.trainers.training.warn") as warn:
         ends.append(trained(diloco("new"), str(checkpoint)))
         ends.append(trained(good, str(checkpoint)))  # whose optimizer is wrapped already
         ends.append(trained(diloco("used"), str(checkpoint)))
-        assert not log.warning.called
+        assert not warn.called
         if rank == 0:
             shutil.rmtree(checkpoint / "decentral")
         dist.barrier()
         without_workers = diloco("new")
         trained(without_workers, str(checkpoint))
-        assert "no checkpoint of the workers" in log.warning.call_args[0][0]
+        assert "no checkpoint of the workers" in warn.call_args[0][0]
         assert without_workers.optimizer.optimizer.steps == 10
         if rank == 0:
             shutil.copytree(folder / "used/checkpoint-6/decentral", checkpoint / "decentral")
         dist.barrier()
         trained(diloco("new"), str(checkpoint))
-        assert "their mean is not the model beside them" in log.warning.call_args[0][0]
+        assert "their mean is not the model beside them" in warn.call_args[0][0]
     return ends
 
 

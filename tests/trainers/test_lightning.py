@@ -176,9 +176,9 @@ def stops_and_resumes(folder, average, optimizers, options, saves, step):
     assert "val_check_interval" in options or whole[1] == same(validated)
     file = folder / f"step={step * (optimizers or 1)}.ckpt"
     assert numbers(torch.load(file)["state_dict"]) == same(means[step])
-    with mock.patch("decentral.wrapper.trainers.training.log") as log:
+    with mock.patch("decentral.wrapper.trainers.training.warn") as warn:
         resumed = fitted(trainer(average, **options), module(optimizers), file)
-    assert not log.warning.called
+    assert not warn.called
     assert resumed[0] == same(end)
     assert resumed[1][-1] == same(whole[1][-1])
 
@@ -340,12 +340,12 @@ def collectives_in_local_steps():
             counts.append(collectives.between_workers())
 
     local = {"algorithm": "local_sgd", "period": 100}
-    with mock.patch("decentral.wrapper.trainers.training.log") as log:
+    with mock.patch("decentral.wrapper.trainers.training.warn") as warn:
         fitted(trainer(local, Counting(), max_epochs=4))
         assert counts[1] == counts[BATCHES - 1]
-        assert not log.warning.called
+        assert not warn.called
         fitted(trainer(local, max_epochs=4, max_time={"hours": 1}))  # which asks in every step
-    return log.warning.call_count
+    return warn.call_count
 
 
 def test_local_steps_send_nothing_or_the_user_hears_of_it():
@@ -353,7 +353,7 @@ def test_local_steps_send_nothing_or_the_user_hears_of_it():
 
 
 def with_few_rounds():
-    with mock.patch("decentral.wrapper.advice._log_once") as warn:
+    with mock.patch("decentral.wrapper.advice.warn_once") as warn:
         fitted(trainer({"algorithm": "diloco", "period": 2}))
     return [call.args[0] for call in warn.call_args_list]
 

@@ -254,10 +254,10 @@ def pruned_from_local_weights(folder):
         if self.global_step == 2:
             prune.custom_from_mask(self.head, "weight", torch.eye(6)[None, self.global_rank])
 
-    with mock.patch("decentral.wrapper.core.mean.log") as log:
+    with mock.patch("decentral.wrapper.core.mean.warn") as warn:
         module = make_module(on_train_batch_end=on_train_batch_end)
         fit(folder, DILOCO, module, enable_checkpointing=False)
-    return log.warning.call_args.args[1]
+    return warn.call_args.args[1]
 
 
 def test_the_user_hears_of_masks_that_differ_between_workers(tmp_path):

@@ -15,8 +15,8 @@ from decentral.evaluation import averaged_model as evaluation
 from decentral.evaluation.averaged_model import recalibrated, recalibration_batches
 from decentral.evaluation.own_models import evaluate_workers
 from decentral.evaluation.scoring import EvaluationPlan, Scoring
-from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.tasks import Task, fetch, length
 from decentral.training.flat_model import FlatModel
@@ -72,7 +72,7 @@ def config(monkeypatch):
 
 def finished(config, **changes):
     """The simulator at the end of a run, and its records."""
-    experiment = build(load(config | changes))
+    experiment = prepare(load(config | changes))
     simulator = Simulator(experiment)
     return simulator, list(Coordinator(experiment, simulator).run())
 
@@ -126,7 +126,7 @@ def test_the_evaluated_and_the_saved_model_are_recalibrated(config, monkeypatch)
     local, local_records = finished(config, buffers="local")
     state = simulator.average_model()
     x, y = data()
-    batches = recalibration_batches(simulator._experiment.shards, 0)
+    batches = recalibration_batches(simulator.experiment.shards, 0)
     for name, expected in statistics(state, x[batches]).items():
         np.testing.assert_allclose(state[name], expected, rtol=1e-10, err_msg=name)
     module = Normed().double().eval()
@@ -177,7 +177,7 @@ def test_a_wrong_value_of_buffers_is_refused(config):
 @pytest.mark.parametrize("at_once", [1, 100])
 def test_accuracies_do_not_depend_on_the_size_of_a_pass(quick, monkeypatch, at_once):
     """Compared with a plain loop, for one or two models and for 37 of the 360 samples per pass."""
-    experiment = build(load(quick))
+    experiment = prepare(load(quick))
     task, flat = experiment.task, FlatModel(copy.deepcopy(experiment.task.model), torch.float64)
     monkeypatch.setattr("decentral.evaluation.scoring.MAX_PASS_SIZE", at_once)
     plan = EvaluationPlan(37, metrics=("accuracy",))

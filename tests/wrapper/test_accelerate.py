@@ -79,17 +79,17 @@ def on_the_first_alone(folder):
         if dist.get_rank() == 0:
             run.accelerator.save_state(folder)
     dist.barrier()
-    with mock.patch("decentral.wrapper.accelerated.log") as log:
+    with mock.patch("decentral.wrapper.accelerated.warn") as warn:
         resumed = Run(False)
         resumed.accelerator.load_state(folder)
-        assert "call save_state on every process" in log.warning.call_args[0][0]
+        assert "call save_state on every process" in warn.call_args[0][0]
         assert (resumed.train(0)[:-40], resumed.averaging.steps) == (mean, 6)
         run = Run(True)
         run.train(2)
         run.accelerator.save_state(folder / "early")
         dist.barrier()
         Run(True, loads_first=folder / "early")
-        assert dist.get_rank() or "call it after wrap" in log.warning.call_args[0][0]
+        assert dist.get_rank() or "call it after wrap" in warn.call_args[0][0]
 
 
 @pytest.mark.parametrize(("wraps_last", "in_averaged"), [(False, True), (True, False)])

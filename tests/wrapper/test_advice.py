@@ -1,9 +1,7 @@
 """`wrap` warns of outer settings that cost loss, and of gossip that saves no traffic."""
 
-import logging
 import math
 from contextlib import contextmanager
-from logging.handlers import BufferingHandler
 
 import pytest
 import torch
@@ -15,6 +13,7 @@ from decentral.algorithms import PRESETS, typical
 from decentral.algorithms.outer_advice import outer_settings
 from decentral.config.reading import load
 from decentral.experiment import build
+from decentral.messages import sent_to
 from decentral.wrapper import advice
 from tests.helpers.processes import run_on_ranks
 
@@ -23,13 +22,9 @@ pytestmark = pytest.mark.slow
 
 @contextmanager
 def listening():
-    """A list that has the warnings afterwards, as in a process that has logged none before."""
-    advice._log_once.cache_clear()
-    said, handler = [], BufferingHandler(100)
-    logging.getLogger(advice.__name__).addHandler(handler)
-    yield said
-    logging.getLogger(advice.__name__).removeHandler(handler)
-    said += [record.getMessage() for record in handler.buffer]
+    """Yield a list of the warnings, as in a process that has given none before."""
+    with sent_to(print, (said := []).append):
+        yield said
 
 
 def wrapped(*method, **options):

@@ -137,9 +137,9 @@ def test_an_interrupted_save_leaves_a_checkpoint_that_all_machines_have(tmp_path
 def with_a_new_machine(rank, folder):
     disk = folder / str(rank)
     saved = Run().to(6).save(disk).weights
-    with mock.patch("decentral.wrapper.checkpoint.log") as log:
+    with mock.patch("decentral.wrapper.checkpoint.warn") as warn:
         resumed = Run(1).load(disk if rank else folder / "new", missing_ok=True)
-    assert log.warning.call_args[0][1] == [0]
+    assert warn.call_args[0][1] == [0]
     assert resumed.optimizer.steps == 6
     return saved, resumed.weights
 

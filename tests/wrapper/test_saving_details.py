@@ -77,11 +77,11 @@ def test_load_waits_for_a_checkpoint_that_is_being_written(tmp_path):
 def modified_inside_averaged(rank):
     model, optimizer = wrapped()
     local, warnings = train(rank, model, optimizer, 2), []
-    with mock.patch("decentral.wrapper.optimizer.log") as log:
+    with mock.patch("decentral.wrapper.optimizer.warn") as warn:
         for factor in (1.0, 0.5, 0.5):
             with optimizer.averaged():
                 model["a"].data.mul_(factor)
-            warnings.append(log.warning.call_count)
+            warnings.append(warn.call_count)
     assert [p.tolist() for p in model.parameters()] == local
     return warnings
 

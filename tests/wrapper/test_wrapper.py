@@ -20,8 +20,8 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 import decentral
 from decentral.config.reading import load
 from decentral.errors import StepError
-from decentral.experiment import build
 from decentral.runs.coordinator import Coordinator
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.wrapper import AveragingOptimizer
@@ -66,7 +66,7 @@ def own_loop(rank, config, accelerator=None):
 
     accelerator: of Hugging Face, where the loop is written with one.
     """
-    experiment = build(load(config))
+    experiment = prepare(load(config))
     task, sampler = experiment.task, experiment.sampler([rank])
     model = task.model.double()
     with torch.no_grad():
@@ -100,7 +100,7 @@ def test_a_loop_of_ones_own_is_the_simulated_run(quick):
     seen = run_on_ranks(WORKERS, own_loops, configs)
     for number, config in enumerate(configs):
         name = config["algorithm"]["name"]
-        simulator = Simulator(experiment := build(load(config)))
+        simulator = Simulator(experiment := prepare(load(config)))
         coordinator = Coordinator(experiment, simulator)
         list(coordinator.run())
         ends = [seen[rank][number] for rank in range(WORKERS)]
@@ -184,7 +184,7 @@ def test_other_launchers_give_the_simulated_run(quick, tmp_path, launch, alone):
     options = {"configs": configs, "folder": str(tmp_path), "accelerate": launch == "accelerate"}
     ray_train(options) if launch == "ray_train" else torchrun(options)
     for config in configs:
-        simulator = Simulator(experiment := build(load(config)))
+        simulator = Simulator(experiment := prepare(load(config)))
         list(Coordinator(experiment, simulator).run())
         name = config["algorithm"]["name"]
         x = np.stack([np.load(tmp_path / f"{name}-{rank}.npy") for rank in range(WORKERS)])

@@ -16,6 +16,7 @@ from decentral.config.options import bind, choose
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.imports import install_command
+from decentral.messages import receiver, say, warn
 from decentral.records.run_directory import Record, open_file, write_atomically
 
 LOGGERS = {  # module and class
@@ -78,11 +79,10 @@ def build(config: Config, directory: Path | None) -> dict[str, Logger]:
 
 
 class Loggers:
-    """Runs each logger in a thread. `notify` receives the log locations and logger failures."""
+    """Runs each logger in a thread."""
 
-    def __init__(self, loggers: Mapping[str, Logger], notify: Callable[[str], None]):
+    def __init__(self, loggers: Mapping[str, Logger]):
         self._loggers = loggers
-        self._notify = notify
         self._threads: list[_Thread] = []
 
     def start(self, step: int) -> None:
@@ -99,8 +99,8 @@ class Loggers:
                     f"{name} cannot start: {_first_line(error)}; correct that, or remove {name}"
                 )
                 raise UserError(message, "loggers") from error
-            self._notify(f"{name}: {where}")
-            self._threads.append(_Thread(name, logger, self._notify))
+            say(f"{name}: {where}")
+            self._threads.append(_Thread(name, logger))
 
     def log(self, record: Record) -> None:
         """Queue `record` for every logger, without blocking."""
@@ -118,7 +118,7 @@ class Loggers:
         for thread in threads:
             thread.join(CLOSE_S)
             if thread.is_alive():
-                self._notify(
+                warn(
                     f"{thread.name} has not ended after {CLOSE_S:g} s; its last records may"
                     " be missing"
                 )
@@ -127,10 +127,10 @@ class Loggers:
 class _Thread(threading.Thread):
     """Passes queued records to one logger. A status string in the queue ends the thread."""
 
-    def __init__(self, name: str, logger: Logger, notify: Callable[[str], None]):
+    def __init__(self, name: str, logger: Logger):
         super().__init__(name=name, daemon=True)
         self._logger = logger
-        self._notify = notify
+        self._receiver = receiver()
         self._items: queue.SimpleQueue[Record | str] = queue.SimpleQueue()
         self.start()
 
@@ -146,7 +146,7 @@ class _Thread(threading.Thread):
                 self._logger.log(item)
             self._logger.close(item)
         except Exception as error:
-            self._notify(
+            self._receiver.warn(
                 f"{self.name} failed, and the run continues without it: {_first_line(error)}"
             )
 

@@ -4,7 +4,6 @@ A pass over small models consists of a few hundred short kernels. Python takes l
 of them than the GPU takes to run it.
 """
 
-import logging
 import warnings
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
@@ -14,10 +13,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import first_line
+from decentral.messages import warn
 from decentral.tasks.generators import drawn_since, generator_states
 from decentral.tasks.snapshot import Snapshot
-
-log = logging.getLogger(__name__)
 
 # Each graph keeps memory for its arguments. Intermediate results share memory.
 MAX_GRAPHS = 8
@@ -121,7 +119,7 @@ class CudaGraphs:
         """Disable CUDA graphs permanently, and log a warning with `reason`."""
         self._refused = True
         self._graphs.clear()
-        log.warning("without a CUDA graph, kernels are launched one by one: %s", reason)
+        warn("without a CUDA graph, kernels are launched one by one: %s", reason)
 
 
 def _generator() -> torch.Generator:

@@ -15,7 +15,7 @@ from decentral.codecs.encoding import Whole
 from decentral.network.comm import is_finite
 from decentral.sites.format_1.files import Contribution
 from decentral.sites.fragment import is_short, weights_of
-from decentral.sites.plan import Plan
+from decentral.sites.plan import RoundPlan
 
 
 class OuterModel:
@@ -27,7 +27,7 @@ class OuterModel:
         message_size: The size of an encoded pseudo-gradient, in bytes.
     """
 
-    def __init__(self, plan: Plan, place: slice, x: Tensor):
+    def __init__(self, plan: RoundPlan, place: slice, x: Tensor):
         self._plan = plan
         self._start = place.start
         self.state = plan.outer.start(x[place])
@@ -96,7 +96,7 @@ class LocalFragment:
     `plan` is the method's settings. `phi`, the fragment's outer model, gives the shape and dtype.
     """
 
-    def __init__(self, plan: Plan, phi: Tensor):
+    def __init__(self, plan: RoundPlan, phi: Tensor):
         self._plan = plan
         self.error = torch.zeros_like(phi) if plan.wire is not None else None
         self.sent: tuple[Tensor, Tensor | None] | None = None  # theta, and `error` after it

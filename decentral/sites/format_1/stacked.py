@@ -8,7 +8,7 @@ from torch import Tensor
 from decentral.counter_random import hash64
 from decentral.sites.format_1.files import Contribution
 from decentral.sites.format_1.outer import LocalFragment, OuterModel
-from decentral.sites.plan import Plan
+from decentral.sites.plan import RoundPlan
 from decentral.training.asynchronous import StackedReplicas
 from decentral.training.segment import AsyncEvent
 
@@ -23,7 +23,7 @@ class SiteReplicas1(StackedReplicas):
     `plan` is the method's settings. The other arguments are passed to `StackedReplicas`.
     """
 
-    def __init__(self, *args: Any, plan: Plan, **options: Any):
+    def __init__(self, *args: Any, plan: RoundPlan, **options: Any):
         super().__init__(*args, **options)
         self._plan = plan
         start = self.x[0].cpu()

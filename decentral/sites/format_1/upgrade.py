@@ -7,7 +7,6 @@ rules: k = 0 in fragment.py, no exclusion of outliers, and codecs that encode wh
 
 import hashlib
 import json
-import logging
 import math
 import re
 from collections.abc import Iterator, Mapping
@@ -16,6 +15,7 @@ from typing import Any
 
 import torch
 
+from decentral.messages import warn
 from decentral.records.storage import Damaged
 from decentral.sites import history
 from decentral.sites.files import FragmentFiles, write_piece
@@ -26,8 +26,6 @@ from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import NOBODY, Contribution, Head, Run
 from decentral.sites.store import Store
 from decentral.sites.transfers import Sending
-
-log = logging.getLogger(__name__)
 
 PARAMETER = re.compile(r"(\S+) (torch\.\w+) (\[[\d, ]*\])")
 EMBEDDING = re.compile(r"emb|wte|wpe", re.IGNORECASE)
@@ -141,7 +139,7 @@ def carry_over(
             _resubmit(old, new, fragment, head.number, each)
     history.save(new, fragment, head, site)
     if number == 0:
-        log.warning(
+        warn(
             "%s was created by decentral 0.2, and has been upgraded. Stop the sites that still"
             " have that version: their contributions are now ignored.",
             store.url,

@@ -16,6 +16,7 @@ from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import RunError, UserError
 from decentral.experiment import Experiment
+from decentral.messages import muted
 from decentral.records.budget import Budget, BudgetRecord, write_budget
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import remove
@@ -154,8 +155,8 @@ def _probe_costs(experiment: Experiment, budget: Budget) -> np.ndarray:
         min_steps = MAX_PROBE_STEPS  # times never repeat, but the run will draw the same ones
     costs = []
     sent: set[float | None] = {0}
-    with forked_generators(config.sim.device), closing(Simulator(experiment)) as engine:
-        for record in Coordinator(experiment, engine, notify=lambda line: None).run():
+    with muted(), forked_generators(config.sim.device), closing(Simulator(experiment)) as engine:
+        for record in Coordinator(experiment, engine).run():
             assert record is not None, "the probe records every step"
             costs.append(record[budget.column])
             sent.add(record["bytes_sent"])

@@ -10,6 +10,7 @@ from pathlib import Path
 import pandas as pd
 
 from decentral.errors import UserError
+from decentral.messages import muted
 from decentral.tools.compare.pick import Picked
 from decentral.tools.compare.show_results import results_table
 from decentral.tools.compare.spec import Point, Sweep
@@ -70,7 +71,7 @@ class Comparison:
     @cached_property
     def results(self) -> Results | None:
         """The results that the report shows, or None if no run has any."""
-        with suppress(UserError):
+        with suppress(UserError), muted():
             return read_contents(self._reported).results
         return None
 

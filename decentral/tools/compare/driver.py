@@ -7,9 +7,8 @@ point runs again only if the user code or files that it uses have changed, so re
 continues a sweep that was interrupted or extended.
 """
 
-import logging
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from functools import cache, partial
@@ -22,8 +21,8 @@ from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.evaluation.directions import directions_of
-from decentral.evaluation.probe import plan_of
 from decentral.experiment import Experiment
+from decentral.messages import muted, receiver, say, sent_to, warn
 from decentral.records import data_files
 from decentral.records.notebook import is_notebook
 from decentral.records.run_directory import (
@@ -37,7 +36,7 @@ from decentral.records.run_directory import (
     write_atomically,
 )
 from decentral.runs.coordinator import Coordinator
-from decentral.runs.preflight import prepare
+from decentral.runs.preflight import prepare, with_evaluation
 from decentral.simulator.engine import Simulator
 from decentral.tasks import Stream, length
 from decentral.tasks.build import build_task
@@ -47,13 +46,7 @@ from decentral.tools.compare.finalists import with_finalists
 from decentral.tools.compare.job import Job, run_jobs
 from decentral.tools.compare.observer import Observer, Recording
 from decentral.tools.compare.pick import as_csv, never_averaged, pick, results
-from decentral.tools.compare.places import (
-    differences,
-    find,
-    is_finished,
-    set_aside,
-    update,
-)
+from decentral.tools.compare.places import differences, find, is_finished, set_aside, update
 from decentral.tools.compare.processes import Processes
 from decentral.tools.compare.schema import VALIDATION, PickConfig
 from decentral.tools.compare.show_sweep import Notebook
@@ -69,8 +62,6 @@ from decentral.tools.compare.worth import add_worth, loss_column
 
 if TYPE_CHECKING:
     from decentral.tools.compare.on_ray import Cluster
-
-log = logging.getLogger(__name__)
 
 
 def compare(
@@ -123,51 +114,50 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     directory = sweep.directory
     run_dirs, outdated, earlier = find(sweep, directory)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
-    unfinished = [job.point for job in _unfinished(_jobs(first_round, run_dirs))]
+    with muted():  # `_run_unfinished` gives the reasons
+        unfinished = [job.point for job in _unfinished(_jobs(first_round, run_dirs))]
     _check_one_machine(first_round, unfinished)
     _check(unfinished, sweep.compare.pick)
-    warnings: list[str] = []
-
-    def notify(line: str) -> None:
-        if line.startswith("warning: "):
-            warnings.append(line.removeprefix("warning: "))
-        log.warning(line)
-
-    with locked(directory):
+    outer = receiver()
+    with locked(directory), sent_to(outer.say, outer.warn) as received:
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
         if sweep.keeps_clipping:
             write_atomically(directory / OLD_CLIPPING, b"")
-        for line in (*sweep.notes, *(f"warning: {each}" for each in config_warnings(sweep))):
-            notify(line)
+        for line in sweep.notes:
+            say(line)
+        for warning in config_warnings(sweep):
+            warn(warning)
         kept = {job.point.identity for job in earlier}
-        update([point for point in sweep.points if point.identity not in kept], run_dirs, notify)
+        update([point for point in sweep.points if point.identity not in kept], run_dirs)
         for job in earlier[:1]:
             changes = "; ".join([job.directory.name, *differences(job.directory, [job.point])[:3]])
-            notify(
-                f"warning: {len(earlier)} finished runs are kept, although an earlier release"
+            warn(
+                f"{len(earlier)} finished runs are kept, although an earlier release"
                 f" derived other settings for them, such as {changes}. To run them again, delete"
                 " their folders in points/"
             )
         if outdated:
             paths = [path for job in outdated for path in data_files.paths(job.point.config)]
             files = " or ".join(sorted({Path(path).name for path in paths})) or "an input"
-            message = "%s has changed: %d runs start again, and %s keeps their old results"
-            log.warning(message, files, len(outdated), directory / OUTDATED)
+            say(
+                f"{files} has changed: {len(outdated)} runs start again, and"
+                f" {directory / OUTDATED} keeps their old results"
+            )
         observer = Recording(observer, directory)
         current = replace(sweep, points=first_round)
-        _run_unfinished(current, run_dirs, observer, notify)
+        _run_unfinished(current, run_dirs, observer)
         if sweep.compare.finalists is not None:
-            current = with_finalists(
-                sweep, _collect(current, run_dirs, lambda line: None), run_dirs
-            )
-            _run_unfinished(current, run_dirs, observer, notify, skipped=first_round)
+            with muted():  # the final results repeat these warnings
+                so_far = _collect(current, run_dirs)
+            current = with_finalists(sweep, so_far, run_dirs)
+            _run_unfinished(current, run_dirs, observer, skipped=first_round)
         for job in outdated:
             if is_finished(run_dirs[job.point.identity]):
                 set_aside(job.directory)
-        comparison = _collect(current, run_dirs, notify)
+        comparison = _collect(current, run_dirs)
         for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
-            notify(f"warning: {warning}")
-        warnings += result_warnings(comparison)
+            warn(warning)
+        warnings = [*received.warnings, *result_warnings(comparison)]
         (directory / "warnings.yaml").unlink(missing_ok=True)
         if warnings:
             write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
@@ -180,11 +170,7 @@ def _jobs(points: Iterable[Point], run_dirs: Mapping[str, Path]) -> list[Job]:
 
 
 def _run_unfinished(
-    sweep: Sweep,
-    run_dirs: dict[str, Path],
-    observer: Observer,
-    notify: Callable[[str], None],
-    skipped: Sequence[Point] = (),
+    sweep: Sweep, run_dirs: dict[str, Path], observer: Observer, skipped: Sequence[Point] = ()
 ) -> None:
     """Run the points of `sweep` that have no valid result, and update their `run_dirs`.
 
@@ -192,7 +178,7 @@ def _run_unfinished(
     """
     identities = {point.identity for point in skipped}
     points = [point for point in sweep.points if point.identity not in identities]
-    jobs = _unfinished(_jobs(points, run_dirs), notify)
+    jobs = _unfinished(_jobs(points, run_dirs))
     if not jobs:
         return
     for job in jobs:
@@ -206,15 +192,13 @@ def _run_unfinished(
         run_jobs(runner, _jobs([job.point for job in jobs], run_dirs), done, observer)
     content = cache(data_files.content)
     if any(job.point.identify(content) != job.point.identity for job in jobs):
-        notify(
-            "warning: a file of this sweep has changed while it ran; the same command runs the"
+        warn(
+            "a file of this sweep has changed while it ran; the same command runs the"
             " points with that file again"
         )
 
 
-def _collect(
-    sweep: Sweep, run_dirs: Mapping[str, Path], notify: Callable[[str], None]
-) -> Comparison:
+def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
     """Read the results of the sweep's points, and write table.csv and picked.yaml."""
     settings, directory = sweep.compare, sweep.directory
     table = results(sweep.points, list(settings.grid), run_dirs)
@@ -227,7 +211,7 @@ def _collect(
         column = loss_column(settings, table)
         initial = partial(_initial_loss, column=column, known={})
         for warning in add_worth(table, sweep.points, is_best.tolist(), column, initial):
-            notify(f"warning: {warning}")
+            warn(warning)
     write_atomically(directory / "table.csv", as_csv(table, settings.grid).encode())
     if settings.pick is not None:
         rows = [
@@ -248,7 +232,7 @@ def _initial_loss(point: Point, column: str, known: dict[str, float]) -> float:
     if point.reference not in known:
         known[point.reference] = math.inf
         # The data of a finished sweep may be gone.
-        with suppress(UserError), forked_generators():
+        with suppress(UserError), forked_generators(), muted():
             experiment = prepare(load(point.config, {"sim": None}))
             with closing(Simulator(experiment)) as engine:
                 record: Record = {}
@@ -257,13 +241,10 @@ def _initial_loss(point: Point, column: str, known: dict[str, float]) -> float:
     return known[point.reference]
 
 
-def _unfinished(
-    jobs: Sequence[Job], notify: Callable[[str], None] = lambda line: None
-) -> list[Job]:
+def _unfinished(jobs: Sequence[Job]) -> list[Job]:
     """Return the jobs that have no result yet, or whose user code has changed since they ran.
 
     A finished run that saved no copy of its user code cannot be checked, and counts as finished.
-    `notify` receives messages about these runs and about changed code.
     """
     read = cache(own_code.read)
     waiting = []
@@ -281,12 +262,10 @@ def _unfinished(
                 num_changed += 1
                 names |= dict.fromkeys(changed)
     if num_changed:
-        notify(
-            f"the code of {', '.join(names)} has changed: {num_changed} finished runs start again"
-        )
+        say(f"the code of {', '.join(names)} has changed: {num_changed} finished runs start again")
     if num_without_code:
-        notify(
-            f"warning: {num_without_code} finished runs have no copy of your code, so it may"
+        warn(
+            f"{num_without_code} finished runs have no copy of your code, so it may"
             " have changed since; to run them again, delete their folders in points/"
         )
     return waiting
@@ -317,7 +296,8 @@ def _check_pick_metric(experiment: Experiment, by: str) -> None:
         raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", key)
     if not by.startswith(VALIDATION):
         return
-    metric, names = by.removeprefix(VALIDATION), plan_of(experiment).names
+    experiment = with_evaluation(experiment)
+    metric, names = by.removeprefix(VALIDATION), experiment.evaluation.names
     if metric not in names:
         columns = [*(VALIDATION + name for name in names), TRAIN_LOSS, GAP, "loss"]
         raise UserError(f"the task has no metric {metric!r}; {allowed(by, columns)}", key)
@@ -376,7 +356,7 @@ def _runner(sweep: Sweep) -> "Processes | Cluster":
     compare = sweep.compare
     if compare.on == "processes":
         return Processes(compare.processes, compare.threads)
-    log.warning("connecting to Ray" if sweep.points[0].config.ray.address else "starting Ray")
+    say("connecting to Ray" if sweep.points[0].config.ray.address else "starting Ray")
     from decentral.tools.compare.on_ray import Cluster  # ray is slow to import
 
     return Cluster(sweep.points[0].config.ray, compare.processes, compare.threads)

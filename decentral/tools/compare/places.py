@@ -7,7 +7,7 @@ the files that the point uses; an earlier release hashed their paths instead.
 import os
 import re
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
 from itertools import count
@@ -21,6 +21,7 @@ from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget
 from decentral.records.clipping_rule import load_stored
@@ -285,7 +286,7 @@ def _has_content_identity(point: Point) -> bool:
     return point.identity != point.identify(str)
 
 
-def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[str], None]) -> None:
+def update(points: Sequence[Point], places: dict[str, Path]) -> None:
     """Update existing run directories after input files have moved or decentral was upgraded.
 
     A directory is renamed if its name does not end with the run's current config hash. Its
@@ -294,7 +295,6 @@ def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[s
     Args:
         points: The runs of the sweep.
         places: The run directories by config hash. It is updated in place.
-        notify: Receives a warning if runs of an earlier release are reused.
     """
     renamed = 0
     for point in points:
@@ -315,8 +315,8 @@ def update(points: Sequence[Point], places: dict[str, Path], notify: Callable[[s
                 config = with_steps(config, load(place / "config.yaml").steps)
             write_atomically(place / "config.yaml", dump(config).encode())
     if renamed:
-        notify(
-            f"warning: {renamed} runs of an earlier release did not record the content of their"
+        warn(
+            f"{renamed} runs of an earlier release did not record the content of their"
             " files, which may have changed since; to run them again, delete their folders in"
             " points/"
         )

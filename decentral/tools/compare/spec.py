@@ -448,8 +448,8 @@ def _load(raw: Mapping[str, Any], changes: Mapping[str, Any], compare: CompareCo
     counting += ["lr_schedule.interval"] if schedules_epochs(config) else []
     if counting:
         raise UserError(
-            f"{counting[0]} depends on the length of the run; set steps to the length that it is"
-            " written for, and it is stretched to the steps that fit into the budget",
+            f"{counting[0]} depends on the length of the run; set steps to the length for which"
+            " you chose its value. The sweep then scales it to the steps that fit into the budget",
             "steps",
         )
     return config

@@ -20,6 +20,7 @@ from decentral.cluster.ray_processes import Needs
 from decentral.cluster.worker_group import WorkerGroup
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
+from decentral.messages import muted
 from decentral.records.progress import Watcher
 from decentral.records.signals import handling
 from decentral.tools.doctor.gpu_task import TIMED_STEPS, WARM_UP_STEPS, ddp_step_seconds, task
@@ -181,7 +182,7 @@ class GpuChecks:
             variables=config.ray.env or (),
             allows_nccl=config.ray.peer_backend == "nccl",
         )
-        with closing(WorkerGroup(needs, 1, lambda _: None, lambda _: None, stays=True)) as group:
+        with muted(), closing(WorkerGroup(needs, 1, lambda _: None, stays=True)) as group:
             group.start(0)
             (handle := group.workers[0]).call(ddp_step_seconds, width, batch_size)
             while not handle.has_answered:

@@ -23,14 +23,9 @@ from torch.cuda import nccl
 
 from decentral.codecs.compilation import has_compiler
 from decentral.config.schema import RayConfig
+from decentral.messages import say
 from decentral.network.peer import PeerComm
-from decentral.network.tcp.distance import (
-    USUAL_BUFFER,
-    carried,
-    is_far,
-    send_buffer,
-    setting,
-)
+from decentral.network.tcp.distance import USUAL_BUFFER, carried, is_far, send_buffer, setting
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import open_group
 from decentral.network.tcp.sockets import interface_of, open_store, why_unreachable
@@ -129,14 +124,11 @@ class ProbeResults:
         }
 
 
-def diagnose(
-    config: RayConfig, notify: Callable[[str], None], seconds: float = 20, timeout_s: float = 60
-) -> ProbeResults:
+def diagnose(config: RayConfig, seconds: float = 20, timeout_s: float = 60) -> ProbeResults:
     """Inspect all nodes of a Ray cluster and the links between them.
 
     Args:
         config: Identifies the cluster.
-        notify: Receives progress messages.
         seconds: The approximate time for measuring all links.
         timeout_s: The timeout for each response of a node.
 
@@ -149,7 +141,7 @@ def diagnose(
     from decentral.cluster.ray_cluster import connect
 
     # Logs would mix with --json.
-    with connect(config, workers=1, logs=False, notify=notify, check=False):
+    with connect(config, workers=1, logs=False, check=False):
         probes, silent = {}, {}
         for node in ray.nodes():
             address = node["NodeManagerAddress"]
@@ -163,27 +155,22 @@ def diagnose(
                 reason = node.get("DeathReasonMessage") or "no reason given"
                 silent[address] = f"Ray reports it as dead ({reason})"
         silent = {address: reason for address, reason in silent.items() if address not in probes}
-        notify(f"looking at all nodes: {len(probes) + len(silent)}")
+        say(f"looking at all nodes: {len(probes) + len(silent)}")
         try:
-            return _run_probes(probes, silent, notify, seconds, timeout_s)
+            return _run_probes(probes, silent, seconds, timeout_s)
         finally:
             for probe in probes.values():
                 ray.kill(probe)
 
 
 def _run_probes(
-    probes: Mapping[str, Any],
-    silent: dict[str, str],
-    notify: Callable[[str], None],
-    seconds: float,
-    timeout_s: float,
+    probes: Mapping[str, Any], silent: dict[str, str], seconds: float, timeout_s: float
 ) -> ProbeResults:
     """Inspect each node, test the connections between nodes, and measure their links.
 
     Args:
         probes: The `Probe` actor of each node, by node name.
         silent: The error of each unresponsive node, by node name. New failures are added in place.
-        notify: Receives progress messages.
         seconds: The approximate time for measuring all links.
         timeout_s: The timeout for each response of a node.
     """
@@ -216,7 +203,7 @@ def _run_probes(
     rounds = tournament(range(len(addresses))) if len(addresses) > 1 else []
     round_s = min(ROUND_S, seconds / max(1, len(rounds)))
     if rounds:
-        notify(f"measuring the links between them, at most {len(rounds) * round_s:.0f} s")
+        say(f"measuring the links between them, at most {len(rounds) * round_s:.0f} s")
     for numbers in rounds:  # no two links of a round share a node
         pairs = [(addresses[i], addresses[j]) for i, j in numbers]
         pairs = [pair for pair in pairs if frozenset(pair) not in disconnected]

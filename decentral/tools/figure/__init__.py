@@ -20,6 +20,7 @@ from decentral.config.options import choose
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.imports import install_command
+from decentral.messages import sent_to
 from decentral.records.run_directory import atomic
 from decentral.tools.figure import parts
 from decentral.tools.figure.parts import CurvePart
@@ -179,7 +180,8 @@ def figure(
         raise UserError(f"must be two numbers, the lower one first; got {y_limits}", "--y-limits")
     if spread == "workers" and not y.endswith("_workers"):
         raise UserError(f"needs a --y such as eval_accuracy_workers; got {y!r}", "--spread")
-    selection = choose_runs(directories, only, where, {x, panels or "", *by}, say)
+    with sent_to(say) as receiver:
+        selection = choose_runs(directories, only, where, {x, panels or "", *by})
     every_run, run_groups, wanted = selection.every_run, selection.groups, selection.wanted
     keys = parts.keys(run_groups)
     known = known_columns(run_groups)
@@ -195,7 +197,7 @@ def figure(
     y_axis = choose(known, y, "--y", "column")
     shown = f"{y}_workers" if x == WORKER else y_axis.column
     for warning in phases.warnings(run_groups, [shown]):
-        say(f"warning: {warning}")
+        receiver.warn(warning)
     arranged = parts.arrange(run_groups, by, panels, x if x in keys else None, selection.picked)
 
     listed = sweeps.order(every_run)

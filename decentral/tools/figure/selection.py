@@ -1,7 +1,7 @@
 """Select the runs, columns and texts of a figure or table."""
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import NamedTuple
@@ -37,7 +37,6 @@ def choose_runs(
     only: Sequence[str],
     where: Sequence[str],
     asked: Collection[str],
-    notify: Callable[[str], None],
 ) -> Chosen:
     """Read the runs in `directories`, filter them, and group the seeds of each config.
 
@@ -49,7 +48,6 @@ def choose_runs(
         only: Name patterns of the runs to include.
         where: Filters on the config, as `KEY=VALUE`.
         asked: The config keys that the figure displays.
-        notify: Receives messages about omitted runs.
     """
     wanted: dict[str, list[str]] = defaultdict(list)
     keys = {*asked}
@@ -58,11 +56,11 @@ def choose_runs(
         keys.add(key)
         for name in {key, key.removesuffix(".name")}:  # `topology` is short for `topology.name`
             wanted[name].append(value)
-    every_run = runs.read_all(directories, notify)
-    chosen = choice.choose(every_run, only, where, notify)
+    every_run = runs.read_all(directories)
+    chosen = choice.choose(every_run, only, where)
     best, picked = sweeps.keep_picked(chosen, keys)
     best, _ = sweeps.split_references(best, only)
-    run_groups = groups.group(phases.aligned(best), notify, keeps_steps="steps" in asked)
+    run_groups = groups.group(phases.aligned(best), keeps_steps="steps" in asked)
     return Chosen(every_run, run_groups, picked, wanted)
 
 

@@ -6,6 +6,7 @@ from typing import Any
 
 from decentral.config.options import choose
 from decentral.errors import UserError
+from decentral.messages import sent_to
 from decentral.tools.figure import parts
 from decentral.tools.figure.selection import (
     Texts,
@@ -47,7 +48,8 @@ def table(
                 "applies only to figures, not to tables; remove it", f"--{name.replace('_', '-')}"
             )
     y = y or default_y(directories)
-    selection = choose_runs(directories, only, where, {x, *group}, say)
+    with sent_to(say) as receiver:
+        selection = choose_runs(directories, only, where, {x, *group})
     keys = parts.keys(selection.groups)
     known = known_columns(selection.groups)
     for key, option in (*((key, "--group") for key in group), (x, "--x")):
@@ -55,7 +57,7 @@ def table(
             choose(parts.differing(selection.groups), key, option, "key")
     result = result_of(choose(known, y, "--y", "column"), target, selection.groups)
     for warning in phases.warnings(selection.groups, [result.name]):
-        say(f"warning: {warning}")
+        receiver.warn(warning)
     arranged = parts.arrange(selection.groups, group, None, x, selection.picked)
     order = [*only, *sweeps.order(selection.every_run)]
     arranged.sort(key=lambda part: parts.match_index(order, part.group.method))

@@ -1,7 +1,6 @@
 """Make a plan from the options of `decentral plan`."""
 
 import math
-from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -11,12 +10,7 @@ from decentral.config.reading import dump, override
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.experiment import DTYPES, build
-from decentral.tools.plan.buckets import (
-    BucketEstimate,
-    distinct,
-    estimate_for_bucket,
-    for_buckets,
-)
+from decentral.tools.plan.buckets import BucketEstimate, distinct, estimate_for_bucket, for_buckets
 from decentral.tools.plan.candidates import (
     Candidate,
     candidates,
@@ -168,23 +162,23 @@ def _pick(source: object, *names: str) -> dict[str, Any]:
     return {k: v._asdict() if hasattr(v, "_asdict") else v for k, v in values.items()}
 
 
-def plan(options: PlanOptions, notify: Callable[[str], None] = print) -> Plan | HostPlan:
+def plan(options: PlanOptions) -> Plan | HostPlan:
     """Rank training methods by their estimated time on the cluster that `options` describe.
 
     With `options.target`, also train in the simulator to find the method that reaches this accuracy
-    or loss first. `notify` receives the progress of that search.
+    or loss first.
 
     Raises:
         UserError: If options are missing or contradict each other.
     """
     check(options)
-    return _plan(options, notify) if options.hosts is None else _plan_for_hosts(options)
+    return _plan(options) if options.hosts is None else _plan_for_hosts(options)
 
 
-def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
+def _plan(options: PlanOptions) -> Plan:
     """Rank methods, topologies and periods for a cluster of workers (the mode without --hosts).
 
-    With a target, also search by training in the simulator, and report the progress to `notify`.
+    With a target, also search by training in the simulator.
     """
     target = None if options.target is None else Target.parse(options.target)
     workers = count_workers(options)
@@ -232,7 +226,7 @@ def _plan(options: PlanOptions, notify: Callable[[str], None]) -> Plan:
     if target is None:
         best = config(ranked[0].candidate, lr, steps)
         return Plan(cluster, size, codec_s, options, ranked, best)
-    found, run_steps = Search(base, target, options).fastest(ranked, notify)
+    found, run_steps = Search(base, target, options).fastest(ranked)
     best = None
     if found[0].time_s is not None:
         best = config(found[0].candidate, found[0].lr, options.max_steps)

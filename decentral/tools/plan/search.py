@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, TypeVar
 from decentral.config.reading import load
 from decentral.config.schema import CheckpointConfig, Config
 from decentral.errors import RunError, UserError
+from decentral.messages import say
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record, read_summary
 from decentral.tools.compare.job import Job, run_jobs
@@ -142,9 +143,7 @@ class Found(NamedTuple):
 Advance = Callable[[Sequence[A], float], list[ArmProgress]]  # runs arms up to a simulated time
 
 
-def race(
-    arms: Sequence[A], advance: Advance[A], budget_s: float, notify: Callable[[str], None] = print
-) -> dict[A, ArmProgress]:
+def race(arms: Sequence[A], advance: Advance[A], budget_s: float) -> dict[A, ArmProgress]:
     """Run successive halving over `arms` until one reaches the target or all have ended.
 
     After each round, the better half of the arms, but at least MIN_ARMS, continue with twice the
@@ -156,7 +155,6 @@ def race(
         advance: `advance(arms, budget_s)` trains arms up to a simulated time, and returns their
             progress.
         budget_s: The simulated time of the first round.
-        notify: Receives a line of progress after each round.
 
     Returns:
         The last progress of each arm.
@@ -166,7 +164,7 @@ def race(
     while alive:
         latest.update(zip(alive, advance(alive, budget_s), strict=True))
         arrived = sum(latest[arm].reached_s is not None for arm in alive)
-        notify(f"up to {budget_s:.3g} s simulated: {len(alive)} runs, {arrived} reached the target")
+        say(f"up to {budget_s:.3g} s simulated: {len(alive)} runs, {arrived} reached the target")
         if arrived:
             break
         running = [arm for arm in alive if not latest[arm].over]
@@ -196,9 +194,7 @@ class Search:
     target: Target
     options: PlanOptions
 
-    def fastest(
-        self, estimates: Sequence[Estimate], notify: Callable[[str], None] = print
-    ) -> tuple[list[Found], int]:
+    def fastest(self, estimates: Sequence[Estimate]) -> tuple[list[Found], int]:
         """Train the candidates in the simulator to find which reaches the target first.
 
         Returns:
@@ -207,19 +203,19 @@ class Search:
         """
         lrs, seeds, every = self.options.lr, self.options.seeds, self.options.every
         kept = undominated(estimates)
-        notify(f"{len(kept)} of {len(estimates)} candidates, {len(lrs)} learning rates each")
+        say(f"{len(kept)} of {len(estimates)} candidates, {len(lrs)} learning rates each")
         arms = [Arm(e.candidate, lr, 0, e.step_s) for e in kept for lr in lrs]
         first_steps = max(FIRST_SHARE * self.options.max_steps, every)
         first_s = first_steps * min(arm.step_s for arm in arms)
         with self.runs() as advance:
-            latest = race(arms, advance, first_s, notify)
+            latest = race(arms, advance, first_s)
             reached = {a: t for a in arms if (t := latest[a].reached_s) is not None}
             if reached:
                 best = min(reached.values())
                 order = sorted(reached, key=lambda arm: reached[arm])[:MAX_FINALISTS]
                 close = [arm for arm in order if reached[arm] <= MAX_TIME_RATIO * best]
                 more = [arm._replace(seed=seed) for arm in close for seed in range(1, seeds)]
-                notify(f"trying the best {len(close)} with {seeds - 1} more seeds")
+                say(f"trying the best {len(close)} with {seeds - 1} more seeds")
                 latest |= zip(more, advance(more, 2 * MAX_TIME_RATIO * best), strict=True)
         return results(latest)
 

@@ -20,8 +20,8 @@ from decentral.tools.plan.candidates import Candidate
 T = TypeVar("T")
 
 TIME_TOLERANCE = 0.1  # times that differ by at most this fraction count as equal
-# A method that is closer to DDP is preferred if it is slower by at most this fraction. 10% could
-# be half of what a second machine gains.
+# The method whose updates are closest to DDP's is preferred if it is slower by at most this
+# fraction. That is less than TIME_TOLERANCE, because a second machine may gain only 20% in all.
 MAX_SLOWDOWN = 0.05
 
 

@@ -1,7 +1,6 @@
 """Runs the user's script in this process, as `python` would, until it has been measured."""
 
 import importlib.util
-import logging
 import os
 import runpy
 import sys
@@ -112,7 +111,6 @@ def _check(script: str, is_module: bool) -> None:
 
 def _run(script: str, arguments: Sequence[str], is_module: bool) -> None:
     """Execute the script as `__main__`."""
-    logging.root.handlers.clear()  # our handlers would make the script's basicConfig a no-op
     sys.argv = [script, *arguments]
     if is_module:
         runpy.run_module(script, run_name="__main__", alter_sys=True)

@@ -12,6 +12,7 @@ from pathlib import Path
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.imports import install_command
+from decentral.messages import Receiver, sent_to
 from decentral.records.run_directory import write_atomically
 from decentral.tools.report import (
     curves,
@@ -83,20 +84,16 @@ def write(
         notes.append(line)
         say(line)
 
-    results, references, picked, filters = read_contents(
-        directories,
-        note,
-        only=only,
-        where=where,
-        baseline=baseline,
-        targets=targets,
-        columns=columns,
-    )
+    show_warning = Receiver(say).warn
+    with sent_to(note, show_warning):
+        results, references, picked, filters = read_contents(
+            directories, only=only, where=where, baseline=baseline, targets=targets, columns=columns
+        )
     ranked = results.groups
     shown = [column.name for column in results.columns]
     warnings = [*run_warnings.collect(ranked), *phases.warnings(ranked, shown)]
     for warning in warnings:
-        say(f"warning: {warning}")
+        show_warning(warning)
     if len(ranked) > looks.MAX_LOOKS:
         note(f"there are {len(ranked)} curves, of which only {looks.MAX_LOOKS} can look different")
     charts = curves.charts(ranked, results.main.name.removeprefix(BEST), columns)
@@ -106,7 +103,8 @@ def write(
         raise UserError(f"must be {allowed}; got {x!r}", "--x")
     for_papers = tables.for_papers(results, columns)
     visible = range(min(MAX_CURVES, len(ranked)))
-    topologies = networks.networks(ranked, note, runs_code=runs_code)
+    with sent_to(note, show_warning):
+        topologies = networks.networks(ranked, runs_code=runs_code)
     if figures and not _can_draw():
         figures = False
         note(

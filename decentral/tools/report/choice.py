@@ -2,23 +2,19 @@
 
 import difflib
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from fnmatch import fnmatchcase
 from typing import Any
 
 from decentral.config.reading import parse_overrides
 from decentral.errors import UserError
+from decentral.messages import say
 from decentral.tools.report import sweeps
 from decentral.tools.report.groups import flat, value_of, with_sections
 from decentral.tools.report.runs import Run
 
 
-def choose(
-    runs: Sequence[Run],
-    only: Sequence[str],
-    where: Sequence[str],
-    notify: Callable[[str], None] = print,
-) -> list[Run]:
+def choose(runs: Sequence[Run], only: Sequence[str], where: Sequence[str]) -> list[Run]:
     """Return the runs that match the user's filters.
 
     Args:
@@ -27,7 +23,6 @@ def choose(
             of its method) or the name of its directory.
         where: Filters as `KEY=VALUE`, such as `algorithm.name=gossip*` or `optimizer.lr=0.1`. Each
             key must match one of its values. `null` matches configs without the key.
-        notify: Called with a message when methods are dropped because they lack a key.
 
     Raises:
         UserError: If no run has one of the keys, or if no run matches.
@@ -66,9 +61,7 @@ def choose(
         without = [run for run in left_out if value_of(flat(run.config), key) is None]
         if without:
             names = _listed(sweeps.names(without))
-            notify(
-                f"{names}: left out, because there is no {key}; to see all, add --where {key}=null"
-            )
+            say(f"{names}: left out, because there is no {key}; to see all, add --where {key}=null")
         chosen = [run for run, fits in zip(chosen, matches, strict=True) if fits]
     return chosen
 

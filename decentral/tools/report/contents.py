@@ -1,9 +1,10 @@
 """Read runs and compute the results of a report. The end of a sweep uses the same results."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from decentral.messages import say
 from decentral.tools.report import choice, groups, phases, runs, sweeps, tables
 from decentral.tools.report.columns import parse_targets
 from decentral.tools.report.groups import Group
@@ -27,7 +28,6 @@ class Contents(NamedTuple):
 
 def read_contents(
     directories: Sequence[str | Path],
-    note: Callable[[str], None] = lambda line: None,
     *,
     only: Sequence[str] = (),
     where: Sequence[str] = (),
@@ -37,20 +37,20 @@ def read_contents(
 ) -> Contents:
     """Read, filter, group and compare the runs in `directories`.
 
-    `note` receives a message for everything that is left out. `report.write` documents the other
+    It names everything that it leaves out. `report.write` documents the other
     arguments.
     """
-    all_runs = sweeps.in_order(runs.read_all(directories, note))
-    selected = choice.choose(all_runs, only, where, note)
+    all_runs = sweeps.in_order(runs.read_all(directories))
+    selected = choice.choose(all_runs, only, where)
     filters = ", ".join([*only, *where])
     filters = f"{len(selected)} of {len(all_runs)} runs: {filters}" if filters else ""
     best, picked = sweeps.keep_picked(selected, {word.partition("=")[0] for word in where})
     if len(best) < len(selected):
         others = len(selected) - len(best)
         key = min(picked)
-        note(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
+        say(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
     best, references = sweeps.split_references(best, only)
-    grouped = groups.group(phases.aligned(best), note, sweeps.methods(all_runs), picked=picked)
+    grouped = groups.group(phases.aligned(best), sweeps.methods(all_runs), picked=picked)
     # Choose the baseline before ranking. A baseline that was the best by chance would make the
     # other groups look worse than they are.
     baseline_group = groups.choose_baseline(grouped, baseline)
@@ -58,4 +58,4 @@ def read_contents(
     ranked.sort(key=lambda group: group is not baseline_group)
     goals = parse_targets(targets, ranked)
     results = tables.final_results(ranked, baseline_group, goals, columns, picked)
-    return Contents(results, groups.group(references, note), picked, filters)
+    return Contents(results, groups.group(references), picked, filters)

@@ -3,7 +3,7 @@
 import json
 import math
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -15,6 +15,7 @@ from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.types import EPOCH
 from decentral.errors import UserError
+from decentral.messages import say
 from decentral.records import clipping_rule
 from decentral.records.budget import applies_to_one_machine
 from decentral.tools.report import sweeps
@@ -131,7 +132,6 @@ def with_sections(keys: Iterable[str]) -> dict[str, None]:
 
 def group(
     runs: Sequence[Run],
-    notify: Callable[[str], None],
     methods: Iterable[str] = (),
     keeps_steps: bool = False,
     picked: Collection[str] = (),
@@ -141,7 +141,6 @@ def group(
     Args:
         runs: The runs to group. If two have the same config and seed, the finished or longer run is
             kept.
-        notify: Called with a message for each duplicate that is dropped.
         methods: Additional methods whose colours stay reserved.
         keeps_steps: Whether runs that count epochs also get the key `steps`.
         picked: The keys that a sweep has tuned. Labels omit them, unless they need them to differ.
@@ -165,7 +164,7 @@ def group(
                 (run, same), key=lambda candidate: (candidate.finished, candidate.steps)
             )
             seeds[run.config.seed] = better
-            notify(f"{worse.path}: left out, because {better.path} has the same config and seed")
+            say(f"{worse.path}: left out, because {better.path} has the same config and seed")
     variants = [(method, without(config, picked)) for method, config, _ in by_config.values()]
     if len({repr(variant) for variant in variants}) < len(variants):
         variants, picked = [(method, config) for method, config, _ in by_config.values()], ()

@@ -1,11 +1,12 @@
 """Build the pictures of a report's topologies, including each worker's share of the data."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from decentral import topology as topologies
 from decentral.errors import UserError
+from decentral.messages import say
 from decentral.tools.report.groups import Group
 from decentral.topology.draw import Picture, picture
 
@@ -35,14 +36,11 @@ class Network:
     groups: list[str]
 
 
-def networks(
-    groups: Sequence[Group], notify: Callable[[str], None], *, runs_code: bool = False
-) -> list[Network]:
+def networks(groups: Sequence[Group], *, runs_code: bool = False) -> list[Network]:
     """Build a picture for each distinct combination of topology and data split.
 
     Args:
         groups: The groups in the report.
-        notify: Called with a message when a topology gets no picture.
         runs_code: Whether to call the topology functions that the configs name. These may be
             untrusted code.
     """
@@ -57,13 +55,13 @@ def networks(
         if group.shown[0].config.topology is not None:
             kinds.setdefault(repr(sorted(shown.items())), []).append(group)
     if len(kinds) > MAX_PICTURES:
-        notify(f"only {MAX_PICTURES} of {len(kinds)} topologies have a picture")
+        say(f"only {MAX_PICTURES} of {len(kinds)} topologies have a picture")
     result = []
     for same in list(kinds.values())[:MAX_PICTURES]:
         try:
             result.append(network(same, runs_code))
         except UserError as error:
-            notify(f"the topology of {same[0].label} has no picture: {error}")
+            say(f"the topology of {same[0].label} has no picture: {error}")
     return result
 
 

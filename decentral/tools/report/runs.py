@@ -7,7 +7,7 @@ import hashlib
 import json
 import math
 import os
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from decentral.config import own_code
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.messages import say
 from decentral.records import run_directory as records
 from decentral.records.budget import Budget, read_budget
 from decentral.records.directions import STATISTIC, Directions
@@ -124,10 +125,10 @@ def find(directories: Sequence[Path]) -> list[Path]:
     return list(paths.values())
 
 
-def read_all(directories: Sequence[str | Path], notify: Callable[[str], None]) -> list[Run]:
+def read_all(directories: Sequence[str | Path]) -> list[Run]:
     """Read all runs in the given directories and bucket URLs.
 
-    Damaged runs are skipped and reported to `notify`.
+    Damaged runs are skipped and reported.
 
     Raises:
         UserError: If no run is readable.
@@ -138,7 +139,7 @@ def read_all(directories: Sequence[str | Path], notify: Callable[[str], None]) -
         try:
             runs.append(read(path))
         except UserError as error:
-            notify(f"{path}: left out; {error}")
+            say(f"{path}: left out; {error}")
     runs += [read_sites(url) for url in buckets]
     if not runs:
         raise UserError("none of the runs can be read", "DIR")

@@ -3,14 +3,13 @@
 The workers would never average, and nothing else would reveal it.
 """
 
-import logging
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 STEPS = 3  # before the warning: libraries take single steps to create an optimizer's state
 _hooks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # by optimizer, which may be wrapped anew
@@ -40,7 +39,7 @@ class _Warning:
     def __call__(self, *_: Any) -> None:
         """Count a direct step of the unwrapped optimizer, and warn when the count is `STEPS`."""
         if next(self._steps) == STEPS:
-            log.warning(
+            warn(
                 "The loop steps the optimizer that it has given to wrap, so the workers do not"
                 " average. Call step on the one that wrap has returned: opt = wrap(model, opt, ...)"
             )

@@ -5,7 +5,6 @@ such as those of a momentum teacher, and copies outside the model, such as a mov
 weights.
 """
 
-import logging
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
@@ -15,10 +14,9 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.training.flat_model import copy_tensors, local
 from decentral.wrapper.core.model import UserModel, fingerprints, float_buffers
-
-log = logging.getLogger(__name__)
 
 Copy = nn.Module | Iterable[Tensor]
 
@@ -133,7 +131,7 @@ class Mean:
         added = {name: b for name, b in float_buffers(model.module).items() if id(b) not in known}
         different, _ = self.strategy.means_of_different([*added.values()])
         if different:
-            log.warning(
+            warn(
                 "The buffer %s was added during training and differs between workers. It is not"
                 " averaged, so the workers do not share one model. Compute such buffers from the"
                 " mean: inside averaged(), or in a trainer's hook for the end of an epoch.",

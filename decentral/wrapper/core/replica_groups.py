@@ -6,7 +6,6 @@ of the model with process r of the other replica groups. See resharding.py for r
 different sizes.
 """
 
-import logging
 import math
 import time
 from collections.abc import Callable, Sequence
@@ -22,6 +21,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.network.agreement import default_store, gather
 from decentral.network.leader_ranks import LeaderRanks, ReshardingComm
 from decentral.network.mixing import Mixing
@@ -32,7 +32,6 @@ from decentral.network.tcp.groups import for_distance, open_groups, sends_from_h
 from decentral.network.transport import Transport
 from decentral.wrapper.core.resharding import Shards
 
-log = logging.getLogger(__name__)
 CONNECT_TIMEOUT_S = 30.0  # for connecting the gloo group of `open_header_group`
 LATENCY_PROBES = 3  # number of all-reduces that are timed to estimate the latency
 
@@ -281,8 +280,8 @@ def open_exchange_groups(
 ) -> tuple[dist.ProcessGroup, dist.ProcessGroup | None] | None:
     """Open gloo groups of all workers and of this worker's subgroup, apart from the script's.
 
-    Returns None unless that `is_required`, or the workers use gloo and the latency between them is
-    high. All processes must call this function.
+    The groups are opened if `is_required` is set, or if the workers use gloo and the latency
+    between them is high. Otherwise the result is None. All processes must call this function.
     """
     group = replica_groups.group or dist.group.WORLD
     assert group is not None, "torch.distributed is initialised"
@@ -331,9 +330,9 @@ def open_header_group(replica_groups: ReplicaGroups, timeout_s: float) -> dist.P
         ranks = replica_groups.workers if replica_groups.exchanges else [dist.get_rank()]
         opened = dist.new_group(ranks, limit, "gloo", use_local_synchronization=True)
     except RuntimeError as error:
-        log.warning("gloo cannot connect the workers: %s", error)
+        warn("gloo cannot connect the workers: %s", error)
     if not all(gather(opened is not None, timeout_s)):
-        log.warning(
+        warn(
             "Workers cannot compare what they average, so a mismatch between them would go"
             " undetected. GLOO_SOCKET_IFNAME names the network interface that gloo uses."
         )

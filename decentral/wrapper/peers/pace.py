@@ -1,18 +1,16 @@
 """Measures step times, and lets slow workers skip steps so that the others need not wait."""
 
-import logging
 import math
 from collections.abc import Mapping
 
 import torch
 
+from decentral.messages import warn
 from decentral.network.comm import PendingMean
 from decentral.network.peer import PeerComm
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.training.pace import pace_of
 from decentral.wrapper.core.replica_groups import ReplicaGroups
-
-log = logging.getLogger(__name__)
 
 
 class StepTimer:
@@ -34,7 +32,7 @@ class StepTimer:
         self._ended = now
         if self._delay and not self._has_warned and waited_s > 0.25 * step_s:
             self._has_warned = True
-            log.warning(
+            warn(
                 "This worker waited %.0f ms for the others: an exchange takes longer than delay=%d"
                 " allows. With delay=%d it would not wait. Fewer bits or a longer period help too.",
                 waited_s * 1e3,

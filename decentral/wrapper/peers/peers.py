@@ -1,6 +1,5 @@
 """The strategy for connected workers. Each step of the user's loop is a step of a replica."""
 
-import logging
 import math
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
@@ -17,6 +16,7 @@ from torch.utils.hooks import RemovableHandle
 from decentral.algorithms import Algorithm
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
 from decentral.training.flat_model import copy_tensors
@@ -35,7 +35,6 @@ from decentral.wrapper.peers.deferred_send import DeferredSend
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
 
-log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
@@ -149,7 +148,7 @@ class Peers(Strategy):
             replaced.warn_of_pruning()
         if is_replaced and not self.algorithm.rule.plain_average:
             replaced.found.zero_()
-            log.warning(
+            warn(
                 "Weights were replaced before step %d, but the state of %s belongs to the old ones."
                 " Call optimizer.restart() on all workers after such a change.",
                 self.steps + 1,
@@ -157,7 +156,7 @@ class Peers(Strategy):
             )
         elif is_replaced and self.algorithm.bits and not self._has_reported_replacement:
             self._has_reported_replacement = True
-            log.warning(
+            warn(
                 "Weights were replaced. After each such change, one global average sends the whole"
                 " model despite bits."
             )
@@ -169,9 +168,7 @@ class Peers(Strategy):
         if self.mean_of_all(found.float()) <= (0.5 if self.algorithm.clip_changes else 0):
             found.zero_()
         else:
-            log.warning(
-                "Weights were replaced, so the outer optimizer starts anew from their mean."
-            )
+            warn("Weights were replaced, so the outer optimizer starts anew from their mean.")
             self.model.gather()
             self.replica.x.copy_(self.comm.mean(self.replica.x, self.steps))
             self.model.scatter()
@@ -249,7 +246,7 @@ class Peers(Strategy):
         else:
             # The local step gathers the parameters itself, unless this worker skips it.
             self.model.gather(parameters=skips or not rule.plain_average)
-            if segment.watch:
+            if segment.informs_schedule:
                 report = replica.run(segment)
                 if report.moved is not None:
                     self._update_schedule(step, report.moved, report.gradient_square)

@@ -5,16 +5,13 @@ as clamping, and changes of a few rows count as part of the local step. The comp
 for the GPU.
 """
 
-import logging
-
 import torch
 from torch import Tensor
 
 from decentral.codecs.chunks import find_pruned
+from decentral.messages import warn
 from decentral.training.flat_model import local
 from decentral.wrapper.core.model import UserModel
-
-log = logging.getLogger(__name__)
 
 SAMPLES = 256  # of each parameter
 # A change is a replacement if it exceeds that many recent steps, or that share of the norm.
@@ -67,7 +64,7 @@ class ReplacedWeights:
         shards = {name: local(p) for name, p in self._model.named.items()}
         if not self._has_warned and (name := find_pruned(shards)):
             self._has_warned = True
-            log.warning(
+            warn(
                 "%s looks pruned, but averages with bits keep only whole rows at zero. Mask the"
                 " weights after each step and after average(), or use torch.nn.utils.prune.",
                 name,

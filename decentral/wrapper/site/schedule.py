@@ -5,7 +5,6 @@ forward, and derive each rate from the previous one, so they are reset and repla
 """
 
 import copy
-import logging
 import warnings
 from collections.abc import Callable, Sequence
 from typing import Any
@@ -21,8 +20,7 @@ from torch.optim.lr_scheduler import (
 )
 
 from decentral.errors import UserError
-
-log = logging.getLogger(__name__)
+from decentral.messages import warn
 
 Scheduler = LRScheduler | Callable[[float], float]
 SNAPSHOT_EVERY = 200  # steps; limits the replay after the estimate has decreased
@@ -51,7 +49,7 @@ class Follower:
                 self._set_rates(self._initial)
                 _reset(scheduler)
             elif _last_epoch(scheduler) > 0:
-                log.warning(
+                warn(
                     "%s has its own step method and is already at step %d, so the learning rate"
                     " cannot follow the run to an earlier step. Do not load the scheduler's state.",
                     type(scheduler).__name__,

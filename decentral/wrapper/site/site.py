@@ -20,6 +20,7 @@ from torch import Tensor
 from decentral.algorithms import Algorithm
 from decentral.algorithms.schedules import Never
 from decentral.errors import RunError, UserError
+from decentral.messages import warn
 from decentral.network.wall_clock import REAL_TIME
 from decentral.records.storage import background
 from decentral.sites import Bucket
@@ -170,7 +171,7 @@ class SiteStrategy(Strategy):
         """Average gradients over the site's processes from now on. Warn, and return True."""
         self._averages_gradients = True
         if self.machine is not None:
-            log.warning(
+            warn(
                 "The processes of this site have different gradients, so each step averages them."
                 " Share the model by DistributedDataParallel or fully_shard before wrap: that is"
                 " faster, and lets the loop clip the mean."
@@ -295,7 +296,7 @@ class SiteStrategy(Strategy):
             block = block_size(data.samples, in_step, machine.plan.period)
             order = Order(seed=self._seed if data.shuffles else None, block=block)
             machine.claims = Claims(
-                machine.store, machine.run.id, machine.id, data.samples, order, log.warning
+                machine.store, machine.run.id, machine.id, data.samples, order, warn
             )
             self._claimed_for = data.samples
         claims = machine and machine.claims
@@ -443,7 +444,7 @@ class SiteStrategy(Strategy):
         except UserError:  # of another schedule, or rounded by torch
             has_more = True
         if has_more:
-            log.warning(
+            warn(
                 "This site keeps the state of your optimizer, but not what a method has stored in"
                 " it: the bucket has the outer model and its momentum"
             )
@@ -457,7 +458,7 @@ def _stop_threads(machine: Site, threads: Threads, process: int) -> None:
     if os.getpid() != process or threads.is_stopped:
         return
     if steps := machine.open_steps:
-        log.warning(
+        warn(
             "This site ends before it has left the run, so its last %d steps may not be in the"
             " common model. After a loop over your own batches, call optimizer.close().",
             steps,

@@ -1,7 +1,6 @@
 """How a user's loop becomes a site: it describes its model, and begins a run or joins one."""
 
 import json
-import logging
 import secrets
 import socket
 from collections.abc import Mapping
@@ -12,6 +11,7 @@ import torch.distributed as dist
 
 from decentral.algorithms import Algorithm
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.optim.parameter_groups import hidden_matrices
 from decentral.records.storage import Damaged, StorageError
 from decentral.sites import SITE, Bucket, joining
@@ -23,8 +23,6 @@ from decentral.sites.site import Site
 from decentral.sites.store import BucketStore, RetryingStore
 from decentral.tasks.compiled import original, plain_name
 from decentral.wrapper.core.model import UserModel, unwrapped
-
-log = logging.getLogger(__name__)
 
 
 def ensure_process_group() -> None:
@@ -94,7 +92,7 @@ def join(
     store, id = BucketStore(over.url), secrets.token_hex(6)
     may_remove = store.check()
     if not may_remove:
-        log.warning(
+        warn(
             "The keys may not delete files in %s, so the bucket grows with each round. Give them"
             " that right.",
             over.url,
@@ -123,9 +121,7 @@ def join(
     host = socket.gethostname().lower().partition(".")[0][:40]
     label = over.site or f"{host if SITE.fullmatch(host) else 'site'}-{id[:6]}"
     parts = store, run, plan, over, weights, fragments, heads
-    site = Site(
-        *parts, id=id, label=label, clock=clock, warn=log.warning, joined_s=clock.now() - began_s
-    )
+    site = Site(*parts, id=id, label=label, clock=clock, warn=warn, joined_s=clock.now() - began_s)
     for rounds in site.rounds:
         rounds.may_remove = may_remove
     return site

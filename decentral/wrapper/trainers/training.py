@@ -4,7 +4,6 @@ It wraps the trainer's optimizer, resumes the workers, and puts the mean of all 
 model while the trainer evaluates or saves it.
 """
 
-import logging
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -15,6 +14,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decentral.errors import UserError
+from decentral.messages import warn
 from decentral.network.agreement import find_disagreement, gather
 from decentral.wrapper import AveragingOptimizer, wrap
 from decentral.wrapper.advice import warn_of_outer_defaults
@@ -23,8 +23,6 @@ from decentral.wrapper.core.mean import Copy, Mean
 from decentral.wrapper.core.state import clear_method_state
 from decentral.wrapper.saving.disks import find_source
 from decentral.wrapper.saving.folder import find
-
-log = logging.getLogger(__name__)
 
 IN_LOCK_STEP = 20  # consecutive local steps with a collective before a warning
 TRAINER_PACKAGES = ("decentral", "lightning", "pytorch_lightning", "transformers")
@@ -104,7 +102,7 @@ class Training:
         if folder is not None and has_workers:
             self._load_workers(folder)
         elif folder is not None and self.site is None:
-            log.warning(
+            warn(
                 "%s has no checkpoint of the workers; all resume from the model that the trainer"
                 " has loaded",
                 folder,
@@ -131,7 +129,7 @@ class Training:
             return
         rounding = 8 * max(torch.finfo(p.dtype).eps for p in peers.model.named.values())
         if (mean - loaded).norm() > rounding * loaded.norm():
-            log.warning(
+            warn(
                 "Training resumes from the workers in %s, but their mean is not the model"
                 " beside them. If they are from another run, remove that folder and retry",
                 folder,
@@ -155,7 +153,7 @@ class Training:
         if self._sent == sent:
             self._in_lock_step = self._in_lock_step + 1 if self._collectives > before else 0
         if self._in_lock_step == IN_LOCK_STEP and dist.get_rank() == 0:
-            log.warning(
+            warn(
                 "The method sends nothing in these steps, but the trainer or the model makes %d"
                 " collective(s) between workers in each. Every one costs a round trip, and lets"
                 " fast workers wait for slow ones. Log and gather metrics less often.",

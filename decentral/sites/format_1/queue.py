@@ -14,7 +14,7 @@ from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.timeline import Timeline
 from decentral.sites import Bucket
-from decentral.sites.plan import Plan, Turn
+from decentral.sites.plan import RoundPlan, Turn
 from decentral.training.segment import AsyncEvent
 
 NO_FRAGMENT = -1
@@ -247,7 +247,7 @@ class SiteQueue1(EventHeap):
         self._turns = [[Turn(*each) for each in turns] for turns in state["turns"]]
 
 
-def queue_of(plan: Plan, over: Bucket, dtype: torch.dtype, clock: Clock) -> SiteQueue1:
+def queue_of(plan: RoundPlan, over: Bucket, dtype: torch.dtype, clock: Clock) -> SiteQueue1:
     """Build the queue for the workers of `clock`, whose models have the given `dtype`."""
     x = torch.zeros(1, dtype=dtype)
     sizes = [plan.message_size(x.repeat(place.stop - place.start)) for place in plan.places]

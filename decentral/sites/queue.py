@@ -12,6 +12,7 @@ from functools import partial
 
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.timeline import Timeline
+from decentral.messages import warn
 from decentral.sites.simulated_store import SimulatedStore
 from decentral.sites.site import Site
 from decentral.training.segment import AsyncEvent
@@ -33,7 +34,7 @@ class SiteQueue(EventHeap):
     """
 
     kinds = "start", "finish", "advance", "beat"
-    remembers = "blocked_s", "busy_s", "calls", "rounds", "counted"
+    remembers = "blocked_s", "busy_s", "calls", "rounds", "counted", "has_last_round"
 
     def __init__(
         self,
@@ -58,6 +59,7 @@ class SiteQueue(EventHeap):
         self._calls = [0] * n  # number of scheduled "advance" events; only the latest is run
         self._rounds = [0 for _ in sites[0].rounds]  # number of closed rounds, per fragment
         self._counted = 0  # number of contributions in all closed rounds
+        self._has_last_round = True  # False in a run that a release before 0.6 has begun
 
     def metrics(self) -> dict[str, float]:
         """Return the first fragment's closed rounds, and the mean contributions per round."""
@@ -101,8 +103,15 @@ class SiteQueue(EventHeap):
                 if self._blocked_s[worker] != NEVER and site.has_news:
                     store.now = now
                     yield from self._exchange(worker, now)
+        if stop == self._steps and self._has_last_round:
+            yield from self._last_round()
+        if stop == self._steps and self.open_steps:
+            warn(
+                f"the last round has not closed, so the model lacks {self.open_steps} of the"
+                f" workers' {self._n * self._steps} steps"
+            )
 
-    def last_round(self) -> Iterator[AsyncEvent]:
+    def _last_round(self) -> Iterator[AsyncEvent]:
         """Yield the events in which sites contribute their remaining steps, as real sites do.
 
         Steps in progress are postponed, so that the run can be resumed with more steps.
