@@ -460,7 +460,7 @@ class RayConfig(Keys):
     DDP, and steps and sends one shard of it; see docs/gpu_clusters.md."""
     fragments_per_shard: bool | None = None
     """Whether each of these processes cuts its own shard into equal `algorithm.fragments`, unlike
-    the simulator. Resuming sets this for runs that began with version 0.7 or earlier."""
+    the simulator. Resuming sets this where a stored run needs it."""
     send_early: bool | Literal["auto"] = "auto"
     """Whether to send the model during the backward pass, if that gives the same result. `auto`
     does so unless all workers start on the CPUs of one machine."""
@@ -535,7 +535,7 @@ class Config(Keys):
     steps: PositiveInt = 0  # until epochs.py has set it
     """The number of steps that each worker takes. Set this or `epochs`."""
     epochs: Annotated[float, Field(gt=0, le=1e9)] | None = None
-    """How often all workers together go through the training data."""
+    """The number of passes of all workers together over the data."""
     steps_per_epoch: PositiveInt | None = None
     """The length of an epoch; by default the samples divided by the global batch, rounded up."""
     pace: Literal["equal", "by_speed"] = "equal"

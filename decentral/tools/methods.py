@@ -23,14 +23,14 @@ LABELS = {
 
 HEAD = """# Methods
 
-The two tables say when to take each method. [`decentral plan`](plan.md) ranks methods by their
+The two tables say when to use each method. [`decentral plan`](plan.md) ranks methods by their
 training time on your network, and `decentral methods NAME` prints what this page says about one.
 
 - x is a worker's model with D parameters, g its stochastic gradient, gamma the learning rate, and W
   the [mixing matrix](theory.md#one-equation-for-all-methods). H is the period, and Q compresses.
 - At a *global average*, all workers average by all-reduce. They have equal weights, unless you
   [weigh them by their samples, or draw some of them](config.md#weights-and-partial-participation).
-- If you miss FedAvg, D-PSGD or DIGing, see [the names in other papers](#names-in-other-papers).
+- For FedAvg, D-PSGD or DIGing, see [the names in other papers](#names-in-other-papers).
 - *Sends* and *extra memory* count floats of a worker. Extra memory stays from step to step, besides
   the parameters, the gradient and the state of the local optimizer.
 - See [`bits` and `overlap`](slow_links.md), and the [further
@@ -40,13 +40,13 @@ WITH_ALL = """## All workers average
 
 These methods need no topology. Most communicate only at global averages.
 
-| method | take it | all-reduce of | extra memory |
+| method | use it | all-reduce of | extra memory |
 |---|---|---|---|"""
 WITH_NEIGHBOURS = """## Neighbours average
 
 These methods need a doubly stochastic W, unless their section says otherwise.
 
-| method | take it | sends to each neighbour | extra memory |
+| method | use it | sends to each neighbour | extra memory |
 |---|---|---|---|"""
 
 IN_OTHER_PAPERS = """## Names in other papers
