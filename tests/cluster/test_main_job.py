@@ -99,7 +99,7 @@ def submit(two_hosts, tmp_path, monkeypatch):
     def run(job, keys):
         command = SUBMIT.replace("/shared/runs/first", str(tmp_path / "run"))
         command = command.replace("-id first", f"-id {job}")
-        command = command.replace("configs/quickstart.yaml", f"config.yaml {keys}")
+        command = command.replace(" quickstart ", f" config.yaml {keys} ")
         printed = two_hosts.run(0, f"{TOKEN}{ADDRESS}\ncd {project}\n{command}", timeout_s=600)
         print(printed)
         assert "2 workers on 2 nodes" in printed

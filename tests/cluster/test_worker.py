@@ -13,8 +13,8 @@ from decentral.cluster.ray_cluster import check_addresses
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.config.user_code import user_traceback
-from decentral.experiment import build
 from decentral.network.tcp.sockets import LOCAL, interface_of, use_interface_of
+from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.training.segment import Averaging, Segment
@@ -103,7 +103,7 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
     This is the same in the simulator and on processes.
     """
     config = load(quick, {"workers": 7, "dtype": "float64", "record.worker_test_samples": 90})
-    simulator = Simulator(build(config))
+    simulator = Simulator(prepare(config))
     simulator.regroup((0, 1, 3, 4, 6))
     assert isinstance(simulator.replica, SynchronousReplica)
     x = simulator.replica.x
