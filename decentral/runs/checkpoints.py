@@ -154,7 +154,7 @@ class Checkpoints:
                 self.storage.remove_or_warn(folder)
 
     def check_shared(self, engine: Engine, is_required: bool) -> None:
-        """Verify that all workers see the storage. Raise UserError if `is_required`, or warn."""
+        """If a worker cannot see the storage, raise UserError if `is_required`, or else warn."""
         try:
             engine.check_storage(self.storage)
         except UserError as error:
@@ -276,7 +276,8 @@ class Checkpoints:
     ) -> Checkpoint:
         """Call `use` on the checkpoints, newest first, and return the first one that works.
 
-        A checkpoint is skipped if reading it or `use` raises Damaged; `warns` reports that.
+        A checkpoint is skipped if reading it or `use` raises Damaged. If `warns` is true, each
+        skipped checkpoint causes a warning.
 
         Raises:
             UserError: After any other StorageError, if no checkpoint is intact, or if its format is
@@ -363,8 +364,8 @@ class Checkpoints:
     def _before_training(self) -> Iterator[None]:
         """Convert a StorageError into a UserError.
 
-        Requests outlast longer outages only once the storage has answered, so that a wrong URL
-        fails soon.
+        Long retries are enabled only after the storage has answered once, so that a wrong URL
+        fails within seconds.
         """
         try:
             yield

@@ -301,9 +301,11 @@ def test_a_nan_label_is_reported_with_worker_and_step(spoilt, tmp_path, algorith
     spoilt["checkpoint"] = {"every": 10, "keep": 1}
     diary = Diary()
     result = decentral.run(spoilt, out=tmp_path / "run", watcher=diary)
-    warnings = [line for line in diary.said if "warning" in line and "Averages exclude" not in line]
+    warnings = [line for line in diary.said if "warning" in line]
     # After the next average of all, the worker has the model of the others. ad_psgd has none.
     is_broken = algorithm == "ad_psgd"
+    if not is_broken:
+        assert warnings.pop(0).startswith("warning: Worker 2 is not finite after step 4")
     assert warnings == [
         f"warning: {BAD_LOSS}; set on_not_finite=stop to end such runs",
         *["warning: no checkpoint step-00000050: the model is not finite"] * is_broken,

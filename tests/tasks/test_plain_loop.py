@@ -320,9 +320,10 @@ def test_evaluations_use_the_test_collator_or_warn():
     assert final["eval_loss"] == pytest.approx(cross_entropy(output, Y).item())
     assert final["train_loss_of_mean"] == pytest.approx(final["eval_loss"])
     assert final["eval_accuracy"] == pytest.approx((output.argmax(1) == Y).double().mean().item())
-    assert "test_collate" not in str(result.summary["warnings"])
+    [warning] = result.summary["warnings"]
+    assert warning.startswith("workers run one by one")
     mixed = run(Task(**case(collate=Mixup(), test=PAIRS[:24])[0]))
-    assert "`test_collate`" in str(mixed.summary["warnings"])
+    assert "`test_collate`" in mixed.summary["warnings"][1]
     with pytest.raises(UserError, match=r"(?s)batch of 3 samples.*`test_collate`"):
         run(Task(**case(collate=Mixup(), test=PAIRS)[0]))
 

@@ -37,8 +37,7 @@ def read_contents(
 ) -> Contents:
     """Read, filter, group and compare the runs in `directories`.
 
-    It names everything that it leaves out. `report.write` documents the other
-    arguments.
+    Omitted runs are reported to the user. `report.write` documents the arguments.
     """
     all_runs = sweeps.in_order(runs.read_all(directories))
     selected = choice.choose(all_runs, only, where)
