@@ -26,6 +26,7 @@ from decentral.network.stacked import StackedComm
 from decentral.optim.lr_schedules import lr_schedule
 from decentral.optim.optimizers import optimizer
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
+from decentral.training.gradients import Reduction
 from decentral.training.segment import AsyncEvent, Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic
 from tests.helpers.processes import run_on_ranks
@@ -547,6 +548,7 @@ def run_on_peer(rank, name):
             self.parameters = problem.parameters[rank].clone()
             self.buffers = torch.full((2,), float(rank), dtype=torch.float64)
             self.counters = {}
+            self.reduction = Reduction()
             self.value = torch.zeros(D, dtype=torch.float64)
 
         def __call__(self, step):
@@ -595,7 +597,6 @@ def run_with_slow_exchanges(rank):
 
     from decentral.cluster.asynchronous_peer import PeerReplica
     from decentral.network.peer import PeerComm
-    from decentral.training.gradients import Reduction
 
     met, seen = [0], []
 
