@@ -198,8 +198,13 @@ class Odd(Exception):
         super().__init__(f"{first} {second}")
 
 
+RANKS = set()  # remembered from training, because every process has rank 0 in an evaluation
+
+
 def fail(here, where):
-    if here == where and dist.is_initialized() and dist.get_rank() == 1:
+    if dist.is_initialized():
+        RANKS.add(dist.get_rank())
+    if here == where and 1 in RANKS:
         raise Odd("broken in the", where)
 
 
