@@ -89,8 +89,9 @@ class Shampoo(torch.optim.Optimizer):
             rows = g.movedim(axis, 0).reshape(g.shape[axis], -1)
             state["GG"][axis] += rows @ rows.T
         if state["step"] % 2 == 0:
-            pairs = [torch.linalg.eigh(state["GG"][axis]) for axis in axes]
-            state["roots"] = [((q * values**-0.25) @ q.T).contiguous() for values, q in pairs]
+            wide = torch.promote_types(g.dtype, torch.float32)  # eigh does not support bfloat16
+            pairs = [torch.linalg.eigh(state["GG"][axis].to(wide)) for axis in axes]
+            state["roots"] = [((q * values**-0.25) @ q.T).to(g).contiguous() for values, q in pairs]
         u = state["m"].lerp_(g, 1 - beta1) / (state["v"].lerp_(g**2, 1 - beta2).sqrt() + 1e-2)
         for axis, root in zip(axes, state["roots"] or [], strict=False):
             u = (u.movedim(axis, -1) @ root).movedim(-1, axis)
