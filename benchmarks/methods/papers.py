@@ -35,6 +35,7 @@ SWEEPS = ("deep_digits", "deep_text", "momentum", "invariant", "generalisation")
 NO_RESULTS = (  # columns of a sweep's table that the papers do not compare
     *("method", "seed", "status", "directory", "error", "step", "lr", "time_s", "workers"),
     *("communication_rounds", "train_loss_of_mean", "gradient_norm", "sim_samples_per_s"),
+    "consensus_before_average",
 )
 NORM = "gradient_square_full"
 CURVES = ("loss", "eval_loss", "eval_accuracy", NORM, "sharpness")
