@@ -641,9 +641,10 @@ def test_what_is_wrong_is_said_with_its_option(message, capsys, place):
 @pytest.mark.nightly
 def test_a_plan_may_measure_first(capsys, place, monkeypatch):
     """The file that is measured is the cluster of the plan; measuring itself has its own tests."""
+    from decentral.messages import say
     from decentral.tools import measure
 
-    def measured(config, out, say):
+    def measured(config, out):
         say(f"measuring {config.workers} workers")
         text = (ROOT / "topologies/racks16.gml").read_text()
         out.write_text(text.replace("graph [", "graph [\n compute_ms 5.5", 1))
