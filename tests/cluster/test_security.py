@@ -267,14 +267,15 @@ def test_a_run_joins_a_cluster_with_the_users_token_only(no_token, quick, monkey
                 run_with, [{}, {"RAY_AUTH_MODE": "token"}, settings], ["a", "b", "c"]
             )
         assert done.returncode == 2, done.stderr
-        assert done.stdout == f"joining the Ray cluster at {address}\n"
+        joining = f"starting the workers on Ray\njoining the Ray cluster at {address}\n"
+        assert done.stdout == joining
         assert f"\nerror: ray.address: cannot join a Ray cluster at '{address}'" in done.stderr
         assert "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN" in done.stderr
         assert "Traceback" not in done.stderr
         assert tokenless.returncode == 2, tokenless.stderr
         assert "ray.address: cannot join" in tokenless.stderr
         assert joined.returncode == 0, joined.stderr
-        assert joined.stdout.startswith(f"joining the Ray cluster at {address}\n")
+        assert joined.stdout.startswith(joining)
 
 
 def run(quick, folder: Path, address: str, settings: dict[str, str], out: str):
