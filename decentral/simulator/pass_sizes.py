@@ -26,6 +26,9 @@ THREAD_BYTES = 2**22
 # (benchmarks/simulator/gpu_rate.py). On a CPU, smaller passes run in parallel, which balances the
 # threads even if a core is busy.
 CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 16, "cuda": 64}
+# If fewer workers with convolutions fit into a pass on a CPU, the grouped convolution costs more
+# than stacking saves: ResNet-20 with batches of 16 is a quarter faster one worker at a time.
+MIN_STACKED_WITH_CONVOLUTIONS = 4
 
 
 def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
@@ -46,6 +49,8 @@ def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
         TENSOR_BYTES[device] // max(1, model.tensor_bytes),
     )
     if has_convolutions(model):
+        if device == "cpu" and limit < MIN_STACKED_WITH_CONVOLUTIONS:
+            return 1
         limit = min(limit, CHUNK_WORKERS_WITH_CONVOLUTIONS[device])
     if records:
         limit = min(limit, max(MIN_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))

@@ -268,6 +268,9 @@ def test_the_number_of_workers_in_a_pass_by_hand():
         model.tensor_bytes = each
         assert workers_at_once(model, n) == expected  # and 5 2^22 of the largest tensor
     assert workers_at_once(convolving, cap + 1) == cap // 2 + 1
+    for each, expected in (2**25, 4), (2**25 + 1, 1):
+        convolving.pass_bytes = each
+        assert workers_at_once(convolving, 8) == expected
 
 
 def test_how_many_workers_share_a_pass_depends_on_shapes_only():
