@@ -47,7 +47,8 @@ def place(
         factor,
         -factor,
     )
-    if len(places) <= MAX_SPREAD_WORKERS:
+    # Moving workers would only distort a circle, on which they are evenly spaced already.
+    if len(places) <= MAX_SPREAD_WORKERS and (topology.name not in ON_A_CIRCLE or below):
         places = spread_out(places, boxes, below, list(_union(topology).edges), width)
     low, high = places[:, 1].min(), places[:, 1].max()
     height = max(MIN_HEIGHT, high - low + 2 * MARGIN)

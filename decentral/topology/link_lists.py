@@ -3,6 +3,7 @@
 import ast
 import csv
 import re
+from itertools import dropwhile
 from typing import Any
 
 import networkx as nx
@@ -28,7 +29,7 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     A line has two node names, optionally followed by a weight or by attributes as a Python
     dictionary. A header such as source,target,latency_ms may name the columns. Without a header,
     the first line may be the number of nodes, as in decentralizepy. A square table of numbers is
-    read as a matrix instead; see `_matrix`.
+    read as a matrix instead; see `_matrix_graph`.
 
     Args:
         text: the lines, with columns separated by tabs, semicolons, commas or whitespace.
@@ -43,9 +44,10 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     Raises:
         ValueError: if a line does not describe a link.
     """
-    named, rows = _named_columns(_rows(text, spaces))
-    if named is None and (matrix := _matrix(rows)) is not None:
-        return _graph_of(matrix)
+    rows = _rows(text, spaces)
+    if (graph := _matrix_graph(rows)) is not None:
+        return graph
+    named, rows = _named_columns(rows)
     has_count = named is None and len(rows) > 1 and len(rows[0][1]) == 1
     count = whole_number(rows[0][1][0]) if has_count else None
     rows = rows if count is None else rows[1:]
@@ -78,17 +80,66 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     return graph
 
 
-def _matrix(rows: list[Row]) -> np.ndarray | None:
+def _matrix_graph(rows: list[Row]) -> nx.Graph | None:
+    """Read the rows as a matrix, or return None if they are links.
+
+    The matrix may follow title rows, and have the nodes' names above it, to its left, or both.
+    """
+    if any(attributes for *_, attributes in rows):
+        return None
+    lines = [[*dropwhile(lambda field: not field, fields[::-1])][::-1] for _, fields, _ in rows]
+    for start in range(min(len(lines), MAX_HEADER_ROW + 1)):
+        above, body = lines[start - 1] if start else [], lines[start:]
+        n, columns = len(body), {*map(_column_name, above)}
+        if columns & {*LINK_COLUMNS} and len(above) == len(body[0]):
+            return None
+        if len(above) > 1 and all(map(NUMBER.fullmatch, above)) and not _counts(above):
+            return None  # a link, and not a title
+        index = [fields[0] for fields in body] if len(body[0]) == n + 1 else []
+        if (matrix := _matrix([fields[bool(index) :] for fields in body])) is None:
+            continue
+        header = above[-n:] if len(above) in (n, len(body[0])) else []
+        # A list of links with several columns can be square by chance.
+        is_plausible = matrix.max() <= 1 or (matrix == matrix.T).all() or {*header} == {*index}
+        if len({*index}) == len(index) and is_plausible and (n > 2 or {*header} >= {*index}):
+            return _named_graph(matrix, header if len({*header}) == n else [], index)
+    return None
+
+
+def _named_graph(matrix: np.ndarray, header: list[str], index: list[str]) -> nx.Graph:
+    """Convert a matrix to a graph. `header` and `index` name its columns and rows, or are empty."""
+    columns, rows = ([name.casefold() for name in names] for names in (header, index))
+    if header and {*columns} == {*rows} and len({*rows}) == len(rows):
+        matrix = matrix[:, [*map(columns.index, rows)]]
+    elif header != index and not (_counts(header) or _counts(index)):
+        raise ValueError(
+            f"a matrix must have the same names for rows and columns, but has the rows {index}"
+            f" and the columns {header}"
+        )
+    names = header if _counts(index) and {*columns} != {*rows} else index
+    return nx.relabel_nodes(_graph_of(matrix), dict(enumerate(names)))
+
+
+def _counts(names: list[str]) -> bool:
+    """Return whether `names` only count from 0 or 1, as a default index does, or are empty."""
+    return any(names == [*map(str, range(first, first + len(names)))] for first in (0, 1))
+
+
+def _column_name(field: str) -> str:
+    return re.sub(r"\W+", "_", field.lower()).strip("_")
+
+
+def _matrix(rows: list[list[str]]) -> np.ndarray | None:
     """Return the rows as a square matrix, as `np.savetxt` writes one, or None if they are links.
 
     Two or three links can be square too, so small tables must also have the entries of a matrix.
     """
     n = len(rows)
-    if n < 2 or any(len(fields) != n or attributes for _, fields, attributes in rows):
+    if n < 2 or any(len(fields) != n for fields in rows):
         return None
-    if not all(NUMBER.fullmatch(field) for _, fields, _ in rows for field in fields):
+    if not all(NUMBER.fullmatch(field) for fields in rows for field in fields):
         return None
-    matrix = np.array([[_value(field) for field in fields] for _, fields, _ in rows], dtype=float)
+    matrix = np.array([[_value(field) for field in fields] for fields in rows], dtype=float)
     has_shares = matrix.max() <= 1 and (matrix[:, :2] % 1).any()
     is_adjacency = n == 3 and np.isin(matrix, (0, 1)).all() and len({*matrix.diagonal()}) == 1
     return matrix if n > 3 or has_shares or is_adjacency else None
@@ -180,7 +231,7 @@ def _separator(lines: list[str], spaces: bool) -> str:
 def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
     """Return the column names in the header, or None without a header, and the data rows."""
     for place, (line, fields, _) in enumerate(rows[:MAX_HEADER_ROW]):
-        names = [re.sub(r"\W+", "_", field.lower()).strip("_") for field in fields]
+        names = [*map(_column_name, fields)]
         pair = next((pair for pair in ENDPOINT_COLUMNS if {*pair} <= {*names}), None)
         if pair is None and place == 0 and len(names) > 1 and _looks_like_header(rows):
             pair = names[0], names[1]

@@ -63,3 +63,8 @@ def test_a_link_that_goes_one_way_has_an_arrow_that_ends_outside_the_worker():
         assert j == (i + 1) % 4
         assert starts[i] == pytest.approx(0)
         assert ends[j] == pytest.approx(drawn.workers[j].radius)
+
+
+def test_a_crowded_ring_is_a_circle():
+    places = np.array([(w.x, w.y) for w in picture(topologies.build(64, "ring")).workers])
+    assert np.ptp(np.linalg.norm(places - places.mean(axis=0), axis=1)) < 1e-6

@@ -1,0 +1,69 @@
+"""A matrix is read as people save it: with a title, with names, or from pandas."""
+
+import networkx as nx
+import numpy as np
+import pandas
+import pytest
+
+from decentral import UserError
+from decentral.topology.files import read
+
+NAMES = ["node1", "node2", "Oslo", "Rome", "Bern"]
+WRITERS = {
+    "title": lambda t: "Our cluster\n" + t.to_csv(header=False, index=False),
+    "padded title": lambda t: "Cluster,,,,\n\n" + t.to_csv(header=False, index=False),
+    "title and spaces": lambda t: "our mixing\n" + t.to_csv(sep=" ", header=False, index=False),
+    "header": lambda t: t.to_csv(index=False),
+    "pandas": lambda t: t.to_csv(),
+    "corner": lambda t: "Cluster\n" + t.to_csv(index_label="from", sep=";", decimal=","),
+    "default index": lambda t: t.reset_index(drop=True).to_csv(),
+    "other column order": lambda t: t.iloc[:, ::-1].to_csv(),
+    "printed": lambda t: t.to_string(),
+}
+
+
+@pytest.fixture
+def graph_of(tmp_path):
+    def graph_of(text):
+        (tmp_path / "graph.csv").write_text(text)
+        return read(tmp_path / "graph.csv")
+
+    return graph_of
+
+
+@pytest.mark.parametrize("n", [3, 5])
+@pytest.mark.parametrize("names", [NAMES, range(5)], ids=["names", "numbers"])
+@pytest.mark.parametrize("writer", WRITERS)
+def test_titles_and_names_do_not_change_a_matrix(graph_of, writer, names, n):
+    adjacency = nx.to_numpy_array(nx.path_graph(n))
+    mixing = adjacency / 4 + np.diag(1 - adjacency.sum(axis=1) / 4)
+    for matrix, weight in (adjacency, None), (mixing, 0.25):
+        graph = graph_of(WRITERS[writer](pandas.DataFrame(matrix, names[:n], names[:n])))
+        assert [*graph.edges(data="mixing")] == [(i, i + 1, weight) for i in range(n - 1)]
+        if "title" not in writer:
+            assert [str(name) for _, name in graph.nodes(data="label")] == [*map(str, names[:n])]
+
+
+@pytest.mark.parametrize(
+    ("text", "nodes"),
+    [
+        ("a,b,cost,length\n0,1,1,1\n1,2,1,1\n2,3,1,1\n3,4,1,1", 5),
+        (",source,target,weight\n0,0,1,1\n1,1,2,1\n2,2,3,1", 4),
+        ("2,0,0.5\n3,1,0.5\n0,1,0.5", 4),
+        ("source,target,weight\n0,1,0.5\n2,1,0.5", 3),
+    ],
+)
+def test_a_list_of_links_stays_one_even_if_it_is_square(graph_of, text, nodes):
+    assert len(graph_of(text)) == nodes
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (",a,b,c\na,0,1,1\nb,1,0,1\nx,1,1,0", "must have the same names"),
+        ("a,b,c,d\n0,5,5,5\n5,0,5,5\n5,5,0,5\n5,5,5,0", "neither an adjacency matrix"),
+    ],
+)
+def test_a_wrong_matrix_is_refused_as_a_matrix(graph_of, text, message):
+    with pytest.raises(UserError, match=message):
+        graph_of(text)
