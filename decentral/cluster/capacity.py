@@ -3,14 +3,19 @@
 import math
 from collections.abc import Mapping, Sequence
 
+import psutil
 import ray
 
 from decentral.config.schema import Config, RayConfig
 from decentral.errors import UserError
+from decentral.messages import warn
+from decentral.resources import allowed_memory
 
 Resources = Mapping[str, float]
 ROUNDING = 1e-6
 KEYS = {"CPU": "ray.cpus_per_worker", "GPU": "ray.gpus_per_worker"}
+PROCESS_BYTES = 200e6  # the memory that an actor with a tiny model adds to a local cluster
+MODEL_COPIES = 8  # the peak of a worker with AdamW: benchmarks/networks/worker_memory.py
 
 
 def unit_workers(config: RayConfig, workers: int) -> int:
@@ -81,6 +86,19 @@ def check_resources(
             f"{count} workers need {demand} each, but the suitable nodes have room for"
             f" {int(fit)}; reduce workers, or add nodes",
             "workers",
+        )
+
+
+def warn_about_memory(config: RayConfig, workers: int, model_bytes: int) -> None:
+    """Warn if the actors of a local cluster are unlikely to fit into the free memory."""
+    copies = 1 if config.gpus_per_worker else MODEL_COPIES
+    processes = unit_workers(config, workers) * config.processes_per_worker
+    needed = processes * PROCESS_BYTES + workers * copies * model_bytes
+    if needed > (free := min(allowed_memory(), psutil.virtual_memory().available)):
+        warn(
+            f"{workers} workers on this machine need about {needed / 1e9:,.1f} GB of memory, but"
+            f" only {free / 1e9:,.1f} GB are free; join a cluster with ray.address, or simulate the"
+            " run with engine=sim"
         )
 
 

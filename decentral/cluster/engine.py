@@ -89,7 +89,8 @@ class RayEngine(Engine):
         self._evaluation_s = LONG_CALL_FACTOR * config.ray.timeout_s  # timeout of the last worker
         self._saving: tuple[int, ...] = ()  # the workers that write the last checkpoint
         stays = ray.is_initialized()
-        self._cluster = connect(config.ray, config.workers)
+        model_bytes = experiment.parameters * experiment.dtype.itemsize
+        self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
         try:
             workers = workers_to_start(config)
             self._parts = ray.put(Shipped(parts_of(experiment)))

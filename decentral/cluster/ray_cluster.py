@@ -14,7 +14,7 @@ import psutil
 import ray
 from ray.exceptions import RayError
 
-from decentral.cluster.capacity import unit_workers
+from decentral.cluster.capacity import unit_workers, warn_about_memory
 from decentral.cluster.fork_server import WORKER
 from decentral.config.schema import RayConfig
 from decentral.errors import UserError, WorkerError
@@ -22,6 +22,7 @@ from decentral.messages import say
 from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.signals import delayed_signals, handling
+from decentral.resources import allowed_cores
 
 CHECK_S = 2.0  # interval between health checks of the head
 HEAD_TIMEOUT_S = 30.0  # how long the head of a joined cluster may be silent: it may be restarting
@@ -30,7 +31,12 @@ REMEDY = "start the cluster again, and continue from the last checkpoint with --
 
 
 def connect(
-    config: RayConfig, workers: int, logs: bool = True, module: str = WORKER, check: bool = True
+    config: RayConfig,
+    workers: int,
+    logs: bool = True,
+    module: str = WORKER,
+    check: bool = True,
+    model_bytes: int = 0,
 ) -> ExitStack:
     """Join the configured Ray cluster, or start a local cluster.
 
@@ -42,6 +48,7 @@ def connect(
         logs: Whether Ray prints the output of its processes.
         module: The module that the processes of a local cluster import in advance.
         check: Whether to reject a cluster whose nodes cannot reach each other's addresses.
+        model_bytes: The size of the model, if known, to estimate the memory of a local cluster.
 
     Returns:
         An `ExitStack`. Close it to leave the cluster, or to shut down the local cluster.
@@ -78,9 +85,10 @@ def connect(
         else:
             from decentral.cluster.local_head import local_cluster  # imports ray._private
 
+            warn_about_memory(config, workers, model_bytes)
             # Ray counts CPUs, and a laptop may run more workers than it has cores.
             needed = unit_workers(config, workers) * config.cpus_per_worker
-            cpus = max(os.cpu_count() or 1, math.ceil(needed))
+            cpus = max(allowed_cores(), math.ceil(needed))
             cluster.enter_context(local_cluster(cpus, module, logs))
         return cluster.pop_all()
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
 
-import psutil
 import torch
 
 from decentral.config.schema import Config
@@ -18,6 +17,7 @@ from decentral.evaluation.objective import Objective, split
 from decentral.evaluation.probe import plan_evaluation
 from decentral.experiment import DTYPES, Experiment, Trial, build
 from decentral.network.comm import accumulation_dtype
+from decentral.resources import allowed_memory
 from decentral.runs.best_model import criterion_of
 from decentral.tasks import Reader
 from decentral.tasks.collation import size_of
@@ -85,7 +85,7 @@ def _check_memory(experiment: Experiment) -> None:
         "workers": replicas * 2 * parameters * itemsize,
         "task.batch_size": replicas * config.task.batch_size * (8 + sample),
     }
-    total = psutil.virtual_memory().total
+    total = allowed_memory()
     if config.engine == "sim" and config.sim.device == "cuda":
         total = torch.cuda.get_device_properties(0).total_memory
     for key, size in needs.items():

@@ -6,6 +6,8 @@ from contextlib import contextmanager
 
 import torch
 
+from decentral.resources import allowed_cores
+
 
 @contextmanager
 def host_threads(count: int | None) -> Iterator[None]:
@@ -32,5 +34,4 @@ def own_cores() -> int | None:
     processes = os.environ.get("LOCAL_WORLD_SIZE")
     if processes is None or "TORCHELASTIC_RUN_ID" not in os.environ:
         return None
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    return max(1, (cores or 1) // int(processes))
+    return max(1, allowed_cores() // int(processes))

@@ -14,6 +14,7 @@ import time
 from multiprocessing.connection import Connection
 
 from decentral.records.signals import ignoring_interrupts
+from decentral.resources import allowed_cores
 from decentral.tools.compare.job import Job, Outcome, record_failure, run
 
 
@@ -26,7 +27,7 @@ class Processes:
     """
 
     def __init__(self, processes: int | None, threads: int):
-        self.slots = processes or max(1, (os.cpu_count() or 1) // threads)
+        self.slots = processes or max(1, allowed_cores() // threads)
         self._threads = threads
         self._idle: list[_Process] = []
         self._busy: dict[Connection, tuple[_Process, Job, float]] = {}
