@@ -220,7 +220,7 @@ def plan(
             " the result to the --cluster file.",
         ),
     ] = None,
-    top: Annotated[int, Option(min=1, help="Number of rows to show.")] = 12,
+    top: Annotated[int, Option(min=1, help="Maximum number of rows, besides DDP.")] = 12,
     as_json: AsJson = False,
 ) -> None:
     """Rank methods, topologies and periods by training time on your network.

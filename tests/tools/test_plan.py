@@ -956,3 +956,12 @@ WRONG_FOR_HOSTS = {
 @pytest.mark.parametrize("message", WRONG_FOR_HOSTS)
 def test_wrong_options_for_hosts_are_named(message, capsys):
     assert f"error: {message}" in call(capsys, "plan", *WRONG_FOR_HOSTS[message], code=2)
+
+
+@pytest.mark.slow
+def test_the_table_has_ddp_and_no_near_duplicates(capsys):
+    words = "--workers 4 --bandwidth-gbps 10 --latency-ms 0.1 --compute-ms 450 --parameters 340e6"
+    said = call(capsys, "plan", *words.split(), "--top", "4")
+    assert "a model of 1.36 GB" in said
+    assert "exact, as in DDP" in said
+    assert said.count(" gossip_pga ") <= 2

@@ -10,12 +10,14 @@ from rich.table import Table
 from rich.text import Text
 
 from decentral.tools.plan.candidates import Candidate
+from decentral.tools.plan.estimate import Estimate
 from decentral.tools.plan.planning import Plan
 from decentral.tools.plan.quality import evidence_in_words
 from decentral.tools.plan.worth import Range, one_machine_is_as_good, steps_over_one_machine
 from decentral.tools.units import written
 
 WIDTH = 80
+SIMILAR = 0.05  # relative difference in time below which a variant of a method gets no row
 CODEC_IS_FREE = "Quantizing is assumed to take no time; if you know better, add --codec-ms."
 SPENT_ON = {
     "compute": "computing",
@@ -105,10 +107,11 @@ def _estimates_table(plan: Plan, top: int) -> Table:
         f"steps to speed-up: roughly, until {n} workers learn {n} times as fast as one,\n"
         f"if their data are {data}"
     )
-    if any(e.too_short for e in rows[:top]):
+    shown = _distinct(rows, top)
+    if any(e.too_short for e in shown):
         caption += f"\n* more than the {work.steps:,} steps of this training, or unknown"
-    if len(rows) > top:
-        caption += f"\n{len(rows) - top} more candidates: --top {len(rows)}"
+    if len(rows) > len(shown):
+        caption += f"\n{len(rows) - len(shown)} similar or slower candidates: --top {len(rows)}"
     timed = any(e.seconds is not None for e in rows)
     columns = [
         *CANDIDATE_COLUMNS,
@@ -116,17 +119,38 @@ def _estimates_table(plan: Plan, top: int) -> Table:
         "time to\nthe loss" if timed else "sent in\na step",
     ]
     columns += ["mostly\nspent on", "steps to\nspeed-up"]
-    table = empty_table(f"{n} workers, a model of {plan.size / 1e6:.3g} MB", caption, columns)
-    for e in rows[:top]:
+    table = empty_table(
+        f"{n} workers, a model of {written(plan.size, 'bytes', 3)}", caption, columns
+    )
+    for e in shown:
         mark = "*" if e.too_short else ""
         table.add_row(
             *_names(e.candidate),
             _time(e.step_s),
-            _time(e.seconds_to_loss) if timed else f"{e.bytes_per_worker_and_step / 1e6:.3g} MB",
+            _time(e.seconds_to_loss) if timed else written(e.bytes_per_worker_and_step, "bytes", 3),
             SPENT_ON[e.dominated_by],
             ("unknown" if e.transient_steps is None else _order(e.transient_stage)) + mark,
         )
     return table
+
+
+def _distinct(estimates: Sequence[Estimate], top: int) -> Sequence[Estimate]:
+    """Select the `top` best estimates and DDP. Unless all fit, skip a method's similar variants."""
+    if len(estimates) <= top:
+        return estimates
+    shown: list[Estimate] = []
+    for e in estimates:
+        times = [
+            other.progress_s for other in shown if other.candidate.method == e.candidate.method
+        ]
+        is_similar = any(math.isclose(e.progress_s, time, rel_tol=SIMILAR) for time in times)
+        if _is_ddp(e.candidate) or (len(shown) < top and not is_similar):
+            shown.append(e)
+    return shown
+
+
+def _is_ddp(candidate: Candidate) -> bool:
+    return candidate.method == "parallel_sgd" and not candidate.precision
 
 
 def _search_table(plan: Plan, top: int) -> Table:
@@ -166,6 +190,7 @@ def _names(candidate: Candidate) -> tuple[str, str, str]:
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
     options = ", ".join(filter(None, (candidate.precision, "overlap" * candidate.overlap)))
+    options = "exact, as in DDP" if _is_ddp(candidate) else options
     return candidate.method, "\n".join(filter(None, (candidate.topology_name, options))), every
 
 
