@@ -46,7 +46,6 @@ plugins:
         launched_loop.md: launch.md
         observability.md: run_directory.md
         own_graph.md: topology.md
-        paper.md: benchmarks/README.md
         report.md: compare.md
         topologies/README.md: topology.md
 
@@ -86,6 +85,7 @@ nav:  # a page's own title is its name here
       - security.md
   - Compare:
       - compare.md
+      - paper.md
       - plan.md
       - tables.md
       - own_method.md

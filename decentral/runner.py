@@ -44,6 +44,7 @@ from decentral.runs.preflight import tried, with_evaluation
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
 from decentral.runs.threads import exclusive_generators
 from decentral.simulator.engine import Simulator
+from decentral.tasks import length
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.task import model_and_loss
 from decentral.training.module_copies import with_one_dtype
@@ -435,6 +436,8 @@ def _summary(
     )
     if experiment.task.description is not None:
         summary["data"] = experiment.task.description
+    if (test := experiment.task.test) is not None and experiment.worker_test_size < length(test):
+        summary["test_samples"] = {"worker": experiment.worker_test_size, "total": length(test)}
     if status == "done" and coordinator.step < experiment.config.steps:
         summary["stopped_early"] = True
     if output.best.info is not None:

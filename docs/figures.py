@@ -1,4 +1,4 @@
-"""Draw the figures and the report of compare.md, with the commands of that page.
+"""Draw the figures of compare.md and paper.md, and the report, with the commands of those pages.
 
 python docs/figures.py        # writes docs/figures/ and docs/report.png; requires Chromium
 
@@ -26,7 +26,12 @@ def screenshot(page: Path, out: Path) -> None:
     flags += " --no-sandbox" * (os.geteuid() == 0)  # Chromium's sandbox refuses root
     files = f"--user-data-dir={page.parent / 'browser'}", f"--screenshot={out}", page.as_uri()
     subprocess.run(["chromium", *flags.split(), *files], check=True, capture_output=True)
-    with Image.open(out) as picture:  # a palette makes the file much smaller
+    save_with_palette(out, out)
+
+
+def save_with_palette(source: Path, out: Path) -> None:
+    """Copy a picture with 256 colours, which makes the file much smaller."""
+    with Image.open(source) as picture:
         picture.quantize(method=Image.Quantize.FASTOCTREE).save(out, optimize=True)
 
 
@@ -44,6 +49,9 @@ def main() -> None:
                 words += ["--style", str(style)]
             subprocess.run(words, cwd=folder, check=True)
         screenshot(Path(folder, "runs/methods/report/report.html"), HERE.resolve() / "report.png")
+        subprocess.run(["decentral", "compare", "paper/transient"], cwd=folder, check=True)
+        figure = Path(folder, "runs/paper-transient/report/figures/transient_stage-step.png")
+        save_with_palette(figure, HERE / "figures/transient.png")
 
 
 if __name__ == "__main__":

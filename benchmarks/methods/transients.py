@@ -6,8 +6,8 @@
 
 Runs all points of configs/paper/logistic.yaml and logistic_periods.yaml, 50 trials of each stacked
 in one simulator (trials.py), and takes the squared distance of the workers' mean model to the
-optimum, in the mean over trials and over windows of steps. A method's transient stage is the last
-window in which that is more than `factor` times parallel SGD's. Intervals: bootstrap over trials.
+optimum, in the mean over trials and over windows of steps. `decentral.tools.report.transient`
+defines the stage. Intervals come from a bootstrap, which also covers differences and exponents.
 All methods draw the same batches, so noise that they share cancels in their ratio.
 """
 
@@ -33,6 +33,7 @@ from benchmarks.common import machine
 from benchmarks.methods.trials import Trials, logistic_optimum
 from decentral.config.schema import Config
 from decentral.tools.compare.spec import read_sweep
+from decentral.tools.report.transient import FACTOR, last_step_behind
 from decentral.topology import beta, build, transient_steps
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "paper"
@@ -85,15 +86,6 @@ def squared_distances(config: Config, trials: int, window: int) -> tuple[np.ndar
     ]
     distances = np.stack(found, axis=1).reshape(trials, -1, window // every).mean(axis=2)
     return distances, time.process_time() - started
-
-
-def transient(ratios: np.ndarray, factor: float, window: int) -> np.ndarray:
-    """Of each row of `ratios`, [..., windows], the steps up to the end of the last window above
-    `factor`: 0 where none is, infinity where the run ends with one."""
-    above = ratios > factor
-    last = above.shape[-1] - np.argmax(above[..., ::-1], axis=-1)
-    steps = np.where(above.any(axis=-1), last * window, 0).astype(float)
-    return np.where(above[..., -1], np.inf, steps)
 
 
 def critical_lr(excess: np.ndarray, lrs: np.ndarray, allowed: float) -> np.ndarray:
@@ -164,7 +156,8 @@ class Comparison:
         return self.means[setting] / base
 
     def transient(self, setting: Setting, factor: float | None = None) -> np.ndarray:
-        return transient(self.ratios(setting), factor or self.factor, self.window)
+        is_behind = self.ratios(setting) > (factor or self.factor)
+        return last_step_behind(is_behind, self.window * np.arange(1, is_behind.shape[-1] + 1))
 
     def excess(self, setting: Setting) -> np.ndarray:
         """Ratio - 1 in the last half of each stage of one learning rate, [..., stages]."""
@@ -353,7 +346,7 @@ def main(
     law: Annotated[Law, typer.Option(help="Of the workers' data.")] = Law.BOTH,
     samples: Annotated[int, typer.Option(help="Of each worker.")] = 8000,
     batch: Annotated[int, typer.Option(help="Samples a step, of each worker.")] = 8,
-    factor: Annotated[float, typer.Option(help="Behind: above so many times parallel's.")] = 1.05,
+    factor: Annotated[float, typer.Option(help="Behind: above so many times parallel's.")] = FACTOR,
     processes: Annotated[int, typer.Option(help="Points at a time.")] = 2,
     keep: Annotated[
         Path | None, typer.Option(help="Keep points here, and go on from them.")

@@ -18,6 +18,7 @@ algorithm: {name: parallel_sgd}
 # For 272,282 parameters: see deep_digits.yaml.
 network: {latency_ms: 1.2653, bandwidth_gbps: 0.05858098, all_reduce_gbps: 0.055352, compute_ms: 146}
 record: {every: 50, evaluate_every: 390}
+checkpoint: {every: 390}
 compare:
   methods:
     parallel: {}

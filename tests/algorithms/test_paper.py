@@ -12,7 +12,6 @@ from benchmarks.methods.transients import (
     exponents,
     order,
     slope,
-    transient,
     with_interval,
 )
 from benchmarks.methods.trials import Trials, logistic_optimum
@@ -61,13 +60,6 @@ def test_the_optimum_has_no_gradient():
     (gradient,) = torch.autograd.grad(loss, optimum)
     assert gradient.norm() < 1e-10
     assert optimum.norm() > 0.01
-
-
-def test_a_transient_stage_ends_with_the_last_window_above_the_factor():
-    ratios = np.array(
-        [[1.0, 1.0, 1.0, 1.0], [1.3, 1.0, 1.2, 1.05], [1.3, 1.0, 1.0, 1.0], [1.0, 1.0, 1.0, 1.3]]
-    )
-    assert transient(ratios, 1.1, 50).tolist() == [0, 150, 50, np.inf]
 
 
 def test_the_critical_rate_lies_where_the_excess_passes_what_is_allowed():

@@ -165,7 +165,8 @@ class TestPick:
         metrics = pandas.read_json(Path(fast.directory, "metrics.jsonl"), lines=True)
         test_loss = metrics.set_index("step").eval_loss[best["step"]]
         line = next(filter(None, conclusion(comparison)))
-        assert line.startswith(f"Best test loss, best model: local_sgd, lr 0.03 ({test_loss:.4g},")
+        assert line.startswith("Best validation loss, best model: local_sgd, lr 0.03 (")
+        assert f"(test loss, best model {test_loss:.4g}," in line
 
     @pytest.mark.parametrize(("higher", "rate"), [(True, 0.01), (False, 1e-6)])
     def test_a_metric_of_the_task_picks_in_its_direction(self, higher, rate):
@@ -264,7 +265,7 @@ class TestFinalists:
 
     def test_the_advised_command_adds_seeds_for_the_best_two(self, sweep, runner, capsys):
         first = decentral.compare(sweep, **{"compare.seeds": 1})
-        best_two = {*first.best.nsmallest(2, "eval_loss").method}
+        best_two = {*first.best.nsmallest(2, "validation_loss").method}
         _, *words = shlex.split([*conclusion(first)][-1].replace("seeds=10", "seeds=2"))
         call(capsys, *words, "--no-figures")
         assert sorted(job.point.method for job in runner.jobs[6:]) == sorted(best_two)
@@ -274,9 +275,9 @@ class TestFinalists:
             for seed, loss in enumerate(losses):
                 rows = [record(10, 1.0, eval_loss=loss)]
                 write_run(Path(f"points/{lr}-{seed}"), quick, rows, seed=seed, optimizer__lr=lr)
-        for section, winner in ("{finalists: {seeds: 2}}", "lr 0.1"), ("{}", "lr 0.3"):
+        for section in "{finalists: {seeds: 2}}", "{}":
             Path("compare.yaml").write_text(f"compare: {section}")
-            assert f"is that of {winner} " in write(["."], "report", figures=False).read_text()
+            assert "is that of lr 0.1 " in write(["."], "report", figures=False).read_text()
 
     @pytest.mark.parametrize(
         ("changes", "key"),

@@ -129,10 +129,11 @@ def test_each_network_has_its_own_baseline_and_winner_among_methods_that_average
     assert (result.table.sim_time_s <= 0.5 + 1e-9).all()
     page = result.report(figures=False).read_text()
     assert "Never: in 4 runs the workers never averaged" in page
-    answers = re.findall(r'<p class="answer">(.*)</p>', page.partition("<main>")[0])
-    assert len(answers) == 2
-    assert "Never" not in "".join(answers)
-    assert answers[0].startswith("With bandwidth_gbps 0.001, the best test loss is that of Local")
+    answers = page.partition('<div class="verdict">')[2].partition("</table>")[0]
+    winners = re.findall(r'"row">(.*)</th>\s*<td>(.*)</td>', answers)
+    assert len(winners) == 2
+    assert "Never" not in answers
+    assert ": ".join(winners[0]).startswith("bandwidth_gbps 0.001: Local")
     losses = result.table.groupby(["method", "network.bandwidth_gbps"]).eval_loss.mean()
     shown = pd.read_csv(tmp_path / "report/table.csv").set_index(["figure", "group"]).difference
     for gbps in (0.1, 0.001):

@@ -13,6 +13,7 @@ from decentral.cli import main
 from decentral.errors import UserError
 from decentral.tools.report import curves, groups, networks, runs, tables, write
 from decentral.tools.report.comparison import Comparison, compare, holm, seeds_needed
+from decentral.tools.report.ranking import ordered
 from decentral.tools.units import Precision, written, written_with_spread
 from tests.helpers.fake_runs import record, write_run
 
@@ -53,7 +54,7 @@ def test_paired_values_are_tested_on_their_differences():
 def test_other_seeds_give_welchs_test():
     """Equal variances 1 and sizes 3: 4 degrees of freedom, t^2 = 6, whose distribution is
     F(t) = 1/2 + 3/8 u (1 - t^2 / (12 (1 + t^2/4))), u = t / sqrt(1 + t^2/4)."""
-    found = compare({0: 1.0, 1: 2.0, 2: 3.0}, {0: 3.0, 1: 4.0, 5: 5.0})
+    found = compare({0: 1.0, 1: 2.0, 2: 3.0}, {0: 3.0, 4: 4.0, 5: 5.0})
     assert found is not None
     u = math.sqrt(6) / math.sqrt(1 + 6 / 4)
     below = 0.5 + 3 / 8 * u * (1 - 6 / (12 * 2.5))
@@ -206,11 +207,12 @@ def test_a_group_none_of_whose_runs_has_finished_shows_those_it_has(fake, tmp_pa
 
 
 @pytest.mark.slow
-def test_the_best_group_comes_first_and_one_that_diverged_last(fake, tmp_path):
+def test_the_best_group_follows_the_baseline_and_one_that_diverged_is_last(fake, tmp_path):
     for lr, accuracy in ((0.1, 0.5), (0.2, 0.9), (0.3, None), (0.4, 0.7)):
         fake(f"lr{lr}", [record(9, 1.0, eval_accuracy=accuracy)], optimizer__lr=lr)
-    labels = [group.label for group in tables.ranked(grouped(tmp_path))]
-    assert labels == ["lr 0.2", "lr 0.4", "lr 0.1", "lr 0.3"]
+    made = grouped(tmp_path)
+    labels = [group.label for group in ordered(made, made[0], ())]
+    assert labels == ["lr 0.1", "lr 0.2", "lr 0.4", "lr 0.3"]
 
 
 def test_any_column_is_drawn_and_what_is_in_force_where_it_changes(fake, tmp_path):
@@ -264,7 +266,7 @@ def test_tables_hold_what_the_tests_found(fake, tmp_path):
     three_seeds(fake)
     made = grouped(tmp_path)
     baseline = groups.choose_baseline(made, None)
-    figures = tables.final_results(tables.ranked(made), baseline, {})
+    figures = tables.final_results(ordered(made, baseline, ()), baseline, {})
     table = tables.differences(figures, figures.main)
     expected = ["gossip_sgd", "+2", "-0.484 to +4.48", "0.074", "0.074", "paired", "5"]
     assert table.rows == [expected]

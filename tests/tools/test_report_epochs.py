@@ -6,7 +6,7 @@ import pytest
 
 import decentral
 from decentral.tools.report import groups, runs, tables
-from decentral.tools.report.answer import answers
+from decentral.tools.report.answer import paragraph
 from tests.helpers.fake_runs import record, write_run
 
 pytestmark = pytest.mark.slow
@@ -57,4 +57,4 @@ def test_the_headline_agrees_with_the_corrected_p_value(small, tmp_path):
     results = results_in(tmp_path)
     cell = results.cells[results.columns.index(results.main)][1]
     assert cell.comparison.p < 0.05 < cell.holm
-    assert next(answers(results)).endswith("may be chance.")
+    assert paragraph(results).endswith("may be chance.")

@@ -30,11 +30,13 @@ from decentral.records.run_directory import (
     OUTDATED,
     TRAIN_LOSS,
     Record,
+    is_run,
     locked,
     read_code,
     read_directions,
     write_atomically,
 )
+from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.preflight import prepare, with_evaluation
 from decentral.simulator.engine import Simulator
@@ -43,7 +45,7 @@ from decentral.tasks.build import build_task
 from decentral.tasks.generators import forked_generators
 from decentral.tools.compare.comparison import Comparison
 from decentral.tools.compare.finalists import with_finalists
-from decentral.tools.compare.job import Job, run_jobs
+from decentral.tools.compare.job import ERROR, Job, run_jobs
 from decentral.tools.compare.observer import Observer, Recording
 from decentral.tools.compare.pick import as_csv, never_averaged, pick, results
 from decentral.tools.compare.places import differences, find, is_finished, set_aside, update
@@ -181,21 +183,42 @@ def _run_unfinished(
     jobs = _unfinished(_jobs(points, run_dirs))
     if not jobs:
         return
+    jobs = [job._replace(resumes=sweep.resumes_runs and _can_resume(job)) for job in jobs]
     for job in jobs:
-        set_aside(job.directory)
-        run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
+        if not job.resumes:
+            set_aside(job.directory)
+            run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
+    jobs = [job._replace(directory=run_dirs[job.point.identity]) for job in jobs]
+    if resumed := sum(job.resumes for job in jobs):
+        say(f"{resumed} interrupted runs continue from their checkpoints")
     done = len(sweep.points) - len(jobs)
     observer.begin(len(sweep.points), done)
     with ExitStack() as stack:
         stack.callback(observer.end)
         runner = stack.enter_context(closing(_runner(sweep)))
-        run_jobs(runner, _jobs([job.point for job in jobs], run_dirs), done, observer)
+        run_jobs(runner, jobs, done, observer)
     content = cache(data_files.content)
     if any(job.point.identify(content) != job.point.identity for job in jobs):
         warn(
             "a file of this sweep has changed while it ran; the same command runs the"
             " points with that file again"
         )
+
+
+def _can_resume(job: Job) -> bool:
+    """Return whether a run was interrupted after a checkpoint, and its user code is unchanged.
+
+    A run that has raised an error starts again, because its checkpoint may be the cause.
+    """
+    config, directory = job.point.config, job.directory
+    if is_finished(directory) or (directory / ERROR).exists() or directory.is_symlink():
+        return False
+    if differences(directory, [job.point]) or not is_run(directory):
+        return False
+    functions = tuple(own_code.functions(config))
+    if functions and own_code.changed(functions, read_code(directory), own_code.read(functions)):
+        return False
+    return Checkpoints.of(config.checkpoint, directory).has_any()
 
 
 def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:

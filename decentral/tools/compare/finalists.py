@@ -13,7 +13,8 @@ from decentral.tools.report.answer import rankings
 def with_finalists(sweep: Sweep, first_round: Comparison, run_dirs: Mapping[str, Path]) -> Sweep:
     """Return `sweep` without the additional seeds of the configs that are not finalists.
 
-    Finished runs stay, even if their config is no longer a finalist.
+    All configs that tie for the first place are finalists. Finished runs stay,
+    even if their config is no longer a finalist.
 
     Args:
         sweep: The sweep, with the additional seeds of all configs.
@@ -24,7 +25,9 @@ def with_finalists(sweep: Sweep, first_round: Comparison, run_dirs: Mapping[str,
     finalists = set()
     if (results := first_round.results) is not None:
         rows = [
-            row for _, rows in rankings(results) for row in rows[: sweep.compare.finalists.best]
+            row
+            for ranking in rankings(results)
+            for row in [*ranking.leaders, *ranking.rows[: sweep.compare.finalists.best]]
         ]
         finalists = {first_round.point_of(results.groups[row]).setting for row in rows}
     points = [

@@ -1,6 +1,8 @@
 """Run the points of a sweep, on this machine or on a cluster."""
 
 import json
+import os
+import re
 import time
 import traceback
 from collections.abc import Sequence
@@ -10,11 +12,13 @@ from typing import NamedTuple, Protocol
 import torch
 
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import read, read_summary, remove, write_atomically
+from decentral.records.run_directory import open_file, read, read_summary, remove, write_atomically
 from decentral.tools.compare.observer import Observer
 from decentral.tools.compare.spec import Point
 
 REFRESH_S = 1.0  # interval between progress updates
+ERROR = "error.txt"  # the traceback of a failed run
+TAIL_BYTES = 2**14  # of metrics.jsonl; enough for its last record
 
 
 class Job(NamedTuple):
@@ -59,7 +63,7 @@ class Runner(Protocol):
 
 def run(job: Job, threads: int) -> str | None:
     """Run a job in this process. Return its error message, or None if it succeeds."""
-    from decentral.runner import continue_run, execute
+    from decentral.runner import execute
     from decentral.tools.compare.budget import run_within
 
     torch.set_num_threads(threads)
@@ -67,7 +71,7 @@ def run(job: Job, threads: int) -> str | None:
     started = time.perf_counter()
     try:
         if job.resumes:
-            continue_run(directory, {}, job.watcher)
+            execute(job.point.config, directory, job.watcher, auto_resume=True)
         elif job.point.budget is not None:
             remove(directory)
             run_within(job.point.config, job.point.budget, directory, job.watcher)
@@ -78,7 +82,7 @@ def run(job: Job, threads: int) -> str | None:
         message = " ".join(f"{type(error).__name__}: {error}".split())
         if not read_summary(directory):
             record_failure(job, message, started)
-        (directory / "error.txt").write_text(traceback.format_exc(), encoding="utf-8")
+        (directory / ERROR).write_text(traceback.format_exc(), encoding="utf-8")
         return message
     return None
 
@@ -111,21 +115,38 @@ def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Ob
     `done_before` is the number of the sweep's runs that had finished before this call.
     """
     waiting = list(jobs)
-    running = ended = failed = 0
-    first_s = 0.0
+    running: dict[Path, Job] = {}
+    ended = failed = 0
+    before = sum(_fraction_done(job) for job in jobs if job.resumes)
+    first: tuple[float, float] | None = None  # time and progress, once the processes have started
     while waiting or running:
-        while waiting and running < runner.slots:
-            runner.start(waiting.pop(0))
-            running += 1
+        while waiting and len(running) < runner.slots:
+            runner.start(job := waiting.pop(0))
+            running[job.directory] = job
+        now, progress = time.perf_counter(), ended + sum(map(_fraction_done, running.values()))
         left_s = None
-        if ended > 1:  # skip the first job, whose time includes starting the processes
-            left_s = (time.perf_counter() - first_s) / (ended - 1) * (len(jobs) - ended)
-        observer.advance(done_before + ended - failed, running, failed, left_s)
+        if first is not None and progress > first[1]:
+            left_s = (now - first[0]) / (progress - first[1]) * (len(jobs) - progress)
+        elif first is None and progress > before:
+            first = now, progress
+        observer.advance(done_before + ended - failed, len(running), failed, left_s)
         for outcome in runner.wait(REFRESH_S):
-            first_s = first_s if ended else time.perf_counter()
-            running -= 1
+            del running[outcome.job.directory]
             ended += 1
             if outcome.error is not None:
                 failed += 1
                 observer.failure(outcome.job.point, outcome.error)
     observer.advance(done_before + ended - failed, 0, failed, 0.0)
+
+
+def _fraction_done(job: Job) -> float:
+    """Return the fraction of its steps that a run has recorded, or 0 if that is unknown."""
+    if job.point.budget is not None:
+        return 0.0
+    try:
+        with open_file(job.directory / "metrics.jsonl") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+            steps = re.findall(rb'"step": (\d{1,18}),', file.read())
+    except OSError:
+        return 0.0
+    return int(steps[-1]) / job.point.config.steps if steps else 0.0

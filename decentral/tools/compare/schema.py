@@ -79,7 +79,8 @@ class CompareConfig(Keys):
     on: Literal["processes", "ray"] = "processes"
     """Run on `processes` of this machine, or as tasks of a `ray` cluster."""
     processes: PositiveInt | None = None
-    """The number of concurrent runs; by default, as many as the cores allow."""
+    """The number of concurrent runs; by default, as many as fit on the cores that the machine,
+    container or SLURM job allows."""
     threads: PositiveInt = 1
     """The number of threads per run."""
 

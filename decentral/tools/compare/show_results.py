@@ -1,13 +1,16 @@
 """Tabulate the results of a sweep for a terminal or a notebook."""
 
 from collections.abc import Mapping, Sequence
+from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
 import pandas as pd
 from rich import box
+from rich.console import Console
 from rich.table import Table
 
 from decentral.records.run_directory import GAP, TRAIN_LOSS
+from decentral.tools.report import tables
 from decentral.tools.report.columns import title
 from decentral.tools.report.groups import short
 from decentral.tools.report.runs import BEST
@@ -32,6 +35,8 @@ def results_table(comparison: "Comparison", width: int = 200) -> Table:
     done = comparison.best.loc[comparison.best.status == "done"]
     settings = [sweep.points[row].setting for row in done.index]
     groups = [rows for _, rows in done.groupby(pd.Series(settings, done.index), sort=False)]
+    panels = _panels(comparison)
+    groups.sort(key=lambda rows: panels[rows.index[0]])
     omitted, groups = len(groups) - MAX_ROWS, groups[:MAX_ROWS]
     keys = _key_columns(comparison, [rows.index[0] for rows in groups])
     counts = [("seeds", [str(len(rows)) for rows in groups])]
@@ -66,9 +71,37 @@ def results_table(comparison: "Comparison", width: int = 200) -> Table:
         table.add_column(name.replace("best ", "best\n"))
     for name, _ in numbers:
         table.add_column(name.replace(" ", "\n", 1), justify="right", no_wrap=True)
-    for row in zip(*(cells for _, cells in (*keys, *numbers)), strict=True):
-        table.add_row(*row)
+    lines = zip(*(cells for _, cells in (*keys, *numbers)), strict=True)
+    for _, section in groupby(zip(groups, lines, strict=True), lambda x: panels[x[0].index[0]]):
+        for _, line in section:
+            table.add_row(*line)
+        table.add_section()
     return table
+
+
+def text_lines(content: tables.Table, width: int) -> list[str]:
+    """Render a table of the report as lines of plain text, below its caption."""
+    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
+    for name in content.head:
+        table.add_column(name, overflow="fold")
+    for row in content.rows:
+        table.add_row(*row)
+    lines = Console(width=width, markup=False).render_lines(table)
+    return [content.caption, *("".join(part.text for part in line).rstrip() for line in lines)]
+
+
+def _panels(comparison: "Comparison") -> list[int]:
+    """Return for each run the position of its conditions in the report."""
+    results, points = comparison.results, comparison.sweep.points
+    if results is None or len(results.panels) == 1:
+        return [0] * len(points)
+    places = {
+        comparison.point_of(results.groups[row]).setting: place
+        for place, (_, rows) in enumerate(results.panels)
+        for row in rows
+    }
+    last = len(results.panels)  # for runs of one machine
+    return [last if point.length else places.get(point.setting, last) for point in points]
 
 
 def _key_columns(comparison: "Comparison", rows: Sequence[int]) -> Columns:
@@ -135,6 +168,8 @@ def _remarks(comparison: "Comparison", omitted: int) -> list[str]:
             f"In {edge} of {len(picked)} rows the best value is the lowest or highest that was"
             " tried: try more values."
         )
+    if compare.finalists is not None and compare.finalists.best is not None:
+        remarks.append("Compare only rows with the same seeds; the report has all differences.")
     if compare.one_machine:
         remarks.append("Worth: the speed-up over one machine, in time to reach the same loss.")
     return remarks

@@ -1,5 +1,6 @@
 """Show the progress of a sweep in a terminal or a notebook."""
 
+import time
 from typing import TYPE_CHECKING
 
 from rich.console import Console
@@ -12,6 +13,8 @@ from decentral.tools.units import written
 
 if TYPE_CHECKING:  # `decentral watch` imports no torch
     from decentral.tools.compare.spec import Point
+
+MAX_SILENCE_S = 300.0  # between two lines of a log
 
 
 class Terminal(Observer):
@@ -32,6 +35,7 @@ class Terminal(Observer):
         """Start the progress bar for `points` runs, of which `done` finished earlier."""
         self._points = points
         self._next_line = done + 1
+        self._printed_at = time.monotonic()
         print_line(self._console, f"{points} runs, {done} finished before")
         for earlier in self._bars.task_ids:
             self._bars.remove_task(earlier)
@@ -42,7 +46,9 @@ class Terminal(Observer):
         """Show the run counts and the seconds left: in the bar, or in occasional log lines."""
         line = _status_line(running, failed, left_s)
         self._bars.update(self._bar, completed=done + failed, description=line)
-        if self._bars.disable and done + failed >= self._next_line:
+        is_overdue = time.monotonic() - self._printed_at > MAX_SILENCE_S
+        if self._bars.disable and (done + failed >= self._next_line or is_overdue):
+            self._printed_at = time.monotonic()
             print_line(self._console, f"{done}/{self._points} runs done  {line}")
             self._next_line = done + failed + max(1, self._points // PLAIN_LINES)
 

@@ -128,6 +128,14 @@ class Sweep:
     notes: Sequence[str] = ()
     keeps_clipping: bool = False
 
+    @property
+    def resumes_runs(self) -> bool:
+        """Whether an interrupted run can continue from a checkpoint.
+
+        A race may need several attempts for a run, and a Ray task writes to a temporary folder.
+        """
+        return self.compare.on == "processes" and self.compare.budget is None
+
     def dump(self) -> str:
         """Serialize the sweep as YAML that `read_sweep` can read back."""
         section = self.compare.model_dump(exclude_defaults=True)

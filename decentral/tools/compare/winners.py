@@ -2,64 +2,103 @@
 
 import shlex
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from decentral.config.reading import override, to_yaml
 from decentral.records.run_directory import write_atomically
-from decentral.tools.report.answer import CHANCE, Ranking, described, rankings, verdict
-from decentral.tools.report.groups import Group
-from decentral.tools.report.tables import Results
+from decentral.tools.compare.show_results import text_lines
+from decentral.tools.report import answer
+from decentral.tools.report.answer import Lead, Ranking
+from decentral.tools.report.groups import Group, by_method
+from decentral.tools.report.tables import Results, best_first, transient_stages
 
 if TYPE_CHECKING:
     from decentral.tools.compare.comparison import Comparison
 
-MAX_SHOWN = 4  # sets of conditions, such as networks, whose winners are printed
 MIN_ADVISED_SEEDS = 10
 
 
 def write_winners(comparison: "Comparison") -> None:
-    """Write the winner's config to winner.yaml, or to winner-N.yaml for each set of conditions."""
+    """Write the winner's config to winner.yaml, or to winner-N.yaml for each set of conditions.
+
+    Scripts rely on these files, so they are also written without a winner, with a comment.
+    """
     for pattern in "winner.yaml", "winner-[0-9]*.yaml":
         for path in comparison.directory.glob(pattern):
             path.unlink()
-    for path, results, ranking in _winners(comparison):
-        config = _config_of(comparison, results.groups[ranking.rows[0]])
-        write_atomically(path, to_yaml(config).encode())
+    if (results := comparison.results) is None:
+        return
+
+    def write(name: str, row: int, comment: str) -> None:
+        text = to_yaml(_config_of(comparison, results.groups[row]))
+        write_atomically(comparison.directory / name, (comment + text).encode())
+
+    files = _files(results)
+    for name, ranking in files.items():
+        comment = "# Not a winner: other configs tie with this one.\n"
+        write(name, ranking.rows[0], comment if len(ranking.leaders) > 1 else "")
+    if len(files) > 1 and len(by_method(results.groups)) == 1:
+        rows, _ = best_first(results, results.criterion, [r.rows[0] for r in files.values()])
+        comment = "# Not a winner: the best result of all conditions. See winner-N.yaml.\n"
+        write("winner.yaml", rows[0], comment)
 
 
-def conclusion(comparison: "Comparison") -> Iterator[str]:
-    """Yield lines that name each winner, judge its lead, and show how to train it."""
-    winners = [*_winners(comparison)]
-    undecided = False
-    for path, results, (conditions, rows) in winners[:MAX_SHOWN]:
-        yield ""
-        subject = f"With {conditions}, best" if conditions else "Best"
-        for title, row in zip((f"{subject} {results.main.title}", "Second"), rows, strict=False):
-            yield f"{title}: {results.groups[row].legend} ({described(results, row)})"
-        if len(rows) > 1:
-            yield (sentence := verdict(results, rows))
-            undecided |= sentence == CHANCE or len(comparison.sweep.compare.all_seeds) == 1
-        yield from _training_lines(path, results.groups[rows[0]])
-    if len(winners) > MAX_SHOWN:
-        yield f"The report names the winners of {len(winners) - MAX_SHOWN} more conditions."
-    if undecided:
-        settings = comparison.sweep.compare
+def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
+    """Yield lines with the winners, how to train them, and any transient stages."""
+    if (results := comparison.results) is None or not (files := _files(results)):
+        return
+    leads = {name: answer.lead(results, ranking) for name, ranking in files.items()}
+    won = [name for name in files if leads[name] is not Lead.TIE]
+    yield ""
+    if len(results.contests) == 1:
+        yield from _best_two(results, *files.values())
+    elif tables := answer.winners(results):
+        (table,) = tables
+        cells = [name if name in won else "–" for name in files]
+        rows = [[*row, cell] for row, cell in zip(table.rows, cells, strict=True)]
+        yield from text_lines(replace(table, head=[*table.head, "config"], rows=rows), width)
+    else:
+        yield "Each config has run under different conditions, so there is no winner."
+        return
+    for name in won[:1]:
+        yield from _training_lines(comparison.directory / name, results.groups[files[name].rows[0]])
+    settings = comparison.sweep.compare
+    undecided = {Lead.CHANCE, Lead.UNCONFIRMED}
+    undecided |= {Lead.NO_TEST, Lead.TIE} if len(settings.all_seeds) == 1 else set()
+    if undecided & {*leads.values()}:
         command = f"  decentral compare --resume {shlex.quote(str(comparison.directory))}"
         seeds = max(MIN_ADVISED_SEEDS, 2 * len(settings.all_seeds))
         yield f"Run more seeds of the {'finalists' if settings.finalists else 'best two'}:"
         best = "" if settings.finalists else " compare.finalists.best=2"
         yield f"{command}{best} compare.finalists.seeds={seeds}"
+    for table in transient_stages(results):
+        yield ""
+        yield from text_lines(table, width)
 
 
-def _winners(comparison: "Comparison") -> Iterator[tuple[Path, Results, Ranking]]:
-    """Yield the file of the winner, the results and the ranking, for each set of conditions."""
-    if (results := comparison.results) is None:
+def _best_two(results: Results, ranking: Ranking) -> Iterator[str]:
+    """Yield lines that name the two best groups, and judge the lead."""
+    lead = answer.lead(results, ranking)
+    if lead is Lead.TIE:
+        yield answer.paragraph(results)
         return
-    ranked = [*rankings(results)]
-    for number, ranking in enumerate(ranked, 1):
-        name = "winner.yaml" if len(ranked) == 1 else f"winner-{number}.yaml"
-        yield comparison.directory / name, results, ranking
+    for title, row in zip(
+        (f"Best {results.criterion.title}", "Second"), ranking.rows, strict=False
+    ):
+        yield f"{title}: {results.groups[row].legend} ({answer.described(results, row)})"
+    if lead is not Lead.ALONE:
+        yield lead.sentence
+
+
+def _files(results: Results) -> dict[str, Ranking]:
+    """Return the ranking for each set of conditions, by the name of its winner's file."""
+    ranked = [*answer.rankings(results)]
+    if len(ranked) == 1:
+        return {"winner.yaml": ranked[0]}
+    alphabetical = sorted(ranked)  # the order in which stored sweeps have numbered their files
+    return {f"winner-{alphabetical.index(ranking) + 1}.yaml": ranking for ranking in ranked}
 
 
 def _config_of(comparison: "Comparison", group: Group) -> dict[str, Any]:
@@ -96,5 +135,6 @@ def _training_lines(path: Path, group: Group) -> Iterator[str]:
         return
     needs_gpus = config.sim.device == "cuda" and not config.ray.gpus_per_worker
     length = f"{config.epochs:g} epochs" if config.epochs else f"{config.steps:,} steps"
-    yield f"Train the winner on Ray for {length} (you may add ray.address=auto workers=N):"
+    subject = "the winner" if path.name == "winner.yaml" else "one of these configs"
+    yield f"Train {subject} on Ray for {length} (on a cluster, add ray.address=auto):"
     yield f"{command} engine=ray{' ray.gpus_per_worker=1' * needs_gpus}"

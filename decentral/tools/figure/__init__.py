@@ -44,6 +44,7 @@ from decentral.tools.report import (
     runs,
     sweeps,
     tables,
+    worker_noise,
 )
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.curves import Curve
@@ -198,6 +199,9 @@ def figure(
     shown = f"{y}_workers" if x == WORKER else y_axis.column
     for warning in phases.warnings(run_groups, [shown]):
         receiver.warn(warning)
+    compared = f"{y}_worst" if x == WORKER or spread == "workers" else shown
+    if noise := worker_noise.explanation(run_groups, [compared]):
+        receiver.warn(noise)
     arranged = parts.arrange(run_groups, by, panels, x if x in keys else None, selection.picked)
 
     listed = sweeps.order(every_run)

@@ -8,7 +8,18 @@ from typing import NamedTuple
 
 from decentral.compat.programs import OLD_TITLES
 from decentral.errors import UserError
-from decentral.tools.report import choice, columns, curves, groups, phases, runs, sweeps, tables
+from decentral.messages import say
+from decentral.tools.report import (
+    choice,
+    columns,
+    conditions,
+    curves,
+    groups,
+    phases,
+    runs,
+    sweeps,
+    tables,
+)
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.groups import Group
 from decentral.tools.report.runs import Run
@@ -61,7 +72,10 @@ def choose_runs(
     best, picked = sweeps.keep_picked(chosen, keys)
     best, _ = sweeps.split_references(best, only)
     run_groups = groups.group(phases.aligned(best), keeps_steps="steps" in asked)
-    return Chosen(every_run, run_groups, picked, wanted)
+    paired = conditions.on_common_seeds(run_groups)
+    if any(len(a.runs) < len(b.runs) for a, b in zip(paired, run_groups, strict=True)):
+        say("the finalists' additional seeds are left out; to see them, select only the finalists")
+    return Chosen(every_run, paired, picked, wanted)
 
 
 class Texts:

@@ -15,7 +15,7 @@ from decentral.tools.figure.selection import (
     known_columns,
     result_of,
 )
-from decentral.tools.report import grids, phases, sweeps
+from decentral.tools.report import grids, phases, sweeps, worker_noise
 from decentral.tools.report.groups import Group
 from decentral.tools.report.tables import Table
 
@@ -58,6 +58,8 @@ def table(
     result = result_of(choose(known, y, "--y", "column"), target, selection.groups)
     for warning in phases.warnings(selection.groups, [result.name]):
         receiver.warn(warning)
+    if noise := worker_noise.explanation(selection.groups, [result.name]):
+        receiver.warn(noise)
     arranged = parts.arrange(selection.groups, group, None, x, selection.picked)
     order = [*only, *sweeps.order(selection.every_run)]
     arranged.sort(key=lambda part: parts.match_index(order, part.group.method))

@@ -6,6 +6,7 @@ render them.
 """
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 
@@ -15,6 +16,8 @@ from decentral.imports import install_command
 from decentral.messages import Receiver, sent_to
 from decentral.records.run_directory import write_atomically
 from decentral.tools.report import (
+    answer,
+    conditions,
     curves,
     grids,
     looks,
@@ -23,6 +26,8 @@ from decentral.tools.report import (
     phases,
     run_warnings,
     tables,
+    transient,
+    worker_noise,
 )
 from decentral.tools.report.contents import read_contents
 from decentral.tools.report.runs import BEST
@@ -30,8 +35,9 @@ from decentral.tools.report.runs import BEST
 __all__ = ["write"]
 
 PAGE = "report.html"
-MAX_CURVES = 8  # curves that are visible when the page opens
-MAX_DRAWN = 24  # curves in a PNG or SVG file; with 80, the layout takes minutes
+MAX_CURVES = 8  # curves of each condition that are visible when the page opens
+MAX_DRAWN = 24  # curves in a panel of a PNG or SVG file; with 80, the layout takes minutes
+MAX_PANELS = 12
 
 
 def write(
@@ -94,15 +100,19 @@ def write(
     warnings = [*run_warnings.collect(ranked), *phases.warnings(ranked, shown)]
     for warning in warnings:
         show_warning(warning)
-    if len(ranked) > looks.MAX_LOOKS:
-        note(f"there are {len(ranked)} curves, of which only {looks.MAX_LOOKS} can look different")
-    charts = curves.charts(ranked, results.main.name.removeprefix(BEST), columns)
+    if (count := len({*results.variants})) > looks.MAX_LOOKS:
+        note(f"there are {count} curves, of which only {looks.MAX_LOOKS} can look different")
+    paired = conditions.on_common_seeds(ranked)
+    charts = transient.charts(results.stages, ranked)
+    for chart in curves.charts(paired, results.main.name.removeprefix(BEST), columns):
+        noise = worker_noise.explanation(ranked, [chart.column])
+        charts.append(replace(chart, moment="; ".join(filter(None, [chart.moment, noise]))))
     axes = curves.axes(ranked)
     if x not in [axis.name for axis in axes]:
         allowed = ", ".join(axis.name for axis in axes)
         raise UserError(f"must be {allowed}; got {x!r}", "--x")
     for_papers = tables.for_papers(results, columns)
-    visible = range(min(MAX_CURVES, len(ranked)))
+    visible = [row for _, rows in results.panels for row in rows[:MAX_CURVES]]
     with sent_to(note, show_warning):
         topologies = networks.networks(ranked, runs_code=runs_code)
     if figures and not _can_draw():
@@ -110,16 +120,21 @@ def write(
         note(
             f"PNG and SVG files need matplotlib, which is not installed; {install_command('plot')}"
         )
-    if figures and len(ranked) > MAX_DRAWN:
-        best = f"the baseline and the {MAX_DRAWN - 1} best of {len(ranked)} groups"
-        note(f"the files in figures/ show {best}; report.html has all")
-    grid_tables = grids.method_grid(ranked, picked, results.main)
+    panels = _drawn_panels(results.panels, note) if figures else []
+    grid_tables = grids.method_grid(paired, picked, results.main)
+    stages = tables.transient_stages(results)
     crossed = [*grid_tables, *tables.one_machine(references)]
     texts = {
         "table.md": tables.markdown(
-            [tables.finals(results), *crossed, tables.differences(results, results.main)]
+            [
+                tables.finals(results),
+                *crossed,
+                tables.differences(results, results.main),
+                *answer.winners(results),
+                *stages,
+            ]
         ),
-        "table.tex": tables.latex([*for_papers, *grid_tables]),
+        "table.tex": tables.latex([*for_papers, *grid_tables, *stages]),
         "table.csv": tables.comma_separated(results),
         PAGE: page.html(
             results, charts, axes, visible, topologies, x, notes, filters, crossed, warnings
@@ -136,11 +151,24 @@ def write(
         if figures:
             from decentral.tools.report import figure_files
 
-            figure_files.write(out / PAGE, ranked[:MAX_DRAWN], charts, axes, topologies)
+            figure_files.write(out / PAGE, results, panels, picked, charts, axes, topologies)
     except OSError as error:
         reason = error.strerror or error
         raise UserError(f"cannot write {out}: {reason}; choose another folder", "--out") from None
     return out / PAGE
+
+
+def _drawn_panels(
+    panels: Sequence[conditions.Contest], note: Callable[[str], None]
+) -> list[conditions.Contest]:
+    """Limit `panels` to what fits into a figure, and `note` what is left out."""
+    if (count := max(len(rows) for _, rows in panels)) > MAX_DRAWN:
+        best = f"the baseline and the {MAX_DRAWN - 1} best of {count} groups"
+        note(f"the files in figures/ show {best}; report.html has all")
+    if len(panels) > MAX_PANELS:
+        first = f"the first {MAX_PANELS} of {len(panels)} conditions"
+        note(f"the files in figures/ show {first}; choose others with --where")
+    return [panel._replace(rows=panel.rows[:MAX_DRAWN]) for panel in panels[:MAX_PANELS]]
 
 
 def _can_draw() -> bool:

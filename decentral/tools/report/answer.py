@@ -2,16 +2,28 @@
 
 import math
 from collections.abc import Iterator, Sequence
+from enum import Enum
 from typing import NamedTuple
 
 from decentral.tools.report.comparison import LEVEL, compare
-from decentral.tools.report.tables import Results, format_column
+from decentral.tools.report.tables import Results, Table, best_first, format_column
 from decentral.tools.units import written
 
-SIGNIFICANT = "The difference is significant."
-TIE = "They tie."
-NO_TEST = "These seeds allow no test of that difference."
-CHANCE = "With these seeds, the difference may be chance."
+MAX_NAMED = 3  # groups in one cell
+
+
+class Lead(Enum):
+    """What the seeds show about the lead of the best group, as a table cell and as a sentence."""
+
+    SIGNIFICANT = "significant", "The difference is significant."
+    CHANCE = "may be chance", "With these seeds, the difference may be chance."
+    NO_TEST = "no test", "These seeds allow no test of that difference."
+    UNCONFIRMED = "not on test set", "The test set does not confirm this lead."
+    TIE = "tie", "There is no winner."
+    ALONE = "no rival", ""
+
+    def __init__(self, cell: str, sentence: str):
+        self.cell, self.sentence = cell, sentence
 
 
 class Ranking(NamedTuple):
@@ -20,32 +32,35 @@ class Ranking(NamedTuple):
     Attributes:
         conditions: A description of the conditions. Empty if all groups share them.
         rows: The indices of the groups, the best first.
+        leaders: The best of `rows`. If there are several, they tie.
     """
 
     conditions: str
     rows: list[int]
+    leaders: list[int]
 
 
 def rankings(results: Results) -> Iterator[Ranking]:
-    """Yield a ranking by the main metric for each set of conditions under which a group may win."""
-    main, cells = results.main, results.cells_of(results.main.name)
-    for name, rows in results.contests if main.higher is not None else ():
-        rows = [r for r in rows if math.isfinite(cells[r].mean) and results.groups[r].may_win]
-        if rows:
-            yield Ranking(
-                name, sorted(rows, key=lambda r: cells[r].mean, reverse=bool(main.higher))
-            )
+    """Yield a ranking for each set of conditions under which a group may win."""
+    for name, rows in results.contests:
+        ranking = Ranking(name, *best_first(results, results.criterion, rows))
+        if ranking.rows:
+            yield ranking
 
 
-def verdict(results: Results, rows: Sequence[int]) -> str:
-    """Return a sentence on whether the first of `rows` is significantly better than the second."""
-    best, second, *_ = rows
+def lead(results: Results, ranking: Ranking) -> Lead:
+    """Judge by the main metric whether the first group of `ranking` is better than the second."""
+    if len(ranking.rows) == 1:
+        return Lead.ALONE
+    if len(ranking.leaders) > 1:
+        return Lead.TIE
+    best, second, *_ = ranking.rows
+    if best_first(results, results.main, [best, second])[1] != [best]:
+        return Lead.CHANCE if results.criterion is results.main else Lead.UNCONFIRMED
     cells = results.cells_of(results.main.name)
-    if cells[best].mean == cells[second].mean:
-        return TIE
     if (test := compare(cells[best].values, cells[second].values)) is None:
-        return NO_TEST
-    return SIGNIFICANT if _corrected(results, test.p, rows) < LEVEL else CHANCE
+        return Lead.NO_TEST
+    return Lead.SIGNIFICANT if _corrected(results, test.p, ranking.rows) < LEVEL else Lead.CHANCE
 
 
 def _corrected(results: Results, p: float, rows: Sequence[int]) -> float:
@@ -63,7 +78,8 @@ def described(results: Results, row: int) -> str:
     """Describe the result of a group: its main metric, its worth, its bytes and its time."""
     main = results.main
     values = [[*cell.values.values()] for cell in results.cells_of(main.name)]
-    words = [format_column(main, values)[row]]
+    value = format_column(main, values)[row]
+    words = [value if results.criterion is main else f"{main.title} {value}"]
     if (worth := results.after.get("worth", ["–"] * len(results.groups))[row]) != "–":
         words.append(f"worth {worth}")
     sent, seconds = (results.cells_of(name)[row].mean for name in ("bytes_sent", "sim_time_s"))
@@ -74,15 +90,44 @@ def described(results: Results, row: int) -> str:
     return ", ".join(words)
 
 
-def answers(results: Results) -> Iterator[str]:
-    """Yield a paragraph for each set of conditions under which several groups have a result."""
-    for conditions, rows in rankings(results):
-        if len(rows) > 1:
-            best, second = (
-                f"{results.groups[r].legend} ({described(results, r)})" for r in rows[:2]
-            )
-            subject = f"With {conditions}, the best" if conditions else "The best"
-            yield (
-                f"{subject} {results.main.title} is that of {best}, followed by {second}."
-                f" {verdict(results, rows)}"
-            )
+def paragraph(results: Results) -> str:
+    """Name the two best groups, or return "" unless all groups share their conditions."""
+    ranking = next(rankings(results), None)
+    if len(results.contests) > 1 or ranking is None or len(ranking.rows) == 1:
+        return ""
+    title, verdict = results.criterion.title, lead(results, ranking)
+    if verdict is Lead.TIE:
+        tied = "; ".join(results.groups[row].legend for row in ranking.leaders)
+        return f"Tied for the best {title}: {tied}. {verdict.sentence}"
+    best, second = (
+        f"{results.groups[row].legend} ({described(results, row)})" for row in ranking.rows[:2]
+    )
+    return f"The best {title} is that of {best}, followed by {second}. {verdict.sentence}"
+
+
+def winners(results: Results) -> list[Table]:
+    """Tabulate each of `rankings`, if there are several sets of conditions and any rivals."""
+    ranked = [*rankings(results)]
+    if len(results.contests) == 1 or all(len(ranking.rows) == 1 for ranking in ranked):
+        return []
+    rows = []
+    for ranking in ranked:
+        names = [", ".join([results.variants[r], *results.groups[r].picked]) for r in ranking.rows]
+        verdict, close = lead(results, ranking), _count_close(results, ranking)
+        best = names[: min(close, MAX_NAMED)] + [f"{close - MAX_NAMED} more"] * (close > MAX_NAMED)
+        sign = " = " if verdict is Lead.TIE else " ≈ "
+        rows.append([ranking.conditions, sign.join(best), [*names, "–"][close], verdict.cell])
+    caption = f"The best final {results.criterion.title} under each condition."
+    return [Table(caption, ["condition", "best", "next", "lead"], rows)]
+
+
+def _count_close(results: Results, ranking: Ranking) -> int:
+    """Return how many of the first groups tie, or differ from the best only by possible chance."""
+    first, *others = ranking.rows
+    count = len(ranking.leaders)
+    for rival in others:
+        rows = [*dict.fromkeys([first, rival, *others])]
+        if lead(results, ranking._replace(rows=rows)) not in (Lead.CHANCE, Lead.UNCONFIRMED):
+            break
+        count += 1
+    return count

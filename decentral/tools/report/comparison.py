@@ -35,11 +35,30 @@ class Comparison:
     needed: int | None
 
 
+def comparable(groups: Sequence[Mapping[int, float]]) -> list[Mapping[int, float]]:
+    """Limit each group's values by seed to the seeds that all groups share.
+
+    Seeds often differ more than methods do, so means over different seeds can have the wrong order.
+    Groups that share no seed, or just one of their many seeds, are treated as independent samples
+    and stay whole. Empty groups are ignored.
+    """
+    seeds = [{*values} for values in groups if values]
+    shared = set.intersection(*seeds) if seeds else set()
+    if len(shared) < 2 and shared not in seeds:
+        return [*groups]
+    return [{seed: values[seed] for seed in values if seed in shared} for values in groups]
+
+
+def comparable_means(groups: Sequence[Mapping[int, float]]) -> list[float]:
+    """Return the mean of each group's `comparable` values, or NaN if it has none."""
+    return [float(np.mean([*values.values()] or [math.nan])) for values in comparable(groups)]
+
+
 def compare(values: Mapping[int, float], baseline: Mapping[int, float]) -> Comparison | None:
     """Run a t-test of a group's values against the baseline's. Both map seeds to values.
 
-    The test is paired if both have the same seeds, because runs with the same seed see the same
-    data.
+    The test is paired on the seeds that both share, because runs with the same seed see the same
+    data. See `comparable`.
 
     Returns:
         The comparison, or None if there are fewer than two values, a value is not finite, or the
@@ -47,6 +66,7 @@ def compare(values: Mapping[int, float], baseline: Mapping[int, float]) -> Compa
     """
     from scipy import stats  # importing it takes more than a second
 
+    values, baseline = comparable([values, baseline])
     paired = values.keys() == baseline.keys()
     a = np.array(list(values.values()))
     b = np.array([baseline[seed] for seed in (values if paired else baseline)])

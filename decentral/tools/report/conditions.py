@@ -1,12 +1,14 @@
 """Finds which groups of a report compete: those on the same network, task and budget."""
 
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from typing import Any, NamedTuple
 
 from decentral.tools.report import sweeps
-from decentral.tools.report.groups import Group, by_method, differing, label_words
+from decentral.tools.report.groups import Group, by_method, differing, label_words, name, without
 
 SECTIONS = ("network", "task", "workers", "faults", "participation", "budget", "steps", "epochs")
+TUNABLE = ("task.batch_size", "task.model")  # not conditions if there is only one method
 
 
 class Contest(NamedTuple):
@@ -17,23 +19,40 @@ class Contest(NamedTuple):
 
 
 def contests(groups: Sequence[Group], picked: Collection[str]) -> list[Contest]:
-    """Divide `groups` by the conditions that vary within a method.
+    """Divide `groups` by the conditions that vary within a method, in the order of their values.
 
-    With a single method, the conditions are what is compared, so there is one contest. A run of
-    `compare.one_machine` has no network, and is part of each contest on its task.
+    A run of `compare.one_machine` has no network, and is part of each contest on its task.
     """
-    configs = [_conditions(group, picked) for group in groups]
-    methods = by_method(groups)
-    varied = [key for rows in methods for key in differing([configs[row] for row in rows])]
-    keys = [*dict.fromkeys(varied)]
-    if len(methods) == 1 or not keys:
-        return [Contest("", [*range(len(groups))])]
+    configs, keys = [_conditions(group, picked) for group in groups], _varied(groups, picked)
     found = {}
-    for config in configs:
+    for config in sorted(configs, key=lambda config: [_order(config.get(key)) for key in keys]):
         if "workers" in config:
             rows = [row for row, other in enumerate(configs) if _matches(other, config, keys)]
             found[tuple(rows)] = Contest(", ".join(label_words(config, keys)), rows)
-    return sorted(found.values())
+    return [*found.values()] or [Contest("", [*range(len(groups))])]
+
+
+def panels(groups: Sequence[Group], picked: Collection[str]) -> list[Contest]:
+    """Return the groups that are shown together: the contests, unless each has only one group."""
+    found = contests(groups, picked)
+    if all(len(rows) == 1 for _, rows in found):
+        return [Contest("", [*range(len(groups))])]
+    return found
+
+
+def variants(groups: Sequence[Group], picked: Collection[str]) -> list[str]:
+    """Return each group's label without the conditions of its panel."""
+    shown = panels(groups, picked)
+    omitted = {*_varied(groups, picked), "steps"}
+    settings = [
+        (g.method, {k: v for k, v in without(g.config, picked).items() if k not in omitted})
+        for g in groups
+    ]
+    distinct = {repr(setting): setting for setting in settings}
+    known = dict(zip(distinct, name([*distinct.values()]), strict=True))
+    labels = [known[repr(setting)] for setting in settings]
+    is_ambiguous = any(len({labels[row] for row in rows}) < len(rows) for _, rows in shown)
+    return [group.label for group in groups] if len(shown) == 1 or is_ambiguous else labels
 
 
 def among_finalists(all_contests: Sequence[Contest], groups: Sequence[Group]) -> list[Contest]:
@@ -42,13 +61,21 @@ def among_finalists(all_contests: Sequence[Contest], groups: Sequence[Group]) ->
     The other groups have lost on the seeds that all share. They must not win because the additional
     seeds of the finalists happen to be harder.
     """
-    additional = iter(sweeps.are_additional([run for group in groups for run in group.runs]))
-    is_finalist = [sum(next(additional) for _ in group.runs) > 0 for group in groups]
+    additional = _additional_seeds(groups)
     limited = []
-    for name, rows in all_contests:
-        finalists = [row for row in rows if is_finalist[row] and groups[row].may_win]
-        limited.append(Contest(name, finalists if len(finalists) > 1 else rows))
+    for title, rows in all_contests:
+        finalists = [row for row in rows if additional[row] and groups[row].may_win]
+        limited.append(Contest(title, finalists if len(finalists) > 1 else rows))
     return limited
+
+
+def on_common_seeds(groups: Sequence[Group]) -> list[Group]:
+    """Return `groups` without the additional seeds of finalists, unless all groups have them."""
+    common = set.intersection(*({run.config.seed for run in group.runs} for group in groups))
+    return [
+        replace(g, runs=[run for run in g.runs if run.config.seed not in seeds - common] or g.runs)
+        for g, seeds in zip(groups, _additional_seeds(groups), strict=True)
+    ]
 
 
 def baselines(groups: Sequence[Group], chosen: Group, picked: Collection[str]) -> list[int | None]:
@@ -59,11 +86,33 @@ def baselines(groups: Sequence[Group], chosen: Group, picked: Collection[str]) -
     configs = [_conditions(group, picked) for group in groups]
     candidates = [row for row, group in enumerate(groups) if group.method == chosen.method]
     candidates.sort(key=lambda row: len(differing([groups[row].config, chosen.config])))
-    keys = differing([configs[row] for row in candidates]) if len(candidates) < len(groups) else []
+    keys = differing([configs[row] for row in candidates])
+    if len(candidates) == len(groups):
+        keys = _varied(groups, picked) if len(panels(groups, picked)) > 1 else []
     return [
         next((row for row in candidates if _matches(config, configs[row], keys)), None)
         for config in configs
     ]
+
+
+def _additional_seeds(groups: Sequence[Group]) -> list[set[int]]:
+    """Return the seeds that each group has only because it is a finalist."""
+    is_additional = iter(sweeps.are_additional([run for group in groups for run in group.runs]))
+    return [{run.config.seed for run in group.runs if next(is_additional)} for group in groups]
+
+
+def _varied(groups: Sequence[Group], picked: Collection[str]) -> list[str]:
+    """Return the keys of the conditions that vary within a method."""
+    methods = by_method(groups)
+    tuned = [*picked, *TUNABLE] if len(methods) == 1 else picked
+    configs = [_conditions(group, tuned) for group in groups]
+    varied = {key for rows in methods for key in differing([configs[row] for row in rows])}
+    return [key for key in differing(configs) if key in varied]
+
+
+def _order(value: Any) -> tuple[bool, float, str]:
+    """Return a sort key that puts numbers first, by value."""
+    return (False, value, "") if isinstance(value, int | float) else (True, 0, str(value))
 
 
 def _conditions(group: Group, picked: Collection[str]) -> dict[str, Any]:

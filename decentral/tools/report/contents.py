@@ -1,11 +1,22 @@
 """Read runs and compute the results of a report. The end of a sweep uses the same results."""
 
 from collections.abc import Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import NamedTuple
 
 from decentral.messages import say
-from decentral.tools.report import choice, groups, phases, runs, sweeps, tables
+from decentral.tools.report import (
+    choice,
+    conditions,
+    groups,
+    looks,
+    phases,
+    ranking,
+    runs,
+    sweeps,
+    tables,
+)
 from decentral.tools.report.columns import parse_targets
 from decentral.tools.report.groups import Group
 
@@ -14,7 +25,7 @@ class Contents(NamedTuple):
     """What a report shows.
 
     Attributes:
-        results: The final results of the groups, with the baseline first and then the best.
+        results: The final results of the groups, in the order of `ranking.ordered`.
         references: The one-machine runs from which the worth is interpolated.
         picked: The keys for which a sweep has picked the best value.
         filters: A description of the user's filters. Empty without filters.
@@ -49,12 +60,16 @@ def read_contents(
         key = min(picked)
         say(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
     best, references = sweeps.split_references(best, only)
-    grouped = groups.group(phases.aligned(best), sweeps.methods(all_runs), picked=picked)
+    methods = sweeps.methods(all_runs)
+    grouped = groups.group(phases.aligned(best), methods, picked=picked)
+    # A method looks the same under all conditions, because these have separate panels.
+    variants = zip(grouped, conditions.variants(grouped, picked), strict=True)
+    chosen = looks.choose([(group.method, variant) for group, variant in variants], methods)
+    grouped = [replace(group, look=look) for group, look in zip(grouped, chosen, strict=True)]
     # Choose the baseline before ranking. A baseline that was the best by chance would make the
     # other groups look worse than they are.
     baseline_group = groups.choose_baseline(grouped, baseline)
-    ranked = tables.ranked(grouped)
-    ranked.sort(key=lambda group: group is not baseline_group)
+    ranked = ranking.ordered(grouped, baseline_group, picked)
     goals = parse_targets(targets, ranked)
     results = tables.final_results(ranked, baseline_group, goals, columns, picked)
     return Contents(results, groups.group(references), picked, filters)

@@ -26,6 +26,7 @@ class Curve:
         high: Upper edge of the band, by default the maximum over seeds.
         floor: The lowest value that the vertical axis must show. None shows all values.
         ceiling: The highest value that the vertical axis must show. None shows all values.
+        mark: The index of a point to mark with a dot.
     """
 
     group: int
@@ -35,6 +36,7 @@ class Curve:
     high: np.ndarray
     floor: float | None = None
     ceiling: float | None = None
+    mark: int | None = None
 
 
 @dataclass(frozen=True)
@@ -113,7 +115,10 @@ def _zoomed(line: Curve, higher_is_better: bool | None) -> Curve:
 
 
 def over_seeds(
-    runs: Sequence[Run], columns: Sequence[str], others: Sequence[str] = ()
+    runs: Sequence[Run],
+    columns: Sequence[str],
+    others: Sequence[str] = (),
+    max_points: int | None = MAX_POINTS,
 ) -> dict[str, np.ndarray] | None:
     """Stack the columns of several runs at the steps where all runs have finite values.
 
@@ -124,6 +129,7 @@ def over_seeds(
         columns: Columns that must be finite.
         others: Additional columns that need not be finite. They are omitted unless all runs have
             them.
+        max_points: The maximum number of evenly spaced steps, or None for all.
 
     Returns:
         Arrays of shape [runs, points] by column name, or None if there is no common step.
@@ -134,8 +140,8 @@ def over_seeds(
     for run in runs:
         known = np.all([np.isfinite(run.columns[column]) for column in columns], axis=0)
         steps = np.intersect1d(steps, run.columns["step"][known], assume_unique=True)
-    if len(steps) > MAX_POINTS:
-        steps = steps[np.linspace(0, len(steps) - 1, MAX_POINTS).round().astype(int)]
+    if max_points and len(steps) > max_points:
+        steps = steps[np.linspace(0, len(steps) - 1, max_points).round().astype(int)]
     rows = [np.searchsorted(run.columns["step"], steps) for run in runs]
     if len({run.steps for run in runs}) > 1 and all(run.budget and run.finished for run in runs):
         ends = [run.columns[column][-1] for run in runs for column in columns]

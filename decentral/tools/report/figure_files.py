@@ -1,7 +1,8 @@
 """Write the charts and topologies of a report as PNG and SVG files."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -10,11 +11,14 @@ from rich.progress import track
 
 from decentral.records.progress import SafeConsole, print_line
 from decentral.records.run_directory import atomic
+from decentral.tools.report import transient
 from decentral.tools.report.columns import Axis
+from decentral.tools.report.conditions import Contest
 from decentral.tools.report.curves import Chart, Curve
-from decentral.tools.report.groups import Group, by_method
+from decentral.tools.report.groups import by_method, picked_words
 from decentral.tools.report.networks import Network
-from decentral.tools.report.plot import Scale, StyledFigure, draw
+from decentral.tools.report.plot import Scale, StyledFigure, draw, mark_level
+from decentral.tools.report.tables import Results
 from decentral.topology.draw import draw as draw_network
 
 LINES = 4  # progress lines, if stderr is not a terminal
@@ -22,22 +26,26 @@ LINES = 4  # progress lines, if stderr is not a terminal
 
 def write(
     page: Path,
-    groups: Sequence[Group],
+    results: Results,
+    panels: Sequence[Contest],
+    picked: Collection[str],
     charts: Sequence[Chart],
     axes: Sequence[Axis],
     networks: Sequence[Network],
 ) -> None:
     """Write the figures of the report `page` to the folder `figures` beside it, and show progress.
 
-    The files are named COLUMN-AXIS for charts and topology-N for topologies. `groups` may be only
-    the first groups of the report; the curves of the remaining groups are omitted.
+    The files are named COLUMN-AXIS for charts and topology-N for topologies. Each chart has the
+    given `panels`, and its legend names the values of the `picked` keys.
     """
     figures: dict[str, Callable[[], StyledFigure]] = {}
+    drawn = {row for _, rows in panels for row in rows}
     for chart, axis in product(charts, axes):
-        curves = [c for c in chart.curves if c.group < len(groups) and axis.name in c.x]
-        if curves:
+        if curves := [c for c in chart.curves if c.group in drawn and axis.name in c.x]:
             column = re.sub(r"[^\w]", "-", chart.column)[:80]
-            figures[f"{column}-{axis.name}"] = partial(_chart, chart, curves, axis, groups)
+            figures[f"{column}-{axis.name}"] = partial(
+                _chart, replace(chart, curves=curves), axis, results, panels, picked
+            )
     for number, network in enumerate(networks, 1):
         figures[f"topology-{number}"] = partial(_topology, network)
     folder = page.with_name("figures")
@@ -58,20 +66,38 @@ def write(
 
 
 def _chart(
-    chart: Chart, curves: Sequence[Curve], axis: Axis, groups: Sequence[Group]
+    chart: Chart, axis: Axis, results: Results, panels: Sequence[Contest], picked: Collection[str]
 ) -> StyledFigure:
-    """Draw the `curves` of a chart against the horizontal `axis`."""
+    """Draw a chart against the horizontal `axis`. All panels share one legend."""
+    groups, variants = results.groups, results.variants
+    curves = [
+        [
+            replace(c, group=variants.index(variants[c.group]))
+            for c in chart.curves
+            if c.group in rows
+        ]
+        for _, rows in panels
+    ]
+    legends = []
+    for group, variant in zip(groups, variants, strict=True):
+        configs = [groups[r].config for _, rows in panels for r in rows if variants[r] == variant]
+        values = picked_words(configs, picked, group.method) if group.picked else ()
+        legends.append(", ".join([variant, *values]))
     y_axis = Axis(chart.column, chart.column, chart.title, "number")
-    return draw(
-        [""],
-        [curves],
-        [group.legend for group in groups],
+    figure = draw(
+        [panel.name for panel in panels],
+        curves,
+        legends,
         [group.look for group in groups],
         Scale(axis),
-        Scale(y_axis, chart.log, limits=_limits(curves)),
+        Scale(y_axis, chart.log, limits=_limits(chart.curves)),
         kind="steps" if chart.steps else "line",
         together=by_method(groups),
     )
+    if chart.column == transient.NAME:
+        for area in figure.axes:
+            mark_level(area, 1, transient.FACTOR, "Parallel SGD")
+    return figure
 
 
 def _topology(network: Network) -> StyledFigure:

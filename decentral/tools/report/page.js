@@ -3,6 +3,8 @@
 (() => {
   const data = JSON.parse(document.getElementById("data").textContent);
   const shown = new Set(data.groups.map((group, i) => (group.shown ? i : -1)).filter((i) => i >= 0));
+  const panel = document.getElementById("panel"); // selects the conditions, if there are several
+  const isInPanel = (group) => data.panels[panel?.selectedIndex ?? 0].includes(group);
   const axisOf = (name) => data.axes.find((axis) => axis.name === name);
   let axis = axisOf(data.x);
 
@@ -111,7 +113,9 @@
     }
 
     shownCurves() {
-      return this.content.curves.filter((c) => shown.has(c.group) && c.x[axis.name]);
+      return this.content.curves.filter(
+        (c) => shown.has(c.group) && isInPanel(c.group) && c.x[axis.name],
+      );
     }
 
     draw() {
@@ -144,7 +148,9 @@
       let [yLow, yHigh] = range(alike.flatMap((chart) => chart.shownCurves()).flatMap(inRange), logY);
       this.curves = [];
       if (!(xHigh > -Infinity && range(values(curves), logY)[1] > -Infinity)) {
-        const why = curves.length ? "no value above zero" : "no curve chosen";
+        const hasAxis = this.content.curves.some((c) => c.x[axis.name]);
+        const missing = hasAxis ? "no curve chosen" : `not available by ${axis.title}`;
+        const why = curves.length ? "no value above zero" : missing;
         write(why, { x: width / 2, y: height / 2, "text-anchor": "middle" }, svg);
         return;
       }
@@ -200,6 +206,10 @@
         make("path", { d: `M${top_}L${back}Z`, class: "band", fill: colour }, bands);
         const line = this.path(points.map((i) => at(i, curve.mean[i])));
         make("path", { d: `M${line}`, ...look }, lines);
+        if (curve.mark !== null) {
+          const [cx, cy] = at(curve.mark, curve.mean[curve.mark]);
+          make("circle", { cx, cy, r: 5, fill: colour }, lines);
+        }
       }
       if (hidden.length) {
         const text = `not above zero: ${hidden.join("; ")}`;
@@ -318,8 +328,10 @@
   const keys = data.groups.map((_, i) => document.querySelector(`.key[data-group="${i}"]`));
   const choose = () => {
     keys.forEach((key, i) => key.setAttribute("aria-pressed", String(shown.has(i))));
+    keys.forEach((key, i) => (key.hidden = !isInPanel(i)));
     drawAll();
   };
+  panel?.addEventListener("change", choose);
   keys.forEach((key, i) =>
     key.addEventListener("click", () => {
       if (!shown.delete(i)) shown.add(i);

@@ -15,13 +15,20 @@ from importlib import resources
 import jinja2
 from markupsafe import Markup
 
-from decentral.tools.report.answer import answers
+from decentral.tools.report.answer import paragraph, winners
 from decentral.tools.report.columns import Axis
 from decentral.tools.report.curves import Chart
 from decentral.tools.report.groups import by_method, differing, short
 from decentral.tools.report.looks import DASHES
 from decentral.tools.report.networks import Network
-from decentral.tools.report.tables import Results, Table, attendance, differences, for_page
+from decentral.tools.report.tables import (
+    Results,
+    Table,
+    attendance,
+    differences,
+    for_page,
+    transient_stages,
+)
 from decentral.topology.draw import FRAME
 from decentral.version import VERSION
 
@@ -76,7 +83,8 @@ def html(
         style=Markup(files.joinpath("page.css").read_text(encoding="utf-8")),
         data=Markup(_data(results, charts, axes, visible, x)),
         results=results,
-        answers=[*answers(results)],
+        answer=paragraph(results),
+        verdicts=[*transient_stages(results), *winners(results)],
         baselines={*map(results.baseline_label, range(len(groups)))},
         charts=charts,
         axes=axes,
@@ -121,7 +129,7 @@ def _data(
     ]
     drawn = {"axes": [*map(asdict, axes)], "charts": [*map(asdict, charts)]}
     text = json.dumps(
-        {"x": x, "groups": groups, **drawn},
+        {"x": x, "groups": groups, "panels": [rows for _, rows in results.panels], **drawn},
         separators=(",", ":"),
         allow_nan=False,
         default=lambda array: [float(f"{value:.6g}") for value in array],

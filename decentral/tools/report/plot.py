@@ -22,7 +22,7 @@ from matplotlib.text import Text
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.tools.report.columns import Axis
-from decentral.tools.report.curves import Curve
+from decentral.tools.report.curves import LOG_RATIO, Curve
 from decentral.tools.report.looks import COLOURS, DASHES, Look
 from decentral.tools.report.tables import LATEX
 from decentral.tools.units import scale
@@ -35,7 +35,8 @@ POINT_OFFSET = 0.07  # offset between points of one category, as a fraction of t
 MAX_LEGEND_BLOCK = 6  # curves of one method that a legend keeps in one column
 MAX_LEGEND_SHARE = 1 / 3  # of the height of a figure whose size the user has not chosen
 MAX_TITLE_CHARS = 42  # per line of the vertical axis
-MARKERS = "osD^vP"  # replace the dash patterns in figures without lines
+MARKERS = "osD^vP"  # one for each dash pattern
+MARKED_HANDLE = 5.0  # length of a legend's line, in font sizes, that shows dashes beside a marker
 EDGE, LINK = "#8a92a0", "#9aa3b2"
 WITHOUT_DATE = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}  # for reproducible files
 
@@ -132,6 +133,7 @@ def draw(
     width, height = size or (COLUMN if len(panels) == 1 else PAGE, None)
     num_columns = min(len(panels), 4 if width > 1.5 * COLUMN else 2)
     num_rows = -(-len(panels) // num_columns)
+    num_columns = -(-len(panels) // num_rows)
     all_curves = [curve for curves in panels for curve in curves]
     x_factor, x_unit = _unit(x.axis, [curve.x[x.axis.name] for curve in all_curves])
     if kind == "line" and all(len(curve.mean) == 1 for curve in all_curves):
@@ -168,7 +170,7 @@ def draw(
         else:
             points = matplotlib.rcParams["axes.labelsize"]
             figure.supxlabel(x_title, fontsize=points)
-            figure.supylabel(y_title, fontsize=points)
+            figure.supylabel(y_title, fontsize=points, multialignment="center")
         handles = {}
         for group in sorted({curve.group for curve in all_curves}):
             means = [curve.mean for curve in all_curves if curve.group == group]
@@ -196,6 +198,21 @@ def draw(
     return figure
 
 
+def mark_level(area: Axes, level: float, limit: float, label: str) -> None:
+    """Draw a labelled reference line at `level` on a logarithmic axis, and shade up to `limit`."""
+    with styles.context(STYLE):  # pyright: ignore
+        area.axhspan(level, limit, color=LINK, alpha=0.3, lw=0, zorder=1)
+        area.axhline(level, color=COLOURS[0], lw=0.8, zorder=1)
+        where = area.get_yaxis_transform()
+        area.annotate(
+            label, (0, level), (3, -2), where, "offset points", color=COLOURS[0], va="top"
+        )
+    low, high = area.get_ylim()
+    if high < LOG_RATIO * low:  # write 2 instead of 2 x 10^0
+        area.yaxis.set_major_formatter("{x:g}")
+        area.yaxis.set_minor_formatter("{x:g}")
+
+
 def _unit(axis: Axis, values: Sequence[np.ndarray]) -> tuple[float, str]:
     """Return the divisor for the values of an axis, and the unit suffix for its title."""
     factor, unit = scale(max(float(array.max()) for array in values), axis.unit)
@@ -207,7 +224,8 @@ def _line_style(look: Look, kind: Kind) -> dict[str, Any]:
     colour, dashes = COLOURS[look.colour], DASHES[look.dash] or (None, None)
     if kind in ("names", "dots"):
         return {"color": colour, "marker": MARKERS[look.dash], "linestyle": "none"}
-    return {"color": colour, "dashes": dashes, "marker": "o" if kind == "points" else None}
+    marker = MARKERS[look.dash] if kind == "points" else None
+    return {"color": colour, "dashes": dashes, "marker": marker}
 
 
 def _plot_curve(
@@ -227,6 +245,8 @@ def _plot_curve(
     area.plot(x, mean, drawstyle="steps-post" if kind == "steps" else "default", **look)
     step = "post" if kind == "steps" else None
     area.fill_between(x, low, high, color=look["color"], alpha=0.15, lw=0, step=step)
+    if curve.mark is not None:
+        area.plot(x[curve.mark], mean[curve.mark], "o", color=look["color"], markersize=5)
 
 
 def _set_axes(
@@ -282,7 +302,13 @@ def _add_legend(figure: Figure, blocks: Sequence[Sequence[Line2D]], width: float
         handles = [*chain(*([*column, *[empty] * (rows - len(column))] for column in columns))]
         if min_rows == 1:  # no block must stay whole, so matplotlib may fill the columns
             handles = [*chain(*columns)]
-        return figure.legend(handles=handles, loc="outside upper center", ncols=len(columns))
+        is_marked = any(h.is_dashed() and h.get_marker() in [*MARKERS] for h in handles)
+        return figure.legend(
+            handles=handles,
+            loc="outside upper center",
+            ncols=len(columns),
+            handlelength=MARKED_HANDLE if is_marked else None,
+        )
 
     def width_of(columns: list[list[Line2D]]) -> float:
         legend = add(columns)

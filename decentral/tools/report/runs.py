@@ -59,6 +59,7 @@ class Run:
         budget: The run's budget, in a sweep with `compare.budget`.
         planned: With a budget, the config before `steps` was fitted to the budget.
         directions: The stored directions of the run's metrics.
+        worker_test: The test samples of each worker and of the whole test set, if these differ.
     """
 
     path: Path
@@ -77,6 +78,7 @@ class Run:
     budget: Budget | None = None
     planned: Config | None = None
     directions: Directions = field(default_factory=dict)
+    worker_test: tuple[int, int] | None = None
 
     @property
     def finished(self) -> bool:
@@ -187,12 +189,20 @@ def read(path: Path) -> Run:
         budget=fitted.budget if fitted else None,
         planned=fitted.planned_config(config) if fitted else None,
         directions=directions,
+        worker_test=_worker_test(summary),
     )
     if run.finished and run.steps != config.steps and "stopped_early" not in summary:
         raise UserError(
             f"summary.json says done, but metrics.jsonl ends at step {run.steps} of {config.steps}"
         )
     return run
+
+
+def _worker_test(summary: Mapping[str, Any]) -> tuple[int, int] | None:
+    match summary.get("test_samples"):
+        case {"worker": int(part), "total": int(whole)}:
+            return part, whole
+    return None
 
 
 def _of_best_model(best: Any, columns: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:

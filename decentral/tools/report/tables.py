@@ -13,15 +13,14 @@ import numpy as np
 import pandas as pd
 
 from decentral.config.options import choose
-from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS
 from decentral.tools.report import columns as names
-from decentral.tools.report import conditions, phases, sweeps
-from decentral.tools.report.comparison import MAX_SEEDS, Comparison, compare, holm
+from decentral.tools.report import conditions, phases, ranking, sweeps, transient, worker_noise
+from decentral.tools.report.comparison import MAX_SEEDS, Comparison, comparable_means, compare, holm
 from decentral.tools.report.groups import Group, short, value_of
 from decentral.tools.report.runs import BEST, Run
 from decentral.tools.units import Precision, scale, written_with_spread
 
-MAIN = ("eval_accuracy", "eval_loss", GAP, TRAIN_LOSS, "loss")  # see `main_column`
+TIE = 1e-7  # relative; accuracies are computed in float32
 MAX_HEADER_CHARS = 16  # per line of a column title in LaTeX
 MAX_ROWS = 500  # in the attendance table of sites
 MAIN_WEIGHT = 0.8  # the main column's weight in the Holm correction; the others share the rest
@@ -58,7 +57,8 @@ class Cell:
         values: The values of the finished runs, by seed.
         comparison: The t-test against the baseline, if one is possible.
         holm: The p-value, corrected for all comparisons in the report.
-        difference: The difference of the means, even without a test. None if it is not finite.
+        difference: The difference of the means on the shared seeds, even without a test. None if it
+            is not finite.
     """
 
     values: dict[int, float]
@@ -74,12 +74,17 @@ class Cell:
 
 @dataclass(frozen=True)
 class Table:
-    """A table of strings. `best` holds the (row, column) indices of the cells to highlight."""
+    """A table of strings.
+
+    `best` holds the (row, column) indices of the cells to highlight, and `starts` the rows that
+    begin another set of conditions.
+    """
 
     caption: str
     head: list[str]
     rows: list[list[str]]
     best: frozenset[tuple[int, int]] = frozenset()
+    starts: frozenset[int] = frozenset()
 
 
 @dataclass(frozen=True)
@@ -91,9 +96,13 @@ class Results:
         baseline: The group that the others are compared with.
         columns: The results.
         cells: The values, indexed as [column][group].
-        main: The column that ranks the groups.
+        main: The main result.
+        criterion: The column that selects the winner: `main`, or its validation counterpart.
         baselines: For each group, the index of the baseline under the same conditions, or None.
         contests: The groups that compete with each other.
+        panels: The groups that are shown together, including those that are not finalists.
+        variants: Each group's label without the conditions of its panel.
+        stages: The transient stages, by the index of the group.
         before: Text columns to show before the main result, by title: the picked values and the
             steps that fit into the budget.
         after: Text columns to show after the main result, by title: the worth.
@@ -106,8 +115,12 @@ class Results:
     columns: list[Column]
     cells: list[list[Cell]]
     main: Column
+    criterion: Column
     baselines: Sequence[int | None]
     contests: Sequence[conditions.Contest]
+    panels: Sequence[conditions.Contest]
+    variants: Sequence[str]
+    stages: Mapping[int, transient.Stage]
     before: Mapping[str, Sequence[str]] = field(default_factory=dict)
     after: Mapping[str, Sequence[str]] = field(default_factory=dict)
     superseded: Sequence[tuple[Column, list[Cell]]] = ()
@@ -129,44 +142,22 @@ class Results:
         return f"{self.baseline.method} under the same conditions"
 
 
-def main_column(groups: Sequence[Group]) -> str | None:
-    """Return the name of the metric by which the runs are ranked, or None if none is recorded.
+def best_first(
+    results: Results, column: Column, rows: Sequence[int]
+) -> tuple[list[int], list[int]]:
+    """Rank the groups in `rows` that may win by `column`, on the seeds that they share.
 
-    This is the metric that the sweep tunes for, or else the first recorded metric in MAIN. A
-    validation metric is replaced by its test metric, because tuning biases the validation metric.
-    If all runs keep a best model, that model is judged instead of the last one.
+    Returns:
+        These rows with the best first, and those that equal the best up to rounding. Both are
+        empty if the column has no direction.
     """
-    known = names.measured(groups)
-    runs = [run for group in groups for run in group.finished]
-    # Runs of earlier releases lack the columns of OF_TRAINING. Use these only if all runs have
-    # them.
-    in_all_runs = {name for name in OF_TRAINING if all(name in run.columns for run in runs)}
-    preferred = MAIN[1:] if any(run.budget for run in runs) else MAIN  # races compare losses
-    if worth_column := sweeps.worth_column(runs):
-        preferred = (worth_column, *preferred)
-    if metric := sweeps.pick_metric(runs):
-        preferred = (metric.replace("validation_", "eval_"), metric, *preferred)
-    main = next(
-        (n for n in preferred if n in known and (n in in_all_runs or n not in OF_TRAINING)), None
-    )
-    have_best = [f"{BEST}{main}" in run.columns for run in runs if not run.diverged]
-    return f"{BEST}{main}" if have_best and all(have_best) else main
-
-
-def ranked(groups: Sequence[Group]) -> list[Group]:
-    """Sort groups of runs by their final main metric, averaged over seeds, the best first.
-
-    Groups that have diverged, or whose mean is not finite, come last.
-    """
-    main = main_column(groups) or "loss"
-    sign = -1 if names.higher_is_better(main, groups) else 1
-
-    def place(group: Group) -> tuple[float, str]:
-        mean = float(np.mean([run.final(main) for run in group.finished] or [math.nan]))
-        has_diverged = any(run.diverged for run in group.runs)
-        return sign * mean if math.isfinite(mean) and not has_diverged else math.inf, group.label
-
-    return sorted(groups, key=place)
+    cells = results.cells_of(column.name)
+    rows = [r for r in rows if math.isfinite(cells[r].mean) and results.groups[r].may_win]
+    if column.higher is None:
+        return [], []
+    means = dict(zip(rows, comparable_means([cells[row].values for row in rows]), strict=True))
+    rows.sort(key=lambda row: means[row], reverse=column.higher)
+    return rows, [row for row in rows if math.isclose(means[row], means[rows[0]], rel_tol=TIE)]
 
 
 def final_results(
@@ -194,7 +185,7 @@ def final_results(
     asked = {*asked, *(name for name in optional if name.startswith(BEST))}
     measured = names.measured(groups, asked)
     columns = [final(column, names.title(column)) for column in measured]
-    main_name = main_column(groups)
+    main_name = ranking.main_column(groups)
     main = next((column for column in columns if column.name == main_name), None)
     columns += [final(axis.column, axis.title, axis.unit) for axis in names.AXES[1:3]]
     for goal in targets:
@@ -213,8 +204,23 @@ def final_results(
     contests = conditions.among_finalists(conditions.contests(groups, picked), groups)
     others = [final(column, names.title(column)) for column in phases.superseded(groups, measured)]
     superseded = [(column, _compared(column, groups, baselines)) for column in others]
+    criterion = ranking.criterion(groups, main.name)
+    panels = conditions.panels(groups, picked)
     return Results(
-        groups, baseline, columns, cells, main, baselines, contests, before, after, superseded
+        groups,
+        baseline,
+        columns,
+        cells,
+        main=main,
+        criterion=next(column for column in columns if column.name == criterion),
+        baselines=baselines,
+        contests=contests,
+        panels=panels,
+        variants=conditions.variants(groups, picked),
+        stages=transient.stages(groups),
+        before=before,
+        after=after,
+        superseded=superseded,
     )
 
 
@@ -256,11 +262,12 @@ def _compared(
     cells = []
     for by_seed, row in zip(values, baselines, strict=True):
         baseline_values = {} if row is None else values[row]
-        difference = Cell(by_seed).mean - Cell(baseline_values).mean
-        if by_seed is baseline_values or not math.isfinite(difference):
+        is_finite = math.isfinite(Cell(by_seed).mean - Cell(baseline_values).mean)
+        if by_seed is baseline_values or not is_finite:
             cells.append(Cell(by_seed))
         else:
-            cells.append(Cell(by_seed, compare(by_seed, baseline_values), difference=difference))
+            own, other = comparable_means([by_seed, baseline_values])
+            cells.append(Cell(by_seed, compare(by_seed, baseline_values), difference=own - other))
     return cells
 
 
@@ -321,12 +328,12 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     for column, cells in shown:
         # Workers that agree less fit their local data better, so the lowest `loss` is not the best.
         is_ranked = column.name != "loss" or column is results.main
-        is_ranked = is_ranked and column.name not in budgeted and column.higher is not None
+        is_noisy = worker_noise.explanation(results.groups, [column.name])
+        is_ranked = is_ranked and column.name not in budgeted and not is_noisy
         for _, rows in results.contests if is_ranked else ():
-            rows = [r for r in rows if math.isfinite(cells[r].mean) and results.groups[r].may_win]
-            if len(means := {cells[row].mean for row in rows}) > 1:
-                top = max(means) if column.higher else min(means)
-                best |= {(row, len(table)) for row in rows if cells[row].mean == top}
+            rows, leaders = best_first(results, column, rows)
+            if leaders != rows:
+                best |= {(row, len(table)) for row in leaders}
         table.append(
             (column.title, format_column(column, [[*cell.values.values()] for cell in cells]))
         )
@@ -334,7 +341,10 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
             table += results.after.items()
     caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
     if len({row for _, rows in results.contests for row in rows}) < len(results.groups):
-        caption.append("Only the finalists, which have more seeds, compete for that.")
+        caption.append(
+            "Only the finalists compete for that. They have more seeds, so compare them with other"
+            " rows by the differences or the curves, which use the shared seeds."
+        )
     if is_main_shown and results.after:
         loss = names.title(_worth_column(results.groups))
         caption.append(f"Worth: the speed-up over one machine, in time to reach the same {loss}.")
@@ -343,7 +353,24 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         [title for title, _ in table],
         [[*row] for row in zip(*(cells for _, cells in table), strict=True)],
         frozenset(best),
+        frozenset(max(rows) + 1 for _, rows in results.panels),
     )
+
+
+def transient_stages(results: Results) -> list[Table]:
+    """Tabulate the transient stages by method and condition, or return [] if there are none."""
+    if not results.stages:
+        return []
+    methods = sweeps.order([group.runs[0] for group in results.groups])
+    places = {method: place for place, method in enumerate(methods)}
+    listed = sorted(results.stages, key=lambda r: places.get(results.groups[r].method, len(places)))
+    variants = [*dict.fromkeys(results.variants[row] for row in listed)]
+    lines = [["", *variants]]
+    for name, rows in results.panels:
+        stages = {results.variants[r]: str(results.stages[r]) for r in rows if r in results.stages}
+        lines.append([name or "steps", *(stages.get(variant, "–") for variant in variants)])
+    head, *rows = lines if len(lines) > len(lines[0]) else map(list, zip(*lines, strict=True))
+    return [Table(transient.explanation([*results.stages.values()]), head, rows)]
 
 
 def _worth_column(groups: Sequence[Group]) -> str:
@@ -384,7 +411,8 @@ def _moments(columns: Sequence[Column], results: Results) -> list[str]:
                 "Each worker's own model" if names.is_local_model_metric(column.name) else subject
             )
             sentences[f"{subject} is measured {moment}."] = None
-    return [*sentences]
+    noise = worker_noise.explanation(results.groups, [column.name for column in columns])
+    return [*sentences, *([f"Note that {noise}."] if noise else [])]
 
 
 def for_page(results: Results) -> list[Table]:
@@ -503,7 +531,7 @@ def _drop_columns(table: Table, titles: Collection[str]) -> Table:
     kept = [place for place, title in enumerate(table.head) if title not in titles]
     head, *rows = ([row[place] for place in kept] for row in (table.head, *table.rows))
     best = frozenset((row, kept.index(place)) for row, place in table.best if place in kept)
-    return Table(table.caption, head, rows, best)
+    return replace(table, head=head, rows=rows, best=best)
 
 
 def markdown(tables: Sequence[Table]) -> str:
@@ -607,6 +635,10 @@ def comma_separated(results: Results) -> str:
                 row |= {"p_holm": cell.holm, "test": "paired" if comparison.paired else "welch"}
                 row["seeds_needed"] = comparison.needed or f">{MAX_SEEDS}"
             rows.append(row)
+    for number, stage in results.stages.items():
+        row = {"group": results.groups[number].label, "figure": transient.NAME, "runs": stage.seeds}
+        steps = stage.steps if stage.is_resolved else None
+        rows.append(row | {"mean": steps, "low": stage.low, "high": stage.high})
     head = ["group", "figure", "runs", "finite", "mean", "sd", "baseline"]
     head += ["difference", "low", "high", "p", "p_holm", "test", "seeds_needed"]
     return pd.DataFrame(rows, columns=head, dtype=object).to_csv(index=False)
