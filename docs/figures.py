@@ -26,12 +26,7 @@ def screenshot(page: Path, out: Path) -> None:
     flags += " --no-sandbox" * (os.geteuid() == 0)  # Chromium's sandbox refuses root
     files = f"--user-data-dir={page.parent / 'browser'}", f"--screenshot={out}", page.as_uri()
     subprocess.run(["chromium", *flags.split(), *files], check=True, capture_output=True)
-    save_with_palette(out, out)
-
-
-def save_with_palette(source: Path, out: Path) -> None:
-    """Copy a picture with 256 colours, which makes the file much smaller."""
-    with Image.open(source) as picture:
+    with Image.open(out) as picture:  # a palette makes the file much smaller
         picture.quantize(method=Image.Quantize.FASTOCTREE).save(out, optimize=True)
 
 
@@ -51,7 +46,7 @@ def main() -> None:
         screenshot(Path(folder, "runs/methods/report/report.html"), HERE.resolve() / "report.png")
         subprocess.run(["decentral", "compare", "paper/transient"], cwd=folder, check=True)
         figure = Path(folder, "runs/paper-transient/report/figures/transient_stage-step.png")
-        save_with_palette(figure, HERE / "figures/transient.png")
+        (HERE / "figures/transient.png").write_bytes(figure.read_bytes())
 
 
 if __name__ == "__main__":

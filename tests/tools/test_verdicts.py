@@ -110,10 +110,10 @@ class TestWinners:
     def test_a_lead_that_may_be_chance_names_no_single_best(self, add):
         for workers in 4, 8:
             add({"eval_loss": [1, 2, 3]}, workers=workers, algorithm=PARALLEL)
-            add({"eval_loss": [1.2, 1.9, 3]}, workers=workers, algorithm=GOSSIP)
+            add({"eval_loss": [1.1, 1.8, 3]}, workers=workers, algorithm=GOSSIP)
             add({"eval_loss": [5, 6.1, 7]}, workers=workers)
         (winners,) = answer.winners(results())
-        assert winners.rows[0][1:] == ["parallel_sgd ≈ gossip_sgd", "gossip_pga", "may be chance"]
+        assert winners.rows[0][1:] == ["gossip_sgd ≈ parallel_sgd", "gossip_pga", "may be chance"]
 
     def test_conditions_alone_have_no_winner_but_share_a_chart(self, add):
         for workers in 4, 8:

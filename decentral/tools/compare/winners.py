@@ -65,7 +65,7 @@ def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
     for name in won[:1]:
         yield from _training_lines(comparison.directory / name, results.groups[files[name].rows[0]])
     settings = comparison.sweep.compare
-    undecided = {Lead.CHANCE, Lead.UNCONFIRMED}
+    undecided = answer.UNCERTAIN
     undecided |= {Lead.NO_TEST, Lead.TIE} if len(settings.all_seeds) == 1 else set()
     if undecided & {*leads.values()}:
         command = f"  decentral compare --resume {shlex.quote(str(comparison.directory))}"

@@ -26,6 +26,9 @@ class Lead(Enum):
         self.cell, self.sentence = cell, sentence
 
 
+UNCERTAIN = frozenset([Lead.CHANCE, Lead.UNCONFIRMED])
+
+
 class Ranking(NamedTuple):
     """The groups that may win under one set of conditions.
 
@@ -48,29 +51,30 @@ def rankings(results: Results) -> Iterator[Ranking]:
             yield ranking
 
 
-def lead(results: Results, ranking: Ranking) -> Lead:
-    """Judge by the main metric whether the first group of `ranking` is better than the second."""
+def lead(results: Results, ranking: Ranking, place: int = 1) -> Lead:
+    """Judge by the main metric whether the first group of `ranking` beats the one at `place`."""
     if len(ranking.rows) == 1:
         return Lead.ALONE
     if len(ranking.leaders) > 1:
         return Lead.TIE
-    best, second, *_ = ranking.rows
+    best, second = ranking.rows[0], ranking.rows[place]
     if best_first(results, results.main, [best, second])[1] != [best]:
         return Lead.CHANCE if results.criterion is results.main else Lead.UNCONFIRMED
     cells = results.cells_of(results.main.name)
     if (test := compare(cells[best].values, cells[second].values)) is None:
         return Lead.NO_TEST
-    return Lead.SIGNIFICANT if _corrected(results, test.p, ranking.rows) < LEVEL else Lead.CHANCE
+    p = _corrected(results, test.p, ranking.rows, place)
+    return Lead.SIGNIFICANT if p < LEVEL else Lead.CHANCE
 
 
-def _corrected(results: Results, p: float, rows: Sequence[int]) -> float:
+def _corrected(results: Results, p: float, rows: Sequence[int], place: int) -> float:
     """Return a corrected p-value for the lead that does not contradict the report's table."""
-    best, second, *_ = rows
+    best, second = rows[0], rows[place]
     cells = results.cells_of(results.main.name)
     for row, other in (best, second), (second, best):
         if results.baselines[row] == other and (holm := cells[row].holm) is not None:
             return holm
-    over_baseline = cells[best].holm if results.baselines[best] in rows else None
+    over_baseline = cells[best].holm if results.baselines[best] in rows[place:] else None
     return max(p * (len(rows) - 1), over_baseline or 0)  # any other could have come second
 
 
@@ -123,11 +127,7 @@ def winners(results: Results) -> list[Table]:
 
 def _count_close(results: Results, ranking: Ranking) -> int:
     """Return how many of the first groups tie, or differ from the best only by possible chance."""
-    first, *others = ranking.rows
     count = len(ranking.leaders)
-    for rival in others:
-        rows = [*dict.fromkeys([first, rival, *others])]
-        if lead(results, ranking._replace(rows=rows)) not in (Lead.CHANCE, Lead.UNCONFIRMED):
-            break
+    while count < len(ranking.rows) and lead(results, ranking, count) in UNCERTAIN:
         count += 1
     return count
