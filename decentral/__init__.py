@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from decentral.runner import Result, resume, run
     from decentral.sites import Bucket
     from decentral.tasks import Stream, Task
+    from decentral.tasks.weights import mean_over_targets
     from decentral.tools.compare.driver import Comparison, compare
     from decentral.tools.figure import figure
     from decentral.wrapper import wrap
@@ -42,6 +43,7 @@ __all__ = [
     "figure",
     "launch",
     "load",
+    "mean_over_targets",
     "resume",
     "run",
     "save",
@@ -63,6 +65,7 @@ _MODULES = {
     "figure": "tools.figure",
     "launch": "launcher",
     "load": "wrapper.checkpoint",
+    "mean_over_targets": "tasks.weights",
     "resume": "runner",
     "run": "runner",
     "save": "wrapper.checkpoint",

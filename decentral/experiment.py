@@ -448,6 +448,8 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
             config.steps_per_epoch,
             config.optimizer.lrs,
         )
+    # A user's schedule may depend on the parameter groups, and so on the model.
+    has_own_schedule = config.lr_schedule is not None and ":" in config.lr_schedule.name
     clock = {}
     if check:
         refuse(config_errors(config, algorithm, topology))
@@ -463,7 +465,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
             message = "asynchronous workers need an optimizer that keeps its counters in `state`"
             raise UserError(f"{message}; use another, such as adamw", "optimizer.name")
         clock = clock_options(config, topology, algorithm)
-        if make_scheduler is not None:
+        if make_scheduler is not None and not has_own_schedule:
             check_learning_rates(make_scheduler, optimizers[0], config.steps, algorithm)
 
     task, shards, validation = split or split_task(config)
@@ -477,6 +479,8 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     if check:
         refuse(task_errors(config, task))
     make_optimizer = for_model(optimizers, config.optimizer, task.model)
+    if check and make_scheduler is not None and has_own_schedule:
+        check_learning_rates(make_scheduler, make_optimizer, config.steps, algorithm)
     if check and (found := output_layer_warnings(task, shards[0], config)):
         task = copy.copy(task)
         task.warnings = [*task.warnings, *found]

@@ -44,6 +44,7 @@ from decentral.runs.preflight import tried, with_evaluation
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
 from decentral.runs.threads import exclusive_generators
 from decentral.simulator.engine import Simulator
+from decentral.simulator.stacked_pass import quiet_fallbacks
 from decentral.tasks import length
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.task import model_and_loss
@@ -325,6 +326,7 @@ def _execute(
     output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
     with (
         closing(output),
+        quiet_fallbacks(),
         forked_generators(config.sim.device),
         closing(_engine(experiment, watcher)) as engine,
     ):

@@ -69,6 +69,7 @@ PUBLIC: dict[str, dict[str, str]] = {
             begin advance evaluate end say showing_wait wants_stop""",
         "decentral.Task": "",
         "decentral.Stream": "",
+        "decentral.mean_over_targets": "",
         "decentral.compare": "",
         "decentral.Comparison": "sweep directory table picked best failed",
         "decentral.figure": "",

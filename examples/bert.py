@@ -50,7 +50,7 @@ config = {
     "task": {"name": task, "batch_size": args.batch_size},
     "algorithm": {"name": "gossip_pga", "period": 6},
     "topology": "one_peer_exponential",
-    "optimizer": {"name": "lamb", "lr": 0.01, **decay},
+    "optimizer": {"name": "lamb", "lr": 0.01, "always_adapt": False, **decay},  # as in apex
     "lr_schedule": {"name": "wsd", "warmup_ratio": 0.1},
     "gradient": {"clip_norm": 1.0, "mean_over": "targets"},
 }

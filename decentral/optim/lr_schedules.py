@@ -3,7 +3,6 @@
 import copy
 import inspect
 import math
-import warnings
 from collections.abc import Callable, Sequence
 from fractions import Fraction
 from functools import partial
@@ -18,7 +17,13 @@ from decentral.config.schema import Config
 from decentral.config.types import EPOCH, Probability, Share
 from decentral.errors import UserError
 from decentral.optim.optimizers import MakeOptimizer
-from decentral.optim.own_schedule import OwnSchedule, own_function
+from decentral.optim.own_schedule import (
+    OwnSchedule,
+    OwnWarmUp,
+    own_function,
+    replay,
+    without_own_warmup,
+)
 
 MAX_CHECKED_STEPS = 100_000  # a schedule that fails later does not keep a run from starting
 
@@ -223,6 +228,7 @@ def stretch_options(
         UserError: If the schedule is invalid, or if it has its own `steps_per_epoch`.
     """
     lr_schedule(name, options, steps, steps_per_epoch)
+    written_warmup, options = options.get("warmup"), without_own_warmup(name, options)
     _, warmup, length = timing_of(options, steps, steps_per_epoch)
     if options.get("interval") == EPOCH:
         original = warmup + length if new_steps != steps else None
@@ -254,6 +260,8 @@ def stretch_options(
     ):
         original = steps - warmup if new_steps != steps else None
         return stretched | {"stretched_from": options.get("stretched_from", original)}
+    if isinstance(written_warmup, int) and "warmup" not in options:
+        stretched["warmup"] = stretch(written_warmup)
     for option in STEP_OPTIONS if name in LR_SCHEDULES else ():
         if (value := options.get(option)) not in (None, AUTO):
             stretched[option] = [*map(stretch, value)] if option == "milestones" else stretch(value)
@@ -303,10 +311,7 @@ class Extensible:
         self._schedule.load_state_dict(self._initial)
         for group, lr in zip(self._schedule.optimizer.param_groups, self._lrs, strict=True):
             group["lr"] = lr
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # that the optimizer has not stepped
-            for _ in range(state_dict["last_epoch"]):
-                self.step()
+        replay(self.step, state_dict["last_epoch"])
 
 
 class PerEpoch:
@@ -383,7 +388,9 @@ class WarmUp:
             group["lr"] = lr * factor
 
 
-Scheduler = lr_scheduler.LRScheduler | OwnSchedule | Stretched | Extensible | PerEpoch | WarmUp
+Scheduler = (
+    lr_scheduler.LRScheduler | OwnSchedule | OwnWarmUp | Stretched | Extensible | PerEpoch | WarmUp
+)
 MakeScheduler = Callable[[torch.optim.Optimizer], Scheduler]
 
 
@@ -414,6 +421,8 @@ def lr_schedule(
         kind = own_function(name)
     else:
         kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
+    written, options = options, without_own_warmup(name, options)
+    own_warmup = {key: value for key, value in written.items() if key not in options}
     common = "warmup", "warmup_ratio", "stretched_from", "interval"
     bind(_common_schema, {key: options[key] for key in common if key in options}, "lr_schedule")
     if "warmup" in options and "warmup_ratio" in options:
@@ -424,7 +433,7 @@ def lr_schedule(
         raise UserError(message, "lr_schedule.steps_per_epoch")
     original = None if in_epochs else options.get("stretched_from")
     unit, warmup, length = timing = timing_of(options, steps, steps_per_epoch)
-    own = {key: value for key, value in options.items() if key not in common}
+    own = {key: value for key, value in options.items() if key not in common} | own_warmup
     if name in ("cosine", "one_cycle") and not {"epochs", "steps_per_epoch"} & {*own}:
         own.setdefault(LENGTHS[name], AUTO)
     own |= {key: original or length for key in LENGTHS.values() if own.get(key) == AUTO}
@@ -451,7 +460,7 @@ def lr_schedule(
             rates = [group["lr"] for group in optimizer.param_groups]
             of_groups["max_lr"] = [_peak(peaks, lr) for lr in rates] if has_peaks else rates
         create = partial(kind, optimizer, **bound | of_groups)
-        schedule: Any = OwnSchedule(create, optimizer) if is_own else create()
+        schedule: Any = OwnSchedule(create, optimizer, lrs) if is_own else create()
         if original is not None:
             schedule = Stretched(schedule, original, length)
         else:
@@ -459,7 +468,9 @@ def lr_schedule(
                 schedule = Extensible(schedule, option)
             if in_epochs:
                 schedule = PerEpoch(schedule, unit, length)
-        return WarmUp(schedule, optimizer, timing.warmup_steps) if timing.warmup_steps else schedule
+        if timing.warmup_steps:
+            return WarmUp(schedule, optimizer, timing.warmup_steps)
+        return OwnWarmUp(schedule) if any(own_warmup.values()) else schedule
 
     return make
 

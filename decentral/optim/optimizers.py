@@ -60,6 +60,7 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
             f"{key}.name",
         )
     bound = {option: value for option, value in options.items() if option != EXCLUDE}
+    _check_adafactor(kind, bound, key)
     if not is_own:  # the annotations of other libraries are not reliable enough to be a schema
         bound = bind(kind, bound, key, ("params",), name, (EXCLUDE,), OPTIMIZERS)
     bind(_exclude_schema, {EXCLUDE: excluded(options)}, key)
@@ -86,6 +87,26 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
             key,
         ) from None
     return _factory(kind, bound) if is_flat else NeedsShapes(_factory(kind, bound))
+
+
+def _check_adafactor(kind: type, options: Mapping[str, Any], key: str) -> None:
+    """Refuse recipes for transformers' Adafactor that would train differently, or not at all."""
+    of_transformers = {"scale_parameter", "relative_step", "warmup_init", "clip_threshold"}
+    of_transformers |= {"decay_rate", "beta1"}
+    if kind is OPTIMIZERS.get("adafactor") and (given := of_transformers & {*options}):
+        raise UserError(
+            "is an option of transformers' Adafactor, but this is torch's, which always scales its"
+            f" steps by the size of the parameters; set {key}.name=transformers:Adafactor",
+            f"{key}.{min(given)}",
+        )
+    has_relative_step = "relative_step" in inspect.signature(kind).parameters
+    if has_relative_step and options.get("lr") is None and options.get("relative_step", True):
+        raise UserError(
+            f"must be a number; set it, and {key}.relative_step=false. For the first 10,000 steps,"
+            " relative_step equals lr=0.01; afterwards it decays as 1/sqrt(step). Express that"
+            " decay, and any warmup_init, as an lr_schedule",
+            f"{key}.lr",
+        )
 
 
 def needs_shapes(chosen: OptimizerConfig) -> bool:

@@ -2,7 +2,8 @@
 
 import inspect
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any
 
 from torch.optim import Optimizer
@@ -25,17 +26,38 @@ def own_function(name: str) -> Callable[..., Any]:
     return function
 
 
+def without_own_warmup(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a schedule's `options` without the warm-up, if a user's function takes that itself."""
+    own = inspect.signature(own_function(name)).parameters if ":" in name else ()
+    return {k: v for k, v in options.items() if k not in own or k not in ("warmup", "warmup_ratio")}
+
+
+def group_order(optimizer: Optimizer, lrs: Sequence[float]) -> list[int]:
+    """Return the indices of the parameter groups, in the order of their rates in `lrs`.
+
+    Among groups with the same rate, the one with the optimizer's own weight decay comes first.
+    """
+
+    def place(index: int) -> tuple[int, bool]:
+        group, decay = optimizer.param_groups[index], optimizer.defaults.get("weight_decay")
+        return [*lrs, group["lr"]].index(group["lr"]), group.get("weight_decay") != decay
+
+    return sorted(range(len(optimizer.param_groups)), key=place)
+
+
 class OwnSchedule:
     """Steps the scheduler that `create` returns for `optimizer`.
 
     A checkpoint stores only the number of steps, which a resumed run repeats. So the scheduler may
-    have any state, and it follows a run that is resumed with more steps.
+    have any state, and it follows a run that is resumed with more steps. It sees the parameter
+    groups in the order of the configured rates, `lrs`.
 
     Attributes:
         last_epoch: The number of steps so far, under the name that torch's schedulers use.
     """
 
-    def __init__(self, create: Callable[[], Any], optimizer: Optimizer):
+    def __init__(self, create: Callable[[], Any], optimizer: Optimizer, lrs: Sequence[float] = ()):
+        self._order = group_order(optimizer, lrs)
         self._create, self._optimizer = create, optimizer
         self._initial = [
             {key: group[key] for key in SCHEDULED if key in group}
@@ -43,9 +65,20 @@ class OwnSchedule:
         ]
         self._start()
 
+    @contextmanager
+    def _reordered(self) -> Iterator[None]:
+        """Reorder the groups only temporarily, because checkpoints depend on their order."""
+        groups = self._optimizer.param_groups
+        self._optimizer.param_groups = [groups[index] for index in self._order]
+        try:
+            yield
+        finally:
+            self._optimizer.param_groups = groups
+
     def _start(self) -> None:
         try:
-            self._scheduler = self._create()
+            with self._reordered():
+                self._scheduler = self._create()
         except Exception as error:
             raise UserError(f"fails: {error_with_line(error)}", KEY) from None
         if getattr(self._scheduler, "optimizer", None) is not self._optimizer:
@@ -54,7 +87,8 @@ class OwnSchedule:
         self.last_epoch = 0
 
     def step(self) -> None:
-        self._scheduler.step()
+        with self._reordered():
+            self._scheduler.step()
         self.last_epoch += 1
 
     def state_dict(self) -> dict[str, Any]:
@@ -65,7 +99,35 @@ class OwnSchedule:
         for group, initial in zip(self._optimizer.param_groups, self._initial, strict=True):
             group.update(initial)
         self._start()
-        with warnings.catch_warnings():
-            warnings.simplefilter("ignore")  # that the optimizer has not stepped
-            for _ in range(state_dict["last_epoch"]):
-                self.step()
+        replay(self.step, state_dict["last_epoch"])
+
+
+class OwnWarmUp:
+    """Steps a user's `schedule` that does its own warm-up.
+
+    It also loads the state of a `WarmUp`, which version 0.8 put in front of such a schedule.
+    """
+
+    def __init__(self, schedule: Any):
+        self._schedule, self._initial = schedule, schedule.state_dict()
+        self._finished = 0
+
+    def step(self) -> None:
+        self._schedule.step()
+        self._finished += 1
+
+    def state_dict(self) -> dict[str, Any]:
+        return {"finished": self._finished}
+
+    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
+        self._finished = state_dict["finished"]
+        self._schedule.load_state_dict(self._initial)
+        replay(self._schedule.step, self._finished)
+
+
+def replay(step: Callable[[], None], steps: int) -> None:
+    """Call a scheduler's `step` repeatedly, without warning that the optimizer has not stepped."""
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")
+        for _ in range(steps):
+            step()

@@ -11,6 +11,7 @@ from decentral.errors import UserError
 from decentral.messages import say, warn
 from decentral.optim.lr_schedules import MakeScheduler, Timing, check_schedule, early_end, timing_of
 from decentral.optim.optimizers import MakeOptimizer
+from decentral.optim.own_schedule import group_order, without_own_warmup
 
 MAX_STEPS = 10**6  # torch computes one rate at a time
 MAX_LISTED_CHANGES = 5
@@ -28,9 +29,17 @@ def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) 
         check_schedule(make, make_optimizer, config.steps)  # refuses a schedule that fails early
         warn(f"the run will fail before its last step: {error}")
         return
-    timing = timing_of(config.lr_schedule.options, config.steps, config.steps_per_epoch)
+    name = config.lr_schedule.name
+    options = without_own_warmup(name, config.lr_schedule.options)
+    timing = timing_of(options, config.steps, config.steps_per_epoch)
     say(_description(config, rates, timing.warmup_steps))
-    name, options = config.lr_schedule.name, config.lr_schedule.options
+    if ":" in name:
+        _describe_groups(make_optimizer([torch.zeros(1)]), config.optimizer.lrs)
+    if timing.warmup_steps and rates.any() and not rates[: timing.warmup_steps].any():
+        warn(
+            "the learning rate is 0 during the whole warm-up, because the schedule after it starts"
+            " at 0; remove lr_schedule.warmup or warmup_ratio if the schedule warms up itself"
+        )
     if end is not None:
         warn(
             f"lr_schedule ends after step {end:,} of {config.steps:,}, so the run fails"
@@ -63,6 +72,14 @@ def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) 
             " during any warm-up and its first total_iters steps; for the whole rate, set"
             " lr_schedule.factor=1"
         )
+
+
+def _describe_groups(optimizer: torch.optim.Optimizer, lrs: list[float]) -> None:
+    """List the parameter groups as a user's schedule sees them, if there are several."""
+    groups = [optimizer.param_groups[index] for index in group_order(optimizer, lrs)]
+    if len(groups) > 1:
+        listed = (f"lr {g['lr']:g}, weight_decay {g.get('weight_decay', 0)}" for g in groups)
+        say(f"lr_schedule gets the parameter groups in this order: {'; '.join(listed)}")
 
 
 def _description(config: Config, rates: np.ndarray, warmup: int) -> str:

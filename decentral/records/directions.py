@@ -12,6 +12,7 @@ Directions: TypeAlias = Mapping[str, bool]
 
 SCORES = re.compile(r"accuracy|score|(^|_)(f1|auc|auroc|precision|recall)($|_(?!loss|error))")
 ERRORS = re.compile(r"(^|_)(loss|error|r?mse|mae|perplexity|[wc]er)($|_)")
+ABBREVIATED = re.compile(r"(^|_)(acc\d*|top_?(\d+|k))($|_)")  # accuracies, such as top5
 PREFIX = re.compile(r"^(best_)?(eval|validation|own)_")
 STATISTIC = re.compile(r"(_before_average)?(_(workers|worst|best|p10|median|p90))?$")
 
@@ -30,7 +31,8 @@ def direction_of(column: str, directions: Directions) -> bool | None:
         if name in directions:
             return directions[name]
     # Names such as `F1 (macro)` are judged only if the plain name says nothing.
-    for name in column, re.sub(r"\W+", "_", column.lower()):
+    words = re.sub(r"\W+", "_", column.lower())
+    for name in column, words:
         if (is_score := SCORES.search(name) is not None) != bool(ERRORS.search(name)):
             return is_score
-    return None
+    return True if ABBREVIATED.search(words) and not re.search("err|loss", words) else None

@@ -22,6 +22,7 @@ from decentral.runs.best_model import criterion_of
 from decentral.tasks import Reader
 from decentral.tasks.collation import size_of
 from decentral.tasks.generators import forked_generators
+from decentral.tasks.mistakes import task_warnings
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
 from decentral.tasks.target_counts import TargetCounts
@@ -141,7 +142,8 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     batch_s = time.perf_counter() - started
     model.module.zero_grad()
     _check_state_dict(model)
-    plan, found = plan_evaluation(experiment, model), []
+    plan = plan_evaluation(experiment, model)
+    found = [*task_warnings(experiment.task, experiment.config.workers)]
     for parameter, gradient in gradients.items():
         parameter.grad = gradient
     if untrained := outside - {*experiment.task.model.parameters()}:

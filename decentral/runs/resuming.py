@@ -16,6 +16,7 @@ from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
 from decentral.messages import say, warn
 from decentral.optim.lr_schedules import check_schedule, length_option, warmup_length
+from decentral.optim.own_schedule import without_own_warmup
 from decentral.records import clipping_rule, data_files, run_directory
 from decentral.runs import run_archive, task_file
 from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints
@@ -233,7 +234,9 @@ def _with_stored_keys(before: Config, config: Config) -> Config:
 def _kept_warmup(before: Config, config: Config) -> dict[str, Any]:
     """Return the overrides with which a run of another length keeps the steps of its warm-up."""
     old, new = before.lr_schedule, config.lr_schedule
-    if old is None or new is None or (ratio := new.options.get("warmup_ratio")) is None:
+    if old is None or new is None:
+        return {}
+    if (ratio := without_own_warmup(new.name, new.options).get("warmup_ratio")) is None:
         return {}
     is_resized = old.options.get("warmup_ratio") == ratio and before.steps != config.steps
     if not (is_resized or "warmup" in old.options):

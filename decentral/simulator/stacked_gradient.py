@@ -27,7 +27,7 @@ from decentral.tasks import FullSampler, Sampler, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.generators import seed_torch
 from decentral.tasks.snapshot import Snapshot
-from decentral.tasks.target_counts import nonzero
+from decentral.tasks.weights import nonzero
 from decentral.training.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.gradients import Reduction, gradient_variance
 from decentral.training.loss_scaling import LossScaling

@@ -2,7 +2,10 @@
 
 import functools
 import math
+import warnings
 import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -18,6 +21,21 @@ from decentral.training.flat_model import FlatModel, Tensors
 from decentral.training.gradients import lower_precision
 
 Named = dict[str, Tensor]
+
+
+@contextmanager
+def quiet_fallbacks() -> Iterator[None]:
+    """Hide torch's warning that vmap loops over an operation, which a user cannot act on.
+
+    Unlike `warnings.catch_warnings`, this keeps the filters that other code adds meanwhile.
+    """
+    warnings.filterwarnings("ignore", "There is a performance drop .* batching rule")
+    added = warnings.filters[0]
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the user has reset the filters
+            warnings.filters.remove(added)  # pyright: ignore
 
 
 @dataclass

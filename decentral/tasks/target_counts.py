@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from decentral.errors import UserError
-from decentral.tasks.weights import WEIGHTED_MEANS, total_weight
+from decentral.tasks.weights import WEIGHTED_MEANS, mean_over_targets, nonzero, total_weight
 
 SUMS = (torch.sum, Tensor.sum)
 QUOTIENTS = (torch.div, Tensor.div, Tensor.div_, Tensor.__truediv__)
@@ -22,11 +22,17 @@ CONVERSIONS = (
     *(torch.mul, Tensor.mul, Tensor.mul_, Tensor.neg, torch.mean, Tensor.mean, *SUMS, *QUOTIENTS),
     *(Tensor.float, Tensor.double, Tensor.to, Tensor.clone),
 )
+# Functions that guard a count against zero, with the largest constant that does no more than that.
+GUARDS: dict[Callable[..., Any], float] = {
+    **dict.fromkeys((torch.clamp, Tensor.clamp, torch.clip, Tensor.clip), 1),
+    **dict.fromkeys((torch.clamp_min, Tensor.clamp_min), 1),
+    **dict.fromkeys((torch.add, Tensor.add), 1e-3),
+}
 UNKNOWN = (
     "requires a loss whose number of targets is known: one cross_entropy or nll_loss with"
     " reduction='mean', or a quotient such as (losses * mask).sum() / mask.sum(). Constant factors"
-    " and added terms are allowed, but not a second such mean. Write the loss in one of these"
-    " forms, or set gradient.mean_over=batches"
+    " and added terms are allowed, but not a second such mean. For any other loss, return"
+    " decentral.mean_over_targets(total, count), or set gradient.mean_over=batches"
 )
 
 
@@ -45,6 +51,7 @@ class TargetCounts(TorchFunctionMode):
         self._allows_empty = allows_empty
         self.positions: int | None = None
         self._sums: list[Tensor] = []
+        self._unguarded: dict[int, Tensor] = {}  # the original of each guarded sum, by id
         # Each mean and its count, the latest last. The count is None if it is ambiguous.
         self._means: list[tuple[Tensor, Tensor | None]] = []
 
@@ -76,11 +83,18 @@ class TargetCounts(TorchFunctionMode):
             return result
         tensors = [value for value in args if isinstance(value, Tensor)]
         counts = [self.count_of(t) for t in tensors if any(t is mean for mean, _ in self._means)]
-        if counts:
+        if func is mean_over_targets:
+            self._means.append((result, args[1].detach().to(result.device, torch.float64)))
+        elif counts:
             keeps = func in ADDITIONS or (func in CONVERSIONS and len(tensors) == 1)
             self._means.append((result, counts[0] if keeps and len(counts) == 1 else None))
         elif func in SUMS or (func in CONVERSIONS and len(tensors) == 1 and self._is_sum(args[0])):
             self._sums.append(result)
+            if args and (count := self._unguarded.get(id(args[0]))) is not None:
+                self._unguarded[id(result)] = func(count, *args[1:], **options)
+        elif _is_guard(func, args, options) and self._is_sum(args[0]) and not result.requires_grad:
+            self._sums.append(result)
+            self._unguarded[id(result)] = self._unguarded.get(id(args[0]), args[0])
         return result
 
     def _cross_entropy(
@@ -102,9 +116,10 @@ class TargetCounts(TorchFunctionMode):
         self._means.append((total / nonzero(count).to(total.dtype), count))
         return self._means[-1][0]
 
-    def _mean(self, divide: Callable[..., Tensor], total: Tensor, count: Tensor) -> Tensor:
+    def _mean(self, divide: Callable[..., Tensor], total: Tensor, divisor: Tensor) -> Tensor:
         """Divide a sum by a count, and record the result as a mean."""
-        mean = divide(total, nonzero(count) if self._allows_empty else count)
+        count = self._unguarded.get(id(divisor), divisor)
+        mean = divide(total, nonzero(count) if self._allows_empty else divisor)
         self._means.append((mean, count.to(mean.device, torch.float64)))
         return mean
 
@@ -115,9 +130,12 @@ class TargetCounts(TorchFunctionMode):
         return self._is_sum(total) and self._is_sum(count) and not count.requires_grad
 
 
-def nonzero(count: Tensor) -> Tensor:
-    """Return `count` with 1 in place of 0, as the divisor of a sum that is then 0 too."""
-    return count + (count == 0)
+def _is_guard(func: Callable[..., Any], args: tuple[Any, ...], options: dict[str, Any]) -> bool:
+    """Return whether a call only keeps its first argument, a count, from being zero."""
+    constants = [*args[1:], *options.values()]
+    if func not in GUARDS or len(constants) != 1 or "max" in options:
+        return False
+    return isinstance(constants[0], int | float) and 0 < constants[0] <= GUARDS[func]
 
 
 def loss_and_count(compute: Callable[[], Tensor]) -> Tensor:

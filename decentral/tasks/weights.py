@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.nn import functional
-from torch.overrides import TorchFunctionMode
+from torch.overrides import TorchFunctionMode, handle_torch_function, has_torch_function
 
 WEIGHTED_MEANS = (functional.cross_entropy, functional.nll_loss)
 
@@ -59,6 +59,35 @@ def loss_factors(compute: Callable[[], Tensor]) -> list[float]:
     return [gradient.sum().item() for gradient in gradients]
 
 
+def mean_over_targets(total: Tensor, count: Tensor | float) -> Tensor:
+    """Return `total / count`, and declare `count` as the number of targets of a loss.
+
+    Evaluations, and training with `gradient.mean_over=targets`, weight the batch by `count`.
+
+    Args:
+        total: The sum of the losses of all targets in a batch, a scalar.
+        count: The number of these targets, or their total weight.
+
+    Returns:
+        The mean loss. If `count` is 0, this is `total` instead of NaN.
+
+    Examples:
+        >>> import decentral, torch
+        >>> losses, mask = torch.tensor([1.0, 2.0, 9.0]), torch.tensor([True, True, False])
+        >>> decentral.mean_over_targets((losses * mask).sum(), mask.sum())
+        tensor(1.5000)
+    """
+    count = count if isinstance(count, Tensor) else torch.tensor(count, dtype=torch.float64)
+    if has_torch_function((total,)):
+        return handle_torch_function(mean_over_targets, (total,), total, count)
+    return total / nonzero(count).to(torch.promote_types(total.dtype, torch.float32))
+
+
+def nonzero(count: Tensor) -> Tensor:
+    """Return `count` with 1 in place of 0, as the divisor of a sum that is then 0 too."""
+    return count + (count == 0)
+
+
 def total_weight(target: Tensor, ignore_index: int, class_weights: Tensor | None) -> Tensor:
     """Return the denominator of a cross entropy with reduction="mean", float64."""
     weights = counts = target != ignore_index
@@ -84,7 +113,7 @@ class WeightedMeans(TorchFunctionMode):
     def weight_of(self, value: Tensor) -> Tensor | None:
         """Return the total weight of the targets over which the loss `value` was averaged.
 
-        Returns None unless `value` came from `cross_entropy` or `nll_loss` inside this context.
+        Returns None unless `value` came from an observed cross entropy or `mean_over_targets`.
         """
         return next((total for mean, total in self._totals if mean is value), None)
 
@@ -105,6 +134,8 @@ class WeightedMeans(TorchFunctionMode):
             if options["reduction"] == "mean":
                 total = total_weight(target, self.ignore_index, options["weight"])
                 self._totals.append((result, total))
+        elif func is mean_over_targets:
+            self._totals.append((result, args[1]))
         return result
 
 

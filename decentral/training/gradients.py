@@ -17,7 +17,7 @@ from torch import Tensor, nn
 from torch.autograd.graph import Node
 
 from decentral.network.comm import accumulation_dtype
-from decentral.tasks.target_counts import nonzero
+from decentral.tasks.weights import nonzero
 from decentral.training.measurements import squared_norm
 from decentral.training.norms import norm
 

@@ -12,7 +12,7 @@ from torch import Tensor
 
 from decentral.counter_random import hash64, signs
 from decentral.network.comm import BLOCK_BYTES, accumulation_dtype, is_finite
-from decentral.tasks.target_counts import nonzero
+from decentral.tasks.weights import nonzero
 from decentral.training.norms import norm
 from decentral.training.segment import Report, Segment
 

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from decentral.network.comm import accumulation_dtype
 from decentral.network.stopwatch import Stopwatch
 from decentral.tasks import Reader, Sampler, Task
-from decentral.tasks.target_counts import nonzero
 from decentral.tasks.task import WithLoss, model_and_loss
+from decentral.tasks.weights import nonzero
 from decentral.training.background import Background
 from decentral.training.flat_model import FlatModel, copy_gradients, copy_tensors, local
 from decentral.training.gradient_buckets import GradientBuckets

@@ -101,3 +101,47 @@ def test_a_surprising_default_of_torch_is_named_with_a_remedy(small, name, optio
     mended = decentral.run(small, lr_schedule={"name": name, "warmup": 2, option: value})
     assert not mended.summary.get("warnings")
     assert mended.metrics.lr[6] > 2 * plain.metrics.lr[6]
+
+
+def ramp(optimizer, warmup=2):
+    return lr_scheduler.LambdaLR(optimizer, lambda k: min(1, k / warmup))
+
+
+def ramp_by_ratio(optimizer, steps, warmup_ratio):
+    return ramp(optimizer, steps * warmup_ratio)
+
+
+def test_an_own_schedule_gets_the_warmup_that_it_takes():
+    expected = [0, 0.25, 0.5, 0.75, 1, 1, 1, 1]
+    assert rates(f"{__name__}:ramp", 8, warmup=4) == expected
+    assert rates(f"{__name__}:ramp_by_ratio", 8, warmup_ratio=0.5) == expected
+    assert stretch_options(f"{__name__}:ramp", {"warmup": 4}, 8, 16) == {"stretched_from": 8}
+
+
+def test_an_own_warmup_resumes_also_from_the_state_of_0_8():
+    make, state = lr_schedule(f"{__name__}:ramp", {"warmup": 4}, 8), {"finished": 3}
+    for stored in state | {"schedule": {"last_epoch": 0}}, state:
+        schedule = make(optimizer := sgd([torch.zeros(1)]))
+        schedule.load_state_dict(stored)
+        assert (optimizer.param_groups[0]["lr"], schedule.state_dict()) == (0.75, state)
+
+
+@pytest.mark.slow
+def test_a_warm_up_to_the_rate_zero_gets_a_warning(small):
+    result = decentral.run(small, steps=10, lr_schedule={"name": ramp, "warmup_ratio": 0.3})
+    assert "is 0 during the whole warm-up" in result.summary["warnings"][0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["sgd", "lamb"])
+def test_each_group_gets_its_function_in_the_order_of_the_config(small, name):
+    def freeze_second(optimizer):
+        return lr_scheduler.LambdaLR(optimizer, [lambda k: 1, lambda k: 0, lambda k: 1])
+
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2) for _ in range(3)))
+    task = decentral.Task(model, torch.nn.functional.mse_loss, tuple(torch.randn(2, 40, 2)))
+    groups = {"slow": {"params": ["2"], "lr": 0.01}, "fast": {"params": ["0"], "lr": 0.2}}
+    optimizer = {"name": name, "lr": 0.1, "param_groups": groups}
+    trained = decentral.run(small, task=task, optimizer=optimizer, lr_schedule=freeze_second).model
+    pairs = zip(trained.float(), model, strict=True)
+    assert [a.weight.allclose(b.weight) for a, b in pairs] == [False, False, True]

@@ -164,7 +164,37 @@ def test_a_record_weights_the_targets_of_all_its_steps_also_after_a_resume(tmp_p
     assert tokens == pytest.approx(counts.sum())
 
 
+def divided(divide):
+    return lambda s, labels: divide(token_loss(s, labels, reduction="sum"), (labels >= 0).sum())
+
+
+QUOTIENTS = {
+    "clamp": lambda total, n: total / n.clamp(min=1),
+    "converted": lambda total, n: total / torch.clamp_min(n, 1).double(),
+    "epsilon": lambda total, n: total / (1e-8 + n),
+    "stated": lambda total, n: decentral.mean_over_targets(total.abs(), n.abs()),
+    "stated number": lambda total, n: decentral.mean_over_targets(total, n.item()),
+}
+
+
+@pytest.mark.parametrize("name", QUOTIENTS)
+def test_a_guarded_or_stated_count_equals_that_of_a_cross_entropy(name):
+    model = token_tasks.model()
+    found, right = (run(model, loss).model for loss in (divided(QUOTIENTS[name]), token_loss))
+    torch.testing.assert_close(weights(found), weights(right), rtol=1e-12, atol=1e-14)
+
+
+def test_a_stated_count_weights_the_batches_of_an_evaluation():
+    data = tuple(default_collate(samples(0)))
+    task = decentral.Task(token_tasks.model(), divided(QUOTIENTS["stated"]), data, data)
+    result = decentral.run(CONFIG, **{"task.name": task, "record.batch_size": 5})
+    right = token_loss(result.model(data[0]), data[1]).item()
+    assert result.summary["final"]["eval_loss"] == pytest.approx(right, rel=1e-12)
+
+
 UNKNOWN = {
+    "a smoothed count": divided(lambda total, n: total / (n + 1)),
+    "a limited count": divided(lambda total, n: total / n.clamp(max=1)),
     "a plain mean": lambda scores, labels: scores.square().mean(),
     "two means": lambda s, labels: token_loss(s, labels) + token_loss(s[:, :1], labels[:, :1]),
     "a function of a mean": lambda scores, labels: token_loss(scores, labels).exp(),

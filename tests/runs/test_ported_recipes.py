@@ -1,0 +1,78 @@
+"""Models, data and settings from other libraries work, or get advice that leads somewhere."""
+
+import copy
+import warnings
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy, scaled_dot_product_attention
+from torch.utils.data import Subset, TensorDataset
+
+import decentral
+from decentral import UserError
+from decentral.records.directions import direction_of
+
+pytestmark = pytest.mark.slow
+
+DATA = torch.linspace(-1, 1, 32).view(8, 4), torch.arange(8) % 3
+
+
+def run(model, train=DATA, test=None, **keys):
+    task = {"name": decentral.Task(model, cross_entropy, train, test), "batch_size": 4}
+    config = {"workers": 2, "steps": 3, "task": task, "algorithm": "parallel_sgd"}
+    return decentral.run(config | {"optimizer": {"name": "sgd", "lr": 0.1}}, **keys)
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+def test_sync_batchnorm_gets_a_warning_with_several_workers(workers):
+    result = run(nn.Sequential(nn.SyncBatchNorm(4), nn.Linear(4, 3)), workers=workers)
+    assert ("SyncBatchNorm does not" in str(result.summary.get("warnings"))) == (workers > 1)
+
+
+@pytest.mark.parametrize(("classes", "is_shifted"), [("abc", False), ("bcd", True)])
+def test_a_test_set_with_other_labels_gets_a_warning(classes, is_shifted):
+    class Folder(TensorDataset):
+        pass
+
+    train, test = Folder(*DATA), Folder(*DATA)
+    train.class_to_idx, test.classes = {"a": 0, "b": 1, "c": 2, "d": 3}, [*classes]
+    summary = run(nn.Linear(4, 4), Subset(train, range(8)), test).summary
+    assert ("'b' has the label 1 in `train`, but 0" in str(summary.get("warnings"))) == is_shifted
+
+
+def test_abbreviated_accuracies_should_be_high():
+    names = ["eval_top5_worst", "acc5", "Acc@1", "top5_error", "top1_err", "laptop5"]
+    assert [direction_of(name, {}) for name in names] == [True, True, True, False, None, None]
+
+
+def test_the_advice_on_adafactor_leads_to_the_steps_of_transformers():
+    adafactor = pytest.importorskip("transformers").Adafactor
+    model, recipe = nn.Linear(4, 3), {"name": "adafactor", "lr": None, "relative_step": True}
+    for advice, change in (
+        ("name=transformers:Adafactor", {"name": "transformers:Adafactor"}),
+        ("relative_step=false.* lr=0.01", {"relative_step": False, "lr": 0.01}),
+    ):
+        with pytest.raises(UserError, match=advice):
+            run(model, optimizer=recipe)
+        recipe |= change
+    trained = run(copy.deepcopy(model), optimizer=recipe).model
+    optimizer = adafactor(model.parameters())
+    for _ in range(3):
+        optimizer.zero_grad()
+        cross_entropy(model(DATA[0]), DATA[1]).backward()
+        optimizer.step()
+    torch.testing.assert_close(trained.weight, model.weight)
+
+
+class Attention(nn.Linear):
+    def forward(self, x):
+        x = super().forward(x).view(-1, 1, 2, 2)
+        return scaled_dot_product_attention(x, x, x, is_causal=True).flatten(1)
+
+
+def test_simulated_attention_shows_no_warning_about_batching_rules():
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        run(Attention(4, 4), test=DATA)
+        assert "batching rule" not in str([*map(str, caught), *warnings.filters])
