@@ -1,8 +1,8 @@
 # The learning-rate schedule of Gossip-PGA's ImageNet runs (Chen et al. 2021, arXiv 2105.09080),
 # written once for 8 and 32 workers: 120 epochs, a warm-up of 5, and a tenth of the rate after epochs
 # 30, 60 and 90. The data and the network are those of deep_digits.yaml beside this file.
-# Expect: an accuracy of 0.97 for all methods with 8 workers. With 32, parallel SGD reaches 0.967, PGA
-# 0.958 and gossip 0.954. 18 runs and their report take about four minutes on one core.
+# Expect: with 8 workers, the best models have an accuracy of 0.969 (parallel SGD), 0.964 (PGA) and
+# 0.958 (gossip); with 32, of 0.956, 0.947 and 0.947. 18 runs, three minutes on one core.
 name: paper-epochs
 workers: 8
 epochs: 120

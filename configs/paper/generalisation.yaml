@@ -3,7 +3,7 @@
 # which the learning rate falls to a fifth, then a long phase at that small rate, with averages
 # at every step (SGD with the same total batch) or every H-th. Real 8x8 digits, of which 179 train.
 # Expect: a test accuracy of 0.75 for SGD and 0.78 for H = 128, but no smaller sharpness. 12 runs of
-# 3000 steps, four minutes on two busy cores.
+# 3000 steps, about a minute on one core.
 name: paper-generalisation
 workers: 8
 steps: 3000

@@ -3,8 +3,8 @@
 # model goes on moving in a distribution that no longer changes. Real 8x8 digits of which a fifth have
 # wrong labels, a network too small to learn them by heart, 8 workers, parallel SGD.
 # Expect: over the last third of the run the loss falls by a few percent while the squared norm of
-# the full gradient stays at 0.02, 0.14 and 0.20, the larger the higher the rate. 9 runs of 3000 steps,
-# two minutes on two cores.
+# the full gradient stays at 0.02, 0.13 and 0.20, the larger the higher the rate. 9 runs of 3000 steps,
+# a minute on one core.
 name: paper-invariant
 workers: 8
 steps: 3000

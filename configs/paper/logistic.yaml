@@ -3,8 +3,8 @@
 # H = 16, learning rate 0.2 halved every 1000 steps. `decentral compare` runs one trial of each;
 # benchmarks/methods/transients.py reads this file and runs 50 at once: benchmarks/README.md has
 # the results.
-# Expect: at 50 workers, not iid, the order parallel, Gossip-PGA (exponential, grid, ring), Local
-# SGD, gossip (ring). 36 runs of 10,000 steps.
+# Expect: one seed resolves no transient stage and no winner; transient.yaml beside this file does.
+# With iid data, parallel SGD ends with the smallest gap. 36 runs, seven minutes on one core.
 name: paper-logistic
 workers: 50
 steps: 10000

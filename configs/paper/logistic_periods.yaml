@@ -2,7 +2,8 @@
 # (see logistic.yaml beside this file), 20 workers, H = 4, 8, 16 and 32. `decentral compare` runs one
 # trial of each; benchmarks/methods/transients.py reads this file and runs 50 at once:
 # benchmarks/methods/README.md has the results.
-# Expect: the longer the period, the longer behind. 18 runs of 10,000 steps.
+# Expect: one seed resolves no transient stage; the benchmark shows that it grows with the period.
+# 18 runs, three minutes on one core.
 name: paper-logistic-periods
 workers: 20
 steps: 10000

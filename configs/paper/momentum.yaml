@@ -2,7 +2,7 @@
 # momentum 0.9 beside plain SGD at the same effective learning rate lr / (1 - 0.9), from small to
 # large; 8 workers with batches of 4, so that gradients are noisy; real 8x8 digits.
 # Expect: curves that run together up to 0.5; at 2.5 plain SGD learns nothing, momentum does. 24
-# runs of 600 steps, two minutes on two cores.
+# runs of 600 steps, under a minute on one core.
 name: paper-momentum
 workers: 8
 steps: 600

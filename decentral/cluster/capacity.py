@@ -14,7 +14,7 @@ from decentral.resources import allowed_memory
 Resources = Mapping[str, float]
 ROUNDING = 1e-6
 KEYS = {"CPU": "ray.cpus_per_worker", "GPU": "ray.gpus_per_worker"}
-PROCESS_BYTES = 200e6  # the memory that an actor with a tiny model adds to a local cluster
+PROCESS_BYTES = 100e6  # a forked actor with a tiny model has 75 MB of its own
 MODEL_COPIES = 8  # the peak of a worker with AdamW: benchmarks/networks/worker_memory.py
 
 

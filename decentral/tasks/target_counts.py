@@ -94,7 +94,7 @@ class TargetCounts(TorchFunctionMode):
                 self._unguarded[id(result)] = func(count, *args[1:], **options)
         elif _is_guard(func, args, options) and self._is_sum(args[0]) and not result.requires_grad:
             self._sums.append(result)
-            self._unguarded[id(result)] = self._unguarded.get(id(args[0]), args[0])
+            self._unguarded[id(result)] = self._unguarded.get(id(tensors[0]), tensors[0])
         return result
 
     def _cross_entropy(

@@ -46,14 +46,14 @@ def browser():
 
 @pytest.fixture
 def sweep(quick, tmp_path):
-    """Parallel SGD, Gossip-AGA with a period that grows, and a task with a hostile name."""
+    """Parallel SGD, Gossip-AGA with a period that grows, and an optimizer with a hostile name."""
     methods = [{"name": "parallel_sgd"}, {"name": "gossip_aga"}, {"name": "gossip_aga"}]
     for place, method in enumerate(methods):
         for seed in (0, 1):
             folder = tmp_path / "runs" / f"{place}-{seed}"
             folder.mkdir(parents=True)
-            task = quick["task"] | ({"name": HOSTILE} if place == 2 else {})
-            config = load(quick, {"steps": 100, "seed": seed, "algorithm": method, "task": task})
+            keys = {"optimizer.name": HOSTILE} if place == 2 else {}
+            config = load(quick, {"steps": 100, "seed": seed, "algorithm": method} | keys)
             rows = [
                 {
                     "step": step,
@@ -121,7 +121,7 @@ def test_the_page_in_a_browser(browser, sweep, tmp_path):
     assert "not above zero: parallel_sgd" in text("[data-chart='2'] svg")
     for corners in (line for chart in drawn for line in chart):
         assert re.fullmatch(r"M[\d.]+,[\d.]+(L[\d.]+,[\d.]+){9,}", corners)
-    assert ask("document.querySelectorAll('.topology .worker').length") == 8  # of two tasks
+    assert ask("document.querySelectorAll('.topology .worker').length") == 4
 
     click("[data-chart='2'] .log")  # a linear axis has a place for zero
     assert len(lines()[2]) == 3
@@ -259,3 +259,17 @@ def test_every_chart_of_a_comparison_of_the_tutorials_model_shows_every_method(
     for axis in "epoch", "step", "bytes", "time", "rounds":
         browser.execute_script(f"document.querySelector('[data-axis={axis}]').click()")
         assert browser.execute_script(VISIBLE_MARKS) == expected, axis
+
+
+@pytest.mark.slow
+def test_the_charts_show_one_condition_at_a_time(browser, quick, tmp_path):
+    for workers, lr in (4, 0.1), (4, 0.2), (16, 0.1):
+        rows = [record(10, 2.0), record(20, 1.0)]
+        write_run(tmp_path / f"{workers}-{lr}", quick, rows, workers=workers, optimizer__lr=lr)
+    browser.get(write([tmp_path], tmp_path / "out", figures=False).as_uri())
+    options = browser.find_elements("css selector", "#panel option")
+    for option, count in zip(options, (2, 1), strict=True):
+        option.click()
+        keys = [key.text for key in browser.find_elements("css selector", ".key") if key.text]
+        assert [option.text in key for key in keys] == [True] * count
+        assert len(browser.find_elements("css selector", "[data-chart='0'] path.curve")) == count

@@ -102,7 +102,9 @@ class TestWinners:
     def test_one_method_has_a_winner_for_each_condition_in_the_files_of_0_8(self, quick):
         grid = {"workers": [4, 10], "optimizer.lr": [1e-6, 0.1]}
         comparison = decentral.compare(quick, compare={"grid": grid})
-        rows = re.findall(r"workers (\d+) +lr 0.1 .*(winner.*)", "\n".join(conclusion(comparison)))
+        rows = re.findall(
+            r"workers (\d+) .*lr 0.1, .*(winner.*)", "\n".join(conclusion(comparison))
+        )
         assert rows == [("4", "winner-2.yaml"), ("10", "winner-1.yaml")]
         assert [load(comparison.directory / name).workers for _, name in rows] == [4, 10]
         assert load(comparison.directory / "winner.yaml").optimizer.options["lr"] == 0.1
@@ -132,7 +134,9 @@ def test_each_condition_has_its_rows_and_curves_in_numerical_order(add):
     labels = [f"{method}, workers {n}" for n in sizes for method in methods]
     assert [row[0] for row in tables.finals(found).rows] == labels
     (winners,) = answer.winners(found)
-    assert [row[:2] for row in winners.rows] == [[f"workers {n}", "gossip_sgd"] for n in sizes]
+    assert winners.rows == [
+        [f"workers {n}", "undecided", "–", "gossip_sgd, in one seed"] for n in sizes
+    ]
     assert all(group["shown"] for group in page_data()["groups"])
     chart = curves.charts(found.groups, "eval_loss")[0]
     figure = figure_files._chart(chart, AXES[0], found, found.panels, ())

@@ -65,9 +65,11 @@ def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
     for name in won[:1]:
         yield from _training_lines(comparison.directory / name, results.groups[files[name].rows[0]])
     settings = comparison.sweep.compare
-    undecided = answer.UNCERTAIN
-    undecided |= {Lead.NO_TEST, Lead.TIE} if len(settings.all_seeds) == 1 else set()
-    if undecided & {*leads.values()}:
+    if len(settings.all_seeds) == 1:
+        is_undecided = any(lead is not Lead.ALONE for lead in leads.values())
+    else:
+        is_undecided = any(lead in answer.UNCERTAIN for lead in leads.values())
+    if is_undecided:
         command = f"  decentral compare --resume {shlex.quote(str(comparison.directory))}"
         seeds = max(MIN_ADVISED_SEEDS, 2 * len(settings.all_seeds))
         yield f"Run more seeds of the {'finalists' if settings.finalists else 'best two'}:"

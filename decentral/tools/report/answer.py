@@ -17,6 +17,7 @@ class Lead(Enum):
 
     SIGNIFICANT = "significant", "The difference is significant."
     CHANCE = "may be chance", "With these seeds, the difference may be chance."
+    ONE_SEED = "in one seed", "With one seed, the difference may be chance."
     NO_TEST = "no test", "These seeds allow no test of that difference."
     UNCONFIRMED = "not on test set", "The test set does not confirm this lead."
     TIE = "tie", "There is no winner."
@@ -62,7 +63,8 @@ def lead(results: Results, ranking: Ranking, place: int = 1) -> Lead:
         return Lead.CHANCE if results.criterion is results.main else Lead.UNCONFIRMED
     cells = results.cells_of(results.main.name)
     if (test := compare(cells[best].values, cells[second].values)) is None:
-        return Lead.NO_TEST
+        seeds = min(len(cells[row].values) for row in (best, second))
+        return Lead.ONE_SEED if seeds == 1 else Lead.NO_TEST
     p = _corrected(results, test.p, ranking.rows, place)
     return Lead.SIGNIFICANT if p < LEVEL else Lead.CHANCE
 
@@ -118,6 +120,9 @@ def winners(results: Results) -> list[Table]:
     for ranking in ranked:
         names = [", ".join([results.variants[r], *results.groups[r].picked]) for r in ranking.rows]
         verdict, close = lead(results, ranking), _count_close(results, ranking)
+        if verdict is Lead.ONE_SEED:
+            rows.append([ranking.conditions, "undecided", "–", f"{names[0]}, {verdict.cell}"])
+            continue
         best = names[: min(close, MAX_NAMED)] + [f"{close - MAX_NAMED} more"] * (close > MAX_NAMED)
         sign = " = " if verdict is Lead.TIE else " ≈ "
         rows.append([ranking.conditions, sign.join(best), [*names, "–"][close], verdict.cell])
