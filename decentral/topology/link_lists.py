@@ -235,6 +235,8 @@ def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
         pair = next((pair for pair in ENDPOINT_COLUMNS if {*pair} <= {*names}), None)
         if pair is None and place == 0 and len(names) > 1 and _looks_like_header(rows):
             pair = names[0], names[1]
+            if KNOWN_COLUMNS.isdisjoint(names):
+                _refuse_damaged_matrix([fields for _, fields, _ in rows[1:]])
         known = {*names}.intersection(LINK_COLUMNS)
         if known and (pair is None or known & {*pair}):
             raise ValueError(
@@ -251,6 +253,21 @@ def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
             ends = dict(zip(pair, ("source", "target"), strict=True))
             return [ends.get(name, name) for name in names], rows[place + 1 :]
     return None, rows
+
+
+def _refuse_damaged_matrix(rows: list[list[str]]) -> None:
+    """Raise ValueError if `rows` are nearly a matrix, whose entries would be read as nodes."""
+
+    def is_entry(field: str) -> bool:
+        return not isinstance(value := _value(field), str) and 0 <= value <= 1
+
+    n = len(rows)
+    has_entries = [sum(map(is_entry, column)) >= n - 1 for column in zip(*rows, strict=False)]
+    if n > 3 and sum(has_entries) >= n - 1 and any(has_entries[:2]) and len(has_entries) >= n:
+        raise ValueError(
+            "it looks like a matrix, but is not square or has an entry that is not a number. A list"
+            " of links begins with a line such as source,target,latency_ms"
+        )
 
 
 def _looks_like_header(rows: list[Row]) -> bool:

@@ -61,6 +61,7 @@ def test_a_list_of_links_stays_one_even_if_it_is_square(graph_of, text, nodes):
     ("text", "message"),
     [
         (",a,b,c\na,0,1,1\nb,1,0,1\nx,1,1,0", "must have the same names"),
+        ("a,b,c,d\n0,1,0,1\n1,0,1,0\n0,1,0,n/a\n1,0,1,0", "an entry that is not a number"),
         ("a,b,c,d\n0,5,5,5\n5,0,5,5\n5,5,0,5\n5,5,5,0", "neither an adjacency matrix"),
     ],
 )

@@ -13,8 +13,7 @@ from decentral.tools.report.answer import rankings
 def with_finalists(sweep: Sweep, first_round: Comparison, run_dirs: Mapping[str, Path]) -> Sweep:
     """Return `sweep` without the additional seeds of the configs that are not finalists.
 
-    All configs that tie for the first place are finalists. Finished runs stay,
-    even if their config is no longer a finalist.
+    Finished runs stay, even if their config is no longer a finalist.
 
     Args:
         sweep: The sweep, with the additional seeds of all configs.
@@ -27,7 +26,7 @@ def with_finalists(sweep: Sweep, first_round: Comparison, run_dirs: Mapping[str,
         rows = [
             row
             for ranking in rankings(results)
-            for row in [*ranking.leaders, *ranking.rows[: sweep.compare.finalists.best]]
+            for row in ranking.rows[: sweep.compare.finalists.best]
         ]
         finalists = {first_round.point_of(results.groups[row]).setting for row in rows}
     points = [
