@@ -384,13 +384,13 @@ class TestReport:
 
     def test_the_terminal_names_the_method_with_the_lowest_loss(self, race):
         rows = race.best[race.best.method != "One-machine-x0.25"]
-        best = rows.groupby("method").eval_loss.mean().idxmin()
+        best = rows.groupby("method").validation_loss.mean().idxmin()
         line = next(filter(None, conclusion(race)))
-        assert re.match(rf"Best test loss: {best}, lr 0.375 \(.*, worth ", line)
+        assert re.match(rf"Best validation loss: {best}, lr 0.375 \(.*, worth ", line)
 
     def test_the_config_of_the_winner_has_the_steps_that_fit_into_the_budget(self, race):
         rows = race.best[race.best.method != "One-machine-x0.25"]
-        best = rows[rows.method == rows.groupby("method").eval_loss.mean().idxmin()].iloc[0]
+        best = rows[rows.method == rows.groupby("method").validation_loss.mean().idxmin()].iloc[0]
         again = decentral.run(race.directory / "winner.yaml").summary["final"]
         assert (again["step"], again["eval_loss"]) == (best.step, best.eval_loss)
 
