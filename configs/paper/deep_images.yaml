@@ -2,7 +2,8 @@
 # network that He et al. 2016 trained on it, GroupNorm in the place of BatchNorm: 8 workers, one-peer
 # exponential graph, H = 6, the paper's ratio of communication to computing.
 # The first run downloads the images, 170 MB (docs/own_task.md).
-# 5 runs of 50 epochs, for a GPU: run it with sim.device=cuda. We have not run it.
+# 5 runs of 50 epochs, for a GPU: run it with sim.device=cuda. We have run only five epochs,
+# on a CPU: see docs/paper.md.
 name: paper-deep-images
 workers: 8
 steps: 19500
