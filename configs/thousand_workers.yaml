@@ -1,6 +1,6 @@
 # A thousand workers on a one-peer exponential graph, in one process: the paper's logistic problem
 # with an eighth of its samples, Gossip-PGA with H = 10.
-# Expect: 1000 workers x 500 steps in a second or two of training, and ten seconds in all.
+# Expect: 1000 workers x 500 steps in a few seconds of training, and 10 to 15 seconds in all.
 name: thousand-workers
 seed: 0
 workers: 1000
