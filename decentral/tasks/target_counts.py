@@ -52,6 +52,7 @@ class TargetCounts(TorchFunctionMode):
         self.positions: int | None = None
         self._sums: list[Tensor] = []
         self._unguarded: dict[int, Tensor] = {}  # the original of each guarded sum, by id
+        self._guarded_means: set[int] = set()  # by id
         # Each mean and its count, the latest last. The count is None if it is ambiguous.
         self._means: list[tuple[Tensor, Tensor | None]] = []
 
@@ -82,12 +83,19 @@ class TargetCounts(TorchFunctionMode):
         if not isinstance(result, Tensor) or result.dim():
             return result
         tensors = [value for value in args if isinstance(value, Tensor)]
-        counts = [self.count_of(t) for t in tensors if any(t is mean for mean, _ in self._means)]
+        means = [t for t in tensors if any(t is mean for mean, _ in self._means)]
+        # Beside another mean, a mean with a guarded count is only an added term.
+        plain = [mean for mean in means if id(mean) not in self._guarded_means]
+        counts = [*map(self.count_of, plain or means)]
         if func is mean_over_targets:
             self._means.append((result, args[1].detach().to(result.device, torch.float64)))
         elif counts:
             keeps = func in ADDITIONS or (func in CONVERSIONS and len(tensors) == 1)
             self._means.append((result, counts[0] if keeps and len(counts) == 1 else None))
+            if plain:
+                self._guarded_means.discard(id(result))  # an in-place result keeps its id
+            else:
+                self._guarded_means.add(id(result))
         elif func in SUMS or (func in CONVERSIONS and len(tensors) == 1 and self._is_sum(args[0])):
             self._sums.append(result)
             if args and (count := self._unguarded.get(id(args[0]))) is not None:
@@ -120,6 +128,8 @@ class TargetCounts(TorchFunctionMode):
         """Divide a sum by a count, and record the result as a mean."""
         count = self._unguarded.get(id(divisor), divisor)
         mean = divide(total, nonzero(count) if self._allows_empty else divisor)
+        if count is not divisor:
+            self._guarded_means.add(id(mean))
         self._means.append((mean, count.to(mean.device, torch.float64)))
         return mean
 

@@ -172,6 +172,7 @@ QUOTIENTS = {
     "clamp": lambda total, n: total / n.clamp(min=1),
     "converted": lambda total, n: total / torch.clamp_min(n, 1).double(),
     "epsilon": lambda total, n: total / (1e-8 + n),
+    "guarded term": lambda total, n: 0 * (total / (2 * n).clamp(min=1)) + total / n,
     "stated": lambda total, n: decentral.mean_over_targets(total.abs(), n.abs()),
     "stated number": lambda total, n: decentral.mean_over_targets(total, n.item()),
 }

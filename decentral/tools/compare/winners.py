@@ -60,7 +60,7 @@ def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
         rows = [[*row, cell] for row, cell in zip(table.rows, cells, strict=True)]
         yield from text_lines(replace(table, head=[*table.head, "config"], rows=rows), width)
     else:
-        yield "Each config has run under different conditions, so there is no winner."
+        yield "No two configs have a result under the same conditions, so there is no winner."
         return
     for name in won[:1]:
         yield from _training_lines(comparison.directory / name, results.groups[files[name].rows[0]])
