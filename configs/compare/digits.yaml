@@ -1,9 +1,9 @@
 # Five gossip methods on three topologies, each with its best learning rate of four by a validation
 # split, five seeds of each, against parallel and Local SGD: 16 workers with uneven shares of real
 # 8x8 digits. Run it with `decentral compare configs/compare/digits.yaml`.
-# Expect: 340 runs of 500 steps; seven minutes on two cores. Accuracies lie between 0.947 (Local SGD)
-# and 0.975 (parallel SGD). The best rate is 0.3 or 1, while with 2 little is learnt; QG momentum,
-# whose steps are ten times as long, takes 0.1, the least (0.03 does no better: 0.947 to 0.962).
+# Expect: 340 runs of 500 steps; seven minutes on two cores. Accuracies lie between 0.941 (Local SGD)
+# and 0.974 (gradient tracking); parallel SGD has 0.972. The best rate is 0.3 or 1. QG momentum, whose
+# steps are ten times as long, takes the lowest rate, 0.1, and the report warns about that.
 name: compare-digits
 workers: 16
 steps: 500
