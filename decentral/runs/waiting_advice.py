@@ -22,7 +22,7 @@ MAX_WAITING_SHARE = 0.2
 WARM_UP_STEPS = 10
 MIN_STEPS, MIN_SECONDS = 20, 5.0  # measured after the warm-up, before any advice
 MIN_QUANTIZED_BYTES = 2**16  # the time of a smaller message is mostly latency
-BITS = 4
+BITS, FEWER_BITS = 4, 2
 QUANTIZED_GRADIENTS = {"algorithm": "parallel_sgd", "algorithm.bits": BITS}
 
 
@@ -83,6 +83,8 @@ class WaitingAdvice:
             for purpose, keys in by_purpose.items()
             if _with_keys(self._experiment, keys)
         ]
+        if self._experiment.algorithm.quantized_bits:
+            remedies.append("To find a method that averages less often, run `decentral plan`")
         return ". ".join([waiting, *remedies, "See docs/gpu_clusters.md"])
 
     def _hides_gradients(self, workers: int) -> bool:
@@ -148,6 +150,9 @@ def _remedies(
     if is_large and not algorithm.quantized_bits:
         purpose = f"To keep {algorithm.name} and send less" if hides_gradients else "To send less"
         remedies[purpose] = {"algorithm.bits": BITS}
+    if is_large and (bits := algorithm.quantized_bits or 0) > FEWER_BITS:
+        halved = {"algorithm.bits": bits // 2}
+        remedies["To send about half as much, at a small cost in loss"] = halved
     sharing, *other_counts = {*Counter(machines.values()).values()}
     is_fixed = config.min_workers is None and len(machines) == config.workers
     may_merge = is_fixed and ray.processes_per_worker == 1 and experiment.task.shards is None
@@ -167,6 +172,9 @@ def _remedies(
         if config.optimizer.name != "sgd":
             cost = "a cost in loss that can be high with adaptive optimizers"
         remedies[f"To hide the wait, at {cost}"] = {"algorithm.overlap": True}
+    if algorithm.quantized_bits and algorithm.rule.averages_gradients:
+        accumulate = {"gradient.accumulate": 2 * config.gradient.accumulate}
+        remedies["To send half as often, with twice the batch in each step"] = accumulate
     return remedies
 
 

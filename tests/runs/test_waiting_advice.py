@@ -34,6 +34,8 @@ CONFIG = {
 }
 BITS, OVERLAP = "algorithm.bits=4", "algorithm.overlap=true"
 GRADIENTS = ["algorithm=parallel_sgd", BITS]
+ACCUMULATE = "gradient.accumulate=2"
+QUANTIZED = {"algorithm": {"name": "parallel_sgd", "bits": 4}, "topology": None}
 CLIPPED = {"gradient.clip_norm": 1, "topology": "one_peer_exponential"}
 
 
@@ -96,7 +98,11 @@ def test_a_slow_worker_is_named_in_place_of_keys():
         ({"algorithm.overlap": True}, [BITS]),
         ({"algorithm": "gossip_sgd"}, [OVERLAP]),
         ({"algorithm": "parallel_sgd", "topology": None}, [BITS]),
-        ({"algorithm": {"name": "parallel_sgd", "bits": 2}, "topology": None}, []),
+        ({"algorithm": {"name": "parallel_sgd", "bits": 2}, "topology": None}, [ACCUMULATE]),
+        (QUANTIZED, ["algorithm.bits=2", ACCUMULATE]),
+        (QUANTIZED | {"gradient.accumulate": 2}, ["algorithm.bits=2", "gradient.accumulate=4"]),
+        ({"algorithm.bits": 4}, ["algorithm.bits=2", OVERLAP]),
+        ({"algorithm.bits": 8}, [BITS, OVERLAP]),
         ({"algorithm": {"name": "diloco", "period": 5}, "topology": None}, [BITS]),
     ],
 )
@@ -121,6 +127,12 @@ def test_quantized_gradients_replace_overlap_if_the_backward_pass_hides_them(key
 def test_the_keys_for_quantized_gradients_give_a_valid_run():
     algorithm = build(load(CONFIG, parse_overrides(GRADIENTS))).algorithm
     assert (algorithm.name, algorithm.quantized_bits) == ("parallel_sgd", 4)
+
+
+def test_a_run_that_has_all_keys_is_pointed_to_plan():
+    keys = {"algorithm.bits": 2, "algorithm.overlap": True}
+    (message,) = messages(lambda step: 0.95, keys=keys).values()
+    assert "run `decentral plan`" in message
 
 
 def test_an_adaptive_optimizer_is_warned_of_the_cost_of_overlap():
