@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Annotated, Any
+from unittest.mock import patch
 
 import typer
 
@@ -60,7 +61,8 @@ def choice_of_plan(network: Mapping[str, Any], ddp_overlap: bool) -> tuple[Candi
         ddp_overlap=ddp_overlap,
         **network,
     )
-    found = plan(options)
+    with patch("decentral.training.gradient_buckets.MIN_BUCKET_BYTES", 0):  # as for a large model
+        found = plan(options)
     assert isinstance(found, Plan)
     for each in () if prefers_one_machine(found) else (e.candidate for e in found.estimates):
         entrant = PLANNED.get((each.method, each.topology, each.period))

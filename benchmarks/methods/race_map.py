@@ -30,14 +30,16 @@ from benchmarks.common import machine
 from benchmarks.common.driver import Out
 from benchmarks.methods.map_runs import METHODS, SWEEP, TASKS
 from benchmarks.methods.race_figure import draw
+from decentral.clock.backward import early_sending
+from decentral.clock.clock import Clock
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.records.budget import Budget
-from decentral.runs.simulated_time import clock_of
 from decentral.tools.compare.budget import estimate_steps
 from decentral.tools.compare.one_machine import NAME
 from decentral.tools.compare.worth import length_for
 from decentral.tools.plan.traffic import Traffic
+from decentral.training.gradient_buckets import equal_buckets
 
 RUNS = Path(__file__).parents[1] / "results" / "methods" / "map_runs.json"
 STEP_MS = 20.0
@@ -48,6 +50,7 @@ CODEC = 0.1  # for each average
 LONG_CELLS = ((1000, 1), (10, 100))  # sending and round trip
 STRAGGLERS = {"probability": 0.05, "slowdown": 5}
 TIE = 0.05  # families within this fraction of the best worth share a cell
+LARGE_MODEL = 10**8  # bytes; the map's own model is too small to be sent in buckets
 PIXELS = 3 * 8 * 8
 FAMILIES = {
     "parallel_sgd": "gradients",
@@ -132,21 +135,26 @@ def network_of(sending: float, round_trip: float, step_ms: float = STEP_MS) -> d
     }
 
 
-def steps_that_fit(keys: Mapping[str, Any], panel: Panel, network: Mapping[str, Any]) -> int:
-    """Return the steps of a method that fit into the panel's budget, with a last average."""
+def steps_that_fit(
+    keys: Mapping[str, Any], panel: Panel, network: Mapping[str, Any], send_early: bool = True
+) -> int:
+    """Return the steps of a method that fit into the panel's budget, with a last average.
+
+    With `send_early`, messages leave during the backward pass, in the buckets of a large model.
+    """
     experiment, traffic = traced(json.dumps(keys), panel.workers)
     algorithm, step_s = experiment.algorithm, network["compute_ms"] * 1e-3
     period = algorithm.schedule.period or 0
     budget_s, replayed = panel.budget * step_s, max(80, 4 * period)
-    if algorithm.rule.averages_gradients:
-        network = {"overlap": True, **network}
     if panel.stragglers:  # they slow one machine too, and their times never repeat
         network = {"stragglers": STRAGGLERS, **network}
         budget_s *= 1 + STRAGGLERS["probability"] * (STRAGGLERS["slowdown"] - 1)
         replayed = panel.budget
     config = load(experiment.config, {"network": network})
     compute_s = np.full(panel.workers, step_s * config.gradient.accumulate)
-    clock, times = clock_of(build(config, experiment.topology), compute_s), []
+    early = early_sending(config, algorithm, equal_buckets(LARGE_MODEL)) if send_early else None
+    options = build(config, experiment.topology).clock
+    clock, times = Clock(compute_s, topology=experiment.topology, early=early, **options), []
     while len(times) < replayed and clock.time_s <= budget_s:
         for event in traffic.at(len(times)):
             clock.advance(event)

@@ -42,9 +42,8 @@ def config_of(
     method: str, panel: race_map.Panel, network: dict[str, Any], cifar: Path | None
 ) -> Config:
     """Return the config of a method in a cell, with the steps that fit."""
-    if "algorithm" not in METHODS[method]:  # `wrap` sends gradients after the backward pass
-        network = network | {"overlap": False}
-    steps = race_map.steps_that_fit(METHODS[method], panel, network)
+    # `wrap` sends its messages after the backward pass.
+    steps = race_map.steps_that_fit(METHODS[method], panel, network, send_early=False)
     runs = [run for run in panel.runs(race_map.RUNS) if run["method"] == method]
     nearest = min(runs, key=lambda run: abs(math.log(run["steps"] / steps)))
     config = Entry(panel.task, method, panel.workers, panel.data).config(cifar, Path())

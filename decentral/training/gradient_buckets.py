@@ -1,5 +1,6 @@
 """Groups parameters into gradient buckets, and reports when a backward pass has finished each."""
 
+import math
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
@@ -23,6 +24,12 @@ T = TypeVar("T")
 def bucket_bytes(model_bytes: float) -> float:
     """Return the size at which a bucket of a model is full."""
     return min(max(model_bytes / BUCKETS, MIN_BUCKET_BYTES), MAX_BUCKET_BYTES)
+
+
+def equal_buckets(model_bytes: int) -> list[int]:
+    """Return the parameter sizes of a model that consists of full buckets, and one remainder."""
+    full = math.ceil(bucket_bytes(model_bytes))
+    return [min(full, model_bytes - start) for start in reversed(range(0, model_bytes, full))]
 
 
 def split_buckets(sizes: Sequence[int], full: float | None = None) -> list[slice]:

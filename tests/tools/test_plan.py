@@ -146,6 +146,20 @@ def test_steps_of_three_workers_by_hand(candidate):
     assert early == pytest.approx(late - hidden, rel=1e-9)
 
 
+@pytest.mark.slow
+def test_a_quantized_model_has_the_buckets_of_the_whole_model():
+    """Its message alone would fill one bucket, which cannot leave early."""
+
+    def step_s(send_early):
+        options = {"workers": 2, "parameters": 2**19, "compute_ms": 10, "bandwidth_gbps": 0.1}
+        options["latency_ms"] = 0
+        found = plan(PlanOptions(**options, method=["parallel_sgd"], send_early=send_early))
+        (quantized,) = (each for each in found.estimates if each.candidate.bits)
+        return quantized.step_s
+
+    assert step_s(True) < step_s(False) - 5e-3  # seven eighths of the backward pass are 5.8 ms
+
+
 @pytest.mark.parametrize(
     ("candidate", "sent"),
     [

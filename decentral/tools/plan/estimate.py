@@ -28,7 +28,7 @@ from decentral.tools.plan.worth import MAX_SLOWDOWN, extra_steps
 from decentral.topology import Topology
 from decentral.topology.theory import Transient, c_beta
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.gradient_buckets import bucket_bytes
+from decentral.training.gradient_buckets import equal_buckets
 
 AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
 # The clock reaches a steady pace after this many steps, or after n if that is fewer.
@@ -147,7 +147,7 @@ def estimate(
     size: int,
     work: Work = UNKNOWN_WORK,
     codec_s: float = 0.0,
-    planned: Experiment | None = None,
+    planned: Experiment | int | None = None,
 ) -> Estimate:
     """Estimate the cost of a candidate on a cluster.
 
@@ -160,7 +160,8 @@ def estimate(
         work: The length of the training and the kind of data.
         codec_s: The codec's time for each average. It applies only if the candidate has `bits`.
         planned: The user's task and settings, with any method. They determine what is sent during
-            the backward pass. The default is a model of equal buckets, with default settings.
+            the backward pass. An integer stands for a model of that many bytes before
+            quantization, with equal buckets and default settings. Defaults to `size`.
 
     Raises:
         UserError: If the method cannot use the topology.
@@ -176,7 +177,7 @@ def estimate(
         **candidate.config,
     }
     experiment = build(load(config, candidate.network), topology)
-    clock = _clock(experiment, cluster, size, planned)
+    clock = _clock(experiment, cluster, size if planned is None else planned)
     name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
     period = AGA_MEAN_PERIOD if candidate.method == "gossip_aga" else candidate.period
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
@@ -211,13 +212,10 @@ def estimate(
     return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra, drift)
 
 
-def _clock(
-    experiment: Experiment, cluster: Cluster, size: int, planned: Experiment | None
-) -> Clock:
+def _clock(experiment: Experiment, cluster: Cluster, planned: Experiment | int) -> Clock:
     """Build the clock of a candidate's `experiment`, with the buckets of the planned model."""
-    if planned is None:
-        config, full = experiment.config, math.ceil(bucket_bytes(size))
-        tensor_bytes = [min(full, size - start) for start in reversed(range(0, size, full))]
+    if isinstance(planned, int):
+        config, tensor_bytes = experiment.config, equal_buckets(planned)
     else:
         config = planned.config.model_copy(update={"network": experiment.config.network})
         tensor_bytes = tensor_bytes_of(planned)

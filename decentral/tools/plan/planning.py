@@ -211,7 +211,7 @@ def _plan(options: PlanOptions) -> Plan:
         sent = size
         if candidate.bits is not None:
             sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
-        return estimate(candidate, cluster, sent, options, codec_s, experiment)
+        return estimate(candidate, cluster, sent, options, codec_s, experiment or size)
 
     estimates = [estimate_of(each.tuned(options.steps, workers)) for each in considered]
     waiting = [each for each in estimates if each.step_s > (1 + MAX_SLOWDOWN) * cluster.compute_s]
