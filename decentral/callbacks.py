@@ -8,12 +8,16 @@ from typing import Any, TypeAlias
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.records.run_directory import OF_TRAINING, ROUNDS, Record
+from decentral.messages import warn
+from decentral.records.run_directory import Record
 from decentral.runs.threads import regain_turn
 from decentral.training.module_copies import with_one_dtype
 
-RESERVED_PREFIXES = ("eval_", "validation_")  # of columns that only some records have
-AXES = ("bytes", "time", "wall")  # aliases of other columns in figures and reports
+# The names that callbacks have never been allowed to return. Never add one: a user's column
+# replaces any other, so that a new column cannot break a program.
+RESERVED = ("step", "loss", "consensus_distance", "period", "lr", "bytes_sent", "workers")
+RESERVED += ("time_s", "sim_time_s", "bytes", "time", "wall")
+RESERVED_PREFIXES = ("eval_", "validation_")
 
 
 class Progress:
@@ -51,41 +55,60 @@ def check_callbacks(callbacks: Sequence[Callback]) -> None:
         raise UserError(f"must be a list of functions; got {callbacks!r:.80}", "callbacks")
 
 
-def call_callbacks(
-    callbacks: Sequence[Callback], record: Record, average_model: Callable[[], nn.Module]
-) -> bool:
-    """Call each callback with a `Progress`, and add the metrics that it returns to `record`.
+class Callbacks:
+    """Calls the user's functions at each record of a run, and records what they return."""
 
-    Args:
-        callbacks: The user's functions.
-        record: The metrics of the current step.
-        average_model: Computes the mean of the workers' models, if a callback reads it.
+    def __init__(self, functions: Sequence[Callback]):
+        self.functions = functions
+        self._returned: Record = {}  # at the latest record
+        self._users: set[str] = set()  # the columns that callbacks have returned so far
+        self._recorded: set[str] = set()  # all columns so far
 
-    Returns:
-        Whether a callback has asked to stop the run.
+    def call(self, record: Record, average_model: Callable[[], nn.Module]) -> bool:
+        """Call each function with a `Progress`, and add the metrics that it returns to `record`.
 
-    Raises:
-        TypeError: If a callback returns anything but None or a mapping of names to numbers.
-        ValueError: If the name of a metric is already in use.
-    """
-    progress = Progress(record, average_model)
-    for callback in callbacks:
-        name = getattr(callback, "__name__", type(callback).__name__)
-        metrics = callback(progress)
-        regain_turn()
-        if not isinstance(metrics, Mapping | None):
-            raise TypeError(
-                f"the callback {name} must return None or a mapping of names to numbers; got"
-                f" {metrics!r:.80}. To end the run, call stop()"
-            )
-        for column, value in (metrics or {}).items():
-            # Older programs return these names, which runs did not record at the time.
-            is_taken = column in (*record, *AXES) and column not in (*OF_TRAINING, ROUNDS)
-            if is_taken or str(column).startswith(RESERVED_PREFIXES):
-                message = f"the callback {name} returns {column!r}, which is recorded already"
-                raise ValueError(f"{message}; rename it")
-            record[column] = _to_float(value, column, name)
-    return progress.stopped
+        Args:
+            record: The metrics of the current step.
+            average_model: Computes the mean of the workers' models, if a callback reads it.
+
+        Returns:
+            Whether a callback has asked to stop the run.
+
+        Raises:
+            TypeError: If a callback returns anything but None or a mapping of names to numbers.
+            ValueError: If the name of a metric is reserved, or another callback has returned it.
+        """
+        progress, self._returned = Progress(record, average_model), {}
+        for callback in self.functions:
+            name = getattr(callback, "__name__", type(callback).__name__)
+            metrics = callback(progress)
+            regain_turn()
+            if not isinstance(metrics, Mapping | None):
+                raise TypeError(
+                    f"the callback {name} must return None or a mapping of names to numbers; got"
+                    f" {metrics!r:.80}. To end the run, call stop()"
+                )
+            for column, value in (metrics or {}).items():
+                returns = f"the callback {name} returns {column!r}"
+                is_taken = column in (*RESERVED, *self._returned)
+                if is_taken or str(column).startswith(RESERVED_PREFIXES):
+                    raise ValueError(f"{returns}, which is recorded already; rename it")
+                if column in self._recorded and column not in self._users:
+                    warn(
+                        f"{returns} from step {progress.step} on, but earlier records have"
+                        " decentral's own column of that name; rename it"
+                    )
+                record[column] = self._returned[column] = _to_float(value, column, name)
+                self._users.add(column)
+        self.keep_users_columns(record)
+        self._recorded |= record.keys()
+        return progress.stopped
+
+    def keep_users_columns(self, record: Record) -> None:
+        """Remove the run's own values from those columns of `record` that belong to callbacks."""
+        for column in self._users - self._returned.keys():
+            record.pop(column, None)
+        record |= self._returned
 
 
 def _to_float(value: Any, column: object, callback: str) -> float:

@@ -9,7 +9,7 @@ from contextlib import suppress
 
 from torch import nn
 
-from decentral.callbacks import Callback, call_callbacks
+from decentral.callbacks import Callback, Callbacks
 from decentral.errors import RunError, WorkerError
 from decentral.messages import say
 from decentral.optim.lr_schedules import early_end
@@ -46,7 +46,7 @@ class TrainingLoop:
         self._output = output
         self._checkpoints = output.checkpoints
         self._watcher = watcher
-        self._callbacks = callbacks
+        self._callbacks = Callbacks(callbacks)
         self._config = coordinator.config
         self._times = coordinator.times
         self._lifecycle = Lifecycle(self._config, coordinator.step, output.is_resumable)
@@ -57,7 +57,7 @@ class TrainingLoop:
 
     def run(self) -> tuple[str, nn.Module]:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
-        if self._callbacks:
+        if self._callbacks.functions:
             self._coordinator.pause_at_records()
         if self._checkpoints is not None and self._lifecycle.saves_after_worker_failure:
             self._coordinator.defer_stops()
@@ -158,7 +158,7 @@ class TrainingLoop:
             lifecycle.fail(self._evaluation_error)
             return
         self._consider_best(record)  # first, because a callback may end the process
-        if self._callbacks:
+        if self._callbacks.functions:
             self._call_callbacks(record, has_failed)
         if lifecycle.state is State.FAILED:
             return
@@ -166,6 +166,7 @@ class TrainingLoop:
             self._save_if_due()
             self._complete_checkpoint()
             coordinator.evaluate(record)
+            self._callbacks.keep_users_columns(record)
             self._consider_best(record)
         self._output.add(record, coordinator.worker_metrics)
         coordinator.mark_written()
@@ -175,7 +176,7 @@ class TrainingLoop:
         model = self._final_model if uses_final_model else self._coordinator.average_model
         try:
             with self._coordinator.evaluation():
-                if call_callbacks(self._callbacks, record, lambda: model_and_loss(model())[0]):
+                if self._callbacks.call(record, lambda: model_and_loss(model())[0]):
                     self._lifecycle.end(State.STOPPED)
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and error.code in (0, None):

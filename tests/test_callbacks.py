@@ -8,6 +8,7 @@ import torch
 
 import decentral
 from decentral import runner
+from decentral.callbacks import RESERVED, RESERVED_PREFIXES
 from tests.helpers.manual_clock import ManualClock
 
 pytestmark = pytest.mark.slow
@@ -85,6 +86,35 @@ def test_an_error_in_a_callback_ends_the_run_and_is_raised(config, tmp_path):
 def test_figures_that_cannot_be_recorded_raise(quick, figures, told):
     with pytest.raises((TypeError, ValueError), match=told):
         decentral.run(quick, callbacks=[lambda progress: figures])
+
+
+def test_a_callbacks_column_replaces_any_that_is_not_reserved(quick):
+    names = {*decentral.run(quick).metrics} - {*RESERVED}
+    names = {name for name in names if not name.startswith(RESERVED_PREFIXES)}
+    assert {"gradient_norm", "consensus_before_average", "train_loss_of_mean"} <= names
+
+    def first_record_only(progress):
+        if progress.step == 3:
+            return dict.fromkeys(names, 7.0)
+        if progress.step == 9:
+            progress.stop()  # adds an evaluation
+
+    result = decentral.run(quick, callbacks=[first_record_only])
+    assert result.metrics[[*names]].fillna(0).to_dict("list") == {n: [7, 0, 0] for n in names}
+    assert "warnings" not in result.summary
+
+
+def test_a_run_warns_if_a_column_has_its_own_values_before_those_of_a_callback(quick):
+    def late(progress):
+        return {"gradient_norm": 7.0} if progress.step > 3 else None
+
+    (warning,) = decentral.run(quick, callbacks=[late]).summary["warnings"]
+    assert "late returns 'gradient_norm' from step 6 on" in warning
+
+
+def test_two_callbacks_cannot_return_the_same_name(quick):
+    with pytest.raises(ValueError, match="returns 'mine', which is recorded already"):
+        decentral.run(quick, callbacks=[lambda progress: {"mine": 1}] * 2)
 
 
 def test_callbacks_must_be_functions(quick):
