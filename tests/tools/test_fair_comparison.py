@@ -8,6 +8,7 @@ import shlex
 import sys
 from itertools import pairwise
 from pathlib import Path
+from unittest.mock import Mock
 
 import pandas
 import pytest
@@ -332,6 +333,28 @@ class TestPhaseOfThePeriod:
         assert "<h2>consensus distance</h2>" in page
         assert "consensus distance, before" not in page
         assert "consensus_distance depends on where a record falls" in told[0]
+
+    @pytest.mark.parametrize(
+        ("period", "shown"), [(4, "consensus_distance"), (None, "consensus_before_average")]
+    )
+    def test_a_run_that_an_earlier_release_began_keeps_its_whole_curve(self, base, period, shown):
+        later = record(20, 1.0, period=period, consensus_before_average=0.1)
+        write_run(Path("old"), base, [record(10, 1.0, period=period), later])
+        charts = curves.charts(read_contents(["old"]).results.groups)
+        (chart,) = [chart for chart in charts if "consensus" in chart.column]
+        assert (chart.column, [*chart.curves[0].x["step"]]) == (shown, [10, 20])
+
+    @pytest.mark.parametrize("first", [{}, {"consensus_before_average": 0.2}])
+    def test_both_phases_have_figure_files_but_only_one_is_on_the_page(
+        self, base, monkeypatch, first
+    ):
+        monkeypatch.setattr(figure_files, "_chart", lambda *_: Mock())
+        monkeypatch.setattr(figure_files, "_topology", lambda *_: Mock())
+        later = record(20, 1.0, period=4, consensus_before_average=0.2)
+        write_run(Path("run"), base, [record(10, 1.0, period=4, **first), later])
+        assert write(["run"], "report").read_text().count("<h2>consensus distance") == 1
+        for name in "consensus_distance", "consensus_before_average":
+            assert Path(f"report/figures/{name}-step.png").exists()
 
 
 class TestCharts:

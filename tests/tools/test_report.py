@@ -154,6 +154,44 @@ def test_runs_are_grouped_whatever_their_seeds_and_names(fake, tmp_path, said):
     assert groups.differing([group.config for group in found]) == ["optimizer.lr"]
 
 
+@pytest.mark.slow
+def test_keys_that_only_observe_never_split_a_group(fake, tmp_path):
+    observers = [{"record": {"evaluations": 10}}, {"record__train_samples": 9}, {}]
+    observers += [{"diagnostics": {"every": 3, "drift": True}}]
+    for seed, keys in enumerate(observers):
+        fake(f"a{seed}", [record(9, 1.0)], seed=seed, **keys)
+    fake("b", [record(9, 1.0)], optimizer__lr=0.05, record__every=9)
+    found = grouped(tmp_path)
+    assert [(group.label, len(group.runs)) for group in found] == [("lr 0.1", 4), ("lr 0.05", 1)]
+
+
+@pytest.mark.slow
+def test_evaluations_that_choose_the_best_model_do_not_only_observe(fake, tmp_path):
+    for every in 3, 9:
+        keys = {"evaluate_every": every, "metric_for_best_model": "loss"}
+        fake(f"a{every}", [record(9, 1.0)], seed=every, record=keys)
+    assert [group.label for group in grouped(tmp_path)] == ["evaluate_every 3", "evaluate_every 9"]
+
+
+@pytest.mark.slow
+def test_an_observing_key_separates_groups_if_a_sweep_or_a_figure_varies_it(fake, tmp_path):
+    for every in 3, 9:
+        fake(f"points/{every}", [record(9, 1.0)], record__every=every)
+    assert len(grouped(tmp_path)) == 1
+    assert len(groups.group(runs.read_all([tmp_path]), asked=["record.every"])) == 2
+    (tmp_path / "runs/compare.yaml").write_text("{}")
+    assert [group.label for group in grouped(tmp_path)] == ["every 3", "every 9"]
+
+
+@pytest.mark.slow
+def test_a_users_column_with_the_name_of_a_monitor_remains_a_result(fake, tmp_path):
+    folder = fake("a", [record(9, 1.0, tokens_per_s=7.0)])
+    write([folder], tmp_path / "out", figures=False, targets=["tokens_per_s=7"])
+    assert ",tokens_per_s,1,1,7.0," in (tmp_path / "out/table.csv").read_text()
+    write([folder], tmp_path / "out", figures=False, columns=["tokens_per_s"])
+    assert "tokens per second" in (tmp_path / "out/table.tex").read_text()
+
+
 def test_the_baseline_is_named_by_a_part_of_its_label(fake, tmp_path):
     for lr in (0.1, 0.15):
         fake(f"lr{lr}", [record(9, 1.0)], optimizer__lr=lr)

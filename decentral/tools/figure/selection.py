@@ -71,7 +71,7 @@ def choose_runs(
     chosen = choice.choose(every_run, only, where)
     best, picked = sweeps.keep_picked(chosen, keys)
     best, _ = sweeps.split_references(best, only)
-    run_groups = groups.group(phases.aligned(best), keeps_steps="steps" in asked)
+    run_groups = groups.group(phases.aligned(best), asked=asked)
     paired = conditions.on_common_seeds(run_groups)
     if any(len(a.runs) < len(b.runs) for a, b in zip(paired, run_groups, strict=True)):
         say("the finalists' additional seeds are left out; to see them, select only the finalists")

@@ -104,9 +104,12 @@ def write(
         note(f"there are {count} curves, of which only {looks.MAX_LOOKS} can look different")
     paired = conditions.on_common_seeds(ranked)
     charts = transient.charts(results.stages, ranked)
-    for chart in curves.charts(paired, results.main.name.removeprefix(BEST), columns):
+    files_only = phases.superseded(ranked, shown)
+    main = results.main.name.removeprefix(BEST)
+    for chart in curves.charts(paired, main, [*columns, *files_only]):
         noise = worker_noise.explanation(ranked, [chart.column])
         charts.append(replace(chart, moment="; ".join(filter(None, [chart.moment, noise]))))
+    on_page = [chart for chart in charts if chart.column not in files_only]
     axes = curves.axes(ranked)
     if x not in [axis.name for axis in axes]:
         allowed = ", ".join(axis.name for axis in axes)
@@ -137,7 +140,7 @@ def write(
         "table.tex": tables.latex([*for_papers, *grid_tables, *stages]),
         "table.csv": tables.comma_separated(results),
         PAGE: page.html(
-            results, charts, axes, visible, topologies, x, notes, filters, crossed, warnings
+            results, on_page, axes, visible, topologies, x, notes, filters, crossed, warnings
         ),
     }
     out = expand_home(out)

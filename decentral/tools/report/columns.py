@@ -164,14 +164,14 @@ def quantity(column: str) -> str:
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     """Return the names of the metrics that the runs recorded, in display order.
 
-    Axes (such as `step`), settings (such as `lr`) and MONITORS are excluded. Optional statistics
+    Axes (such as `step`) and settings (such as `lr`) are excluded. MONITORS and optional statistics
     over workers, such as `eval_accuracy_worst`, are included only if they are in `asked`.
     """
     runs = [run for group in groups for run in group.runs]
     columns = [item for run in runs for item in run.columns.items()]
     names = {name for name, values in columns if np.isfinite(values).any()}
-    names -= {*SETTINGS, *MONITORS, "rounds_closed", *(axis.column for axis in AXES)}
-    names -= {name for run in runs for name in run.asked} - {*asked}
+    names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
+    names -= {*MONITORS, *(name for run in runs for name in run.asked)} - {*asked}
     places = {name: place for place, name in enumerate(TITLES)}
     return sorted(names, key=lambda name: (places.get(at_record(name), len(places)), name))
 

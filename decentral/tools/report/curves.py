@@ -64,7 +64,7 @@ def charts(groups: Sequence[Group], main: str = "", asked: Collection[str] = ())
     """
     result = []
     settings = names.changing(groups)
-    columns = *names.measured(groups, asked), *names.monitors(groups), *settings
+    columns = dict.fromkeys([*names.measured(groups, asked), *names.monitors(groups), *settings])
     for column in sorted(columns, key=lambda c: c != main):
         candidates = [curve(number, group, column) for number, group in enumerate(groups)]
         curves = [line for line in candidates if line is not None]

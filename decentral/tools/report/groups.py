@@ -27,6 +27,7 @@ from decentral.tools.units import in_words
 
 # Keys that may differ within a group.
 IGNORED = ("seed", "name", "checkpoint", "loggers", "steps_per_epoch")
+OBSERVERS = ("record.", "diagnostics.")  # the sections that measure a run without changing it
 MAX_VALUE_CHARS = 48  # maximum length of a value in a label
 MAX_PICKED = 4  # values of one key in a legend entry
 PERIOD = "algorithm.period"
@@ -133,7 +134,7 @@ def with_sections(keys: Iterable[str]) -> dict[str, None]:
 def group(
     runs: Sequence[Run],
     methods: Iterable[str] = (),
-    keeps_steps: bool = False,
+    asked: Collection[str] = (),
     picked: Collection[str] = (),
 ) -> list[Group]:
     """Group runs by config, in the order in which each config first appears.
@@ -142,14 +143,15 @@ def group(
         runs: The runs to group. If two have the same config and seed, the finished or longer run is
             kept.
         methods: Additional methods whose colours stay reserved.
-        keeps_steps: Whether runs that count epochs also get the key `steps`.
+        asked: Keys that the groups must keep, such as `steps` in runs that count epochs.
         picked: The keys that a sweep has tuned. Labels omit them, unless they need them to differ.
     """
     by_config: dict[str, tuple[str, dict[str, Any], dict[int, Run]]] = {}
     configs = [*map(_shared_keys, runs, sweeps.lengths(runs))]
-    _restore_epochs(runs, configs, keeps_steps)
+    _restore_epochs(runs, configs, "steps" in asked)
     _shorten_custom_graph_names(configs)
     _drop_clipping_rule(runs, configs)
+    _drop_observers(runs, configs, asked)
     codes: dict[str, set[str | None]] = defaultdict(set)
     for run, config in zip(runs, configs, strict=True):
         codes[_key(config)].add(run.code)
@@ -268,6 +270,26 @@ def _drop_clipping_rule(runs: Sequence[Run], configs: Sequence[dict[str, Any]]) 
     for run, config in zip(runs, configs, strict=True):
         if len(rules) < 2 or not is_affected(run):
             config.pop(clipping_rule.KEY, None)
+
+
+def _drop_observers(
+    runs: Sequence[Run], configs: Sequence[dict[str, Any]], asked: Collection[str]
+) -> None:
+    """Remove the differing keys of OBSERVERS from the flat `configs`, in place.
+
+    A key stays if it is `asked` for, or if a sweep varies it. So does the section `record` of a run
+    whose evaluations choose the best model.
+    """
+    keys = {key for key in differing(configs) if key.startswith(OBSERVERS)} - {*asked}
+    twins = defaultdict(list)
+    for run, config in zip(runs, configs, strict=True):
+        if keys and (sweep := sweeps.sweep_of(run)):
+            twins[sweep, run.config.seed, _key(without(config, keys))].append(config)
+    keys -= {key for same in twins.values() for key in differing(same)}
+    for run, config in zip(runs, configs, strict=True):
+        for key in keys:
+            if not (key.startswith("record.") and run.config.record.metric_for_best_model):
+                config.pop(key, None)
 
 
 def _shorten_custom_graph_names(configs: Sequence[dict[str, Any]]) -> None:

@@ -19,14 +19,15 @@ def aligned(runs: Sequence[Run]) -> list[Run]:
     """Return copies of `runs` that show columns at a fixed phase, if all runs can provide them.
 
     A run without a period has the same value at every phase, so it gets copies of its ordinary
-    columns. Of each pair of columns, the one that is not shown becomes optional.
+    columns. A run that an earlier release began lacks the fixed phase until it was resumed. Of each
+    pair of columns, the one that is not shown becomes optional.
     """
     fixed = {name for run in runs for name in run.columns if at_record(name) != name}
     periodic = [run for run in runs if _has_period(run)]
     lacking = {
         name
         for name in fixed
-        if any(at_record(name) in run.columns and name not in run.columns for run in periodic)
+        if any(_first_step(run, name) > _first_step(run, at_record(name)) for run in periodic)
     }
     shown = fixed - lacking
     optional = lacking | {*map(at_record, shown)}
@@ -40,6 +41,9 @@ def aligned(runs: Sequence[Run]) -> list[Run]:
             {name: known[at_record(name)] for name in names if at_record(name) in known} | {**known}
             for known, names in ((run.columns, fixed), (run.workers, per_worker))
         )
+        for name in fixed & run.columns.keys():
+            ordinary = run.columns.get(at_record(name), np.nan)
+            columns[name] = np.where(np.isnan(columns[name]), ordinary, columns[name])
         asked |= {name for name in fixed if at_record(name) in run.asked}
         return replace(run, columns=columns, workers=workers, asked=asked)
 
@@ -47,9 +51,10 @@ def aligned(runs: Sequence[Run]) -> list[Run]:
 
 
 def superseded(groups: Sequence[Group], shown: Collection[str]) -> list[str]:
-    """Return the recorded columns whose counterparts at a fixed phase are `shown` instead."""
+    """Return the recorded columns whose counterparts at the other phase are `shown` instead."""
     recorded = {name for group in groups for run in group.runs for name in run.columns}
-    return [name for name in map(at_record, shown) if name not in shown and name in recorded]
+    quantities = {*map(at_record, shown)}
+    return sorted(name for name in recorded - {*shown} if at_record(name) in quantities)
 
 
 def warnings(groups: Sequence[Group], shown: Collection[str]) -> Iterator[str]:
@@ -79,6 +84,12 @@ def _depends_on_phase(column: str, runs: Sequence[Run]) -> bool:
     """Return whether `runs` have measured how their workers differ at the steps of the records."""
     is_of_workers = is_worker_metric(column) and column != "loss" and at_record(column) == column
     return is_of_workers and any(column in run.columns for run in runs)
+
+
+def _first_step(run: Run, column: str) -> float:
+    """Return the first step at which `run` has recorded `column`, or infinity."""
+    steps = run.columns["step"]
+    return steps.min(initial=np.inf, where=~np.isnan(run.columns.get(column, np.nan)))
 
 
 def _has_period(run: Run) -> bool:

@@ -20,14 +20,14 @@ def names(runs: Sequence[Run]) -> list[str]:
     known = cache(_names)
     return [
         run.config.name if sweep is None else known(sweep).get(run.path.name, run.config.name)
-        for run, sweep in zip(runs, map(_sweep, runs), strict=True)
+        for run, sweep in zip(runs, map(sweep_of, runs), strict=True)
     ]
 
 
 def methods(runs: Sequence[Run]) -> list[str]:
     """Return each run's method name in its sweep, or `algorithm.name` outside a sweep."""
     return [
-        run.config.algorithm.name if _sweep(run) is None else name
+        run.config.algorithm.name if sweep_of(run) is None else name
         for run, name in zip(runs, names(runs), strict=True)
     ]
 
@@ -35,7 +35,7 @@ def methods(runs: Sequence[Run]) -> list[str]:
 def order(runs: Sequence[Run]) -> list[str]:
     """Return the method names of the runs' sweeps, in the order of `compare.methods`."""
     method_names: dict[str, None] = {}
-    for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
+    for sweep in dict.fromkeys(filter(None, map(sweep_of, runs))):
         with suppress(UserError, KeyError, TypeError):  # it may have no methods
             method_names |= dict.fromkeys(read(sweep / "compare.yaml")["compare"]["methods"])
     return list(method_names)
@@ -43,7 +43,7 @@ def order(runs: Sequence[Run]) -> list[str]:
 
 def baseline(runs: Sequence[Run]) -> str | None:
     """Return `compare.baseline` from the first sweep of these runs that sets it."""
-    for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
+    for sweep in dict.fromkeys(filter(None, map(sweep_of, runs))):
         with suppress(UserError, KeyError, TypeError):
             return str(read(sweep / "compare.yaml")["compare"]["baseline"])
     return None
@@ -54,7 +54,7 @@ def pick_metric(runs: Sequence[Run]) -> str | None:
 
     If several sweeps tune values, the first is used.
     """
-    for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
+    for sweep in dict.fromkeys(filter(None, map(sweep_of, runs))):
         with suppress(UserError, KeyError, TypeError, AttributeError):
             return str(read(sweep / "compare.yaml")["compare"]["pick"].get("by", "validation_loss"))
     return None
@@ -70,7 +70,7 @@ def are_additional(runs: Sequence[Run]) -> list[bool]:
             return {*section.get("seeds", [0])} if "finalists" in section else None
         return None
 
-    seeds = [common_seeds(_sweep(run)) for run in runs]
+    seeds = [common_seeds(sweep_of(run)) for run in runs]
     return [s is not None and run.config.seed not in s for run, s in zip(runs, seeds, strict=True)]
 
 
@@ -114,7 +114,7 @@ def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run
 def warnings(runs: Sequence[Run]) -> list[str]:
     """Return the warnings that the sweeps of these runs have recorded."""
     lines = []
-    for sweep in dict.fromkeys(filter(None, map(_sweep, runs))):
+    for sweep in dict.fromkeys(filter(None, map(sweep_of, runs))):
         with suppress(UserError, KeyError, TypeError):  # it may have none
             lines += [str(line) for line in read(sweep / "warnings.yaml")["warnings"]]
     return lines
@@ -126,7 +126,7 @@ def in_order(runs: Sequence[Run]) -> list[Run]:
     keys = []
     first = {}
     for number, run in enumerate(runs):
-        sweep = _sweep(run)
+        sweep = sweep_of(run)
         place = 0 if sweep is None else places(sweep).get(run.path.name, len(runs))
         keys.append((first.setdefault(sweep or run.path, number), place, number))
     return [runs[number] for *_, number in sorted(keys)]
@@ -149,7 +149,7 @@ def keep_picked(runs: Sequence[Run], asked: Collection[str]) -> tuple[list[Run],
     keys = set()
     chosen = []
     for run in runs:
-        sweep = _sweep(run)
+        sweep = sweep_of(run)
         choice = None if sweep is None else choices(sweep)
         if choice is None or run.path.name in choice[1]:
             chosen.append(run)
@@ -158,7 +158,7 @@ def keep_picked(runs: Sequence[Run], asked: Collection[str]) -> tuple[list[Run],
     return (list(runs), set()) if keys.intersection(asked) else (chosen, keys)
 
 
-def _sweep(run: Run) -> Path | None:
+def sweep_of(run: Run) -> Path | None:
     """Return the directory of the sweep that a run belongs to, or None."""
     folder = run.path.absolute().parent
     is_sweep = folder.name == "points" and (folder.parent / "compare.yaml").is_file()
@@ -185,7 +185,7 @@ def _rows_of(runs: Sequence[Run]) -> list[dict[str, str]]:
     rows = cache(_rows)
     return [
         {} if sweep is None else rows(sweep).get(run.path.name, {})
-        for run, sweep in zip(runs, map(_sweep, runs), strict=True)
+        for run, sweep in zip(runs, map(sweep_of, runs), strict=True)
     ]
 
 

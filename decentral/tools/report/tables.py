@@ -106,8 +106,8 @@ class Results:
         before: Text columns to show before the main result, by title: the picked values and the
             steps that fit into the budget.
         after: Text columns to show after the main result, by title: the worth.
-        superseded: Columns with their cells that only the CSV file has, because the report shows
-            the same quantity at a fixed phase of the period.
+        csv_only: Further columns with their cells: the other phase of a quantity that the report
+            shows, and the monitors, whose names a user's own results may have.
     """
 
     groups: Sequence[Group]
@@ -123,7 +123,7 @@ class Results:
     stages: Mapping[int, transient.Stage]
     before: Mapping[str, Sequence[str]] = field(default_factory=dict)
     after: Mapping[str, Sequence[str]] = field(default_factory=dict)
-    superseded: Sequence[tuple[Column, list[Cell]]] = ()
+    csv_only: Sequence[tuple[Column, list[Cell]]] = ()
 
     def cells_of(self, name: str) -> list[Cell]:
         """Return each group's cell in the column called `name`."""
@@ -202,8 +202,8 @@ def final_results(
     worths = sweeps.worths([group.runs[0] for group in groups])
     after = {"worth": worths} if {*worths} != {"–"} else {}
     contests = conditions.among_finalists(conditions.contests(groups, picked), groups)
-    others = [final(column, names.title(column)) for column in phases.superseded(groups, measured)]
-    superseded = [(column, _compared(column, groups, baselines)) for column in others]
+    hidden = *phases.superseded(groups, measured), *names.monitors(groups)
+    others = [final(column, names.title(column)) for column in hidden if column not in measured]
     criterion = ranking.criterion(groups, main.name)
     panels = conditions.panels(groups, picked)
     return Results(
@@ -220,7 +220,7 @@ def final_results(
         stages=transient.stages(groups),
         before=before,
         after=after,
-        superseded=superseded,
+        csv_only=[(column, _compared(column, groups, baselines)) for column in others],
     )
 
 
@@ -617,7 +617,7 @@ def _latex_head(text: str) -> str:
 def comma_separated(results: Results) -> str:
     """Render all results as CSV at full precision, with one row per group and result."""
     rows = []
-    for column, cells in (*zip(results.columns, results.cells, strict=True), *results.superseded):
+    for column, cells in (*zip(results.columns, results.cells, strict=True), *results.csv_only):
         for number, (group, cell) in enumerate(zip(results.groups, cells, strict=True)):
             values = [value for value in cell.values.values() if math.isfinite(value)]
             row = {
