@@ -6,6 +6,7 @@ Commands import what they need when they run, because importing torch takes seco
 import atexit
 import gc
 import inspect
+import logging
 import re
 import sys
 from typing import Annotated
@@ -55,6 +56,8 @@ def _options(
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line. Errors that the user can fix are shown without a traceback."""
     atexit.register(gc.freeze)  # saves half a second of garbage collection in torch at exit
+    if logging.lastResort is not None:  # show what the level of a user's logger lets through
+        logging.lastResort.setLevel(logging.NOTSET)
     try:
         # Typer handles usage errors and Ctrl-C itself, and then exits.
         with sent_to(print_to_stderr):

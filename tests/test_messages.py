@@ -1,5 +1,6 @@
 """Every warning of a run reaches its watcher and its summary, wherever it arises."""
 
+import logging
 import threading
 
 import pytest
@@ -9,6 +10,7 @@ from torch import nn
 import decentral
 from decentral.messages import say, sent_to, warn, warn_once
 from decentral.records.storage import background
+from tests.helpers.command_line import call
 from tests.helpers.runs import Diary
 
 
@@ -72,3 +74,14 @@ def test_a_repeated_warning_is_kept_once():
 def test_without_a_run_a_warning_is_logged(caplog):
     warn("in a loop of %s", "your own")
     assert caplog.record_tuples == [("decentral", 30, "in a loop of your own")]
+
+
+def test_the_command_shows_the_messages_that_a_users_logger_lets_through(monkeypatch, capsys):
+    monkeypatch.setattr(logging.root, "handlers", [])  # pytest's
+    monkeypatch.setattr(logging.lastResort, "level", logging.WARNING)
+    call(capsys, "--version")
+    logging.getLogger("talkative").setLevel(logging.INFO)
+    for name in "talkative", "quiet":
+        logging.getLogger(name).info(name)
+    assert capsys.readouterr().err == "talkative\n"
+    assert not logging.root.handlers  # otherwise the user's `basicConfig` would do nothing

@@ -3,6 +3,7 @@
 A run reports its progress to a `Watcher`, and asks the watcher whether to stop.
 """
 
+import math
 import re
 import textwrap
 from collections.abc import Iterator, Mapping
@@ -183,7 +184,8 @@ class RunDisplay(Watcher):
             return
         self._update(description=escape("  ".join(_metrics(record)[:2])))
         if "eval_loss" in record or (self._bars.disable and step >= self._next_line):
-            width = self._bars.console.width - len(self._name)
+            console = self._bars.console  # scripts that read a pipe expect one line for each step
+            width = console.width - len(self._name) if console.is_terminal else math.inf
             for line in record_lines(record, self._steps, width):
                 self.say(line)
             self._next_line = step + max(1, self._steps // PLAIN_LINES)
@@ -245,7 +247,7 @@ def wrapped(text: str, console: Console) -> str:
     return "\n".join(map(wrap.fill, lines)).replace("\xa0", " ")
 
 
-def record_lines(record: "Record", steps: int, width: int) -> list[str]:
+def record_lines(record: "Record", steps: int, width: float) -> list[str]:
     """Format a record as lines of at most `width` columns, which break between its metrics.
 
     If one line is not enough, the evaluation begins a new line.

@@ -151,7 +151,7 @@ def test_run_prints_plain_lines_and_a_table_where_there_is_no_terminal(place, ca
         f"step 24/24  loss {final['loss']:.4f}  consensus {final['consensus_distance']:.4f}"
         f"  eval loss {final['eval_loss']:.4f}  accuracy {final['eval_accuracy']:.4f}"
         f"  (workers' own {final['eval_accuracy_workers']:.4f})\n"
-    ) in re.sub("\n +eval", "  eval", said)  # a narrow console breaks the line
+    ) in said
     table = said.split("(workers' own")[-1]
     assert "quick: gossip_pga" in table
     for row in (

@@ -11,7 +11,7 @@ from typer.main import get_command
 import decentral
 from decentral.cli import app
 from decentral.commands.tables import fitted
-from decentral.records.progress import SafeConsole, Terminal, wrapped
+from decentral.records.progress import Bars, RunDisplay, SafeConsole, Terminal, wrapped
 from tests.helpers.runs import command, small_config
 
 
@@ -38,13 +38,20 @@ def test_help_has_whole_words_and_full_lines(name, monkeypatch):
 
 
 @pytest.mark.parametrize("loss", [0.5, 1e300])
-def test_a_progress_line_breaks_between_metrics(loss):
+def test_a_progress_line_breaks_between_metrics_and_only_on_a_terminal(loss):
     names = "loss", "consensus_distance", "eval_loss", "eval_accuracy", "eval_accuracy_workers"
     record = dict.fromkeys([*names, "eval_[/] of a class", "sim_time_s"], loss)
-    display = Terminal(console := console_of())
-    display.begin(100_000, 0)
-    display.advance(10, {"step": 10, **record})
-    first, *others = console.file.getvalue().splitlines()
+
+    def printed(is_terminal):
+        bars = Bars(console := console_of(is_terminal))
+        bars.disable = True
+        display = RunDisplay(bars)
+        display.begin(100_000, 0)
+        display.advance(10, {"step": 10, **record})
+        return console.file.getvalue().splitlines()
+
+    (in_a_pipe,), (first, *others) = printed(False), printed(True)
+    assert in_a_pipe.split() == " ".join([first, *others]).split()
     assert re.fullmatch(r"step +10/100000  loss \S+  consensus \S+", first)
     assert others[0].startswith(" " * 20 + "eval loss")
     assert "[/] of a class" in others[-1]
