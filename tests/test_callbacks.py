@@ -94,10 +94,9 @@ def test_a_callbacks_column_replaces_any_that_is_not_reserved(quick):
     assert {"gradient_norm", "consensus_before_average", "train_loss_of_mean"} <= names
 
     def first_record_only(progress):
-        if progress.step == 3:
-            return dict.fromkeys(names, 7.0)
         if progress.step == 9:
             progress.stop()  # adds an evaluation
+        return dict.fromkeys(names, 7.0) if progress.step == 3 else None
 
     result = decentral.run(quick, callbacks=[first_record_only])
     assert result.metrics[[*names]].fillna(0).to_dict("list") == {n: [7, 0, 0] for n in names}

@@ -7,7 +7,6 @@ import json
 import math
 import os
 import pty
-import re
 import signal
 import struct
 import subprocess
