@@ -1,14 +1,13 @@
 """Recorded passes give the bits of the model's own code, and none replaces code of a user."""
 
 import functools
-import itertools
 
 import pytest
 import torch
 from torch import nn
 from torch.nn import functional as F
 
-from decentral.simulator.fast import recorded_pass, replay, small_products
+from decentral.simulator.fast import recorded_pass
 from decentral.simulator.fast.recorded_pass import Fixed
 from decentral.simulator.fast.recording import record
 from decentral.simulator.fast.replay import Replay
@@ -23,7 +22,7 @@ MODELS = {
     "buffers": lambda: nn.Sequential(nn.Linear(6, 5), nn.BatchNorm1d(5), nn.Linear(5, 3)),
     "random numbers": lambda: nn.Sequential(nn.Linear(6, 5), nn.Dropout(0.5), nn.Linear(5, 3)),
     "frozen": lambda: nn.Sequential(nn.Linear(6, 5).requires_grad_(False), nn.Linear(5, 3)),
-    "products for numpy": lambda: nn.Sequential(
+    "wide layers": lambda: nn.Sequential(
         nn.Linear(6, 256), nn.ReLU(), nn.Linear(256, 32), nn.GELU(), nn.Linear(32, 3)
     ),
     "shared weight": lambda: nn.Sequential(*[nn.Linear(6, 6), nn.Tanh()] * 2, nn.Linear(6, 3)),
@@ -197,51 +196,3 @@ def test_a_recording_uses_its_memory_again():
     blocks = Replay(record(long, (torch.randn(5),)))._blocks
     assert len(blocks) == 60
     assert len({block.data_ptr() for block in blocks.values()}) == 2
-
-
-def factors(by_columns, gaps, inner=24):
-    draws = torch.Generator().manual_seed(0)
-    a, b = torch.randn(3, 20, inner, generator=draws), torch.randn(3, inner, 32, generator=draws)
-    a, b = (x.mT.contiguous().mT if turn else x for x, turn in zip((a, b), by_columns, strict=True))
-    return a, b, torch.zeros(3, 21, 32)[:, :20] if gaps else torch.zeros(3, 20, 32)
-
-
-@pytest.mark.parametrize("by_columns", list(itertools.product((False, True), repeat=2)))
-@pytest.mark.parametrize("gaps", [False, True])
-def test_each_way_of_numpy_multiplies(by_columns, gaps):
-    a, b, out = factors(by_columns, gaps, inner=25)
-    ways = small_products.ways_of_numpy(a, b, out)
-    assert len(ways) == 6
-    for way in ways:
-        out.zero_()
-        for call in way(a, b, out):
-            call()
-        torch.testing.assert_close(out, a @ b)
-
-
-@pytest.mark.parametrize("is_exact", [False, True])
-def test_the_fastest_product_is_taken_only_if_it_has_the_bits_of_torch(is_exact, monkeypatch):
-    def way(a, b, out):
-        def call():
-            out.copy_(a.bmm(b) if is_exact else a.double().bmm(b.double()))
-
-        return [call]
-
-    def seconds(calls):
-        measured(calls)
-        return float(isinstance(calls[0], functools.partial))  # torch's way takes longer
-
-    measured = small_products._time_calls
-    monkeypatch.setattr(small_products, "ways_of_numpy", lambda *tensors: [way])
-    monkeypatch.setattr(small_products, "_time_calls", seconds)
-    assert (small_products.fastest_product(*factors((False, True), True)) is way) == is_exact
-
-
-def test_recorded_passes_do_not_warn_of_what_is_not_finite(monkeypatch):
-    def with_numpy(a, b, out):
-        return small_products.ways_of_numpy(a, b, out)[0]
-
-    monkeypatch.setattr(replay, "fastest_product", with_numpy)
-    a, b = torch.ones(2, 2, 20, 20)
-    again = recorded(lambda a, b: (a.bmm(b),), a, b)
-    assert again(Fixed(), (a * 1e30, b * 1e30))[0].isinf().all()

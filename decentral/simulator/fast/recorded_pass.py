@@ -8,7 +8,6 @@ from collections import Counter
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass
 
-import numpy as np
 import torch
 from torch import nn
 
@@ -120,9 +119,8 @@ class _Recorded:
         calls, results = self._bound[fixed]
         for static, given in zip(self._others, others, strict=True):
             static.copy_(given)
-        with np.errstate(all="ignore"):
-            for call in calls:
-                call()
+        for call in calls:
+            call()
         return results
 
 

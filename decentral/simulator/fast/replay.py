@@ -5,10 +5,10 @@ allocates memory. That matters because a small operation that follows a large on
 times as long as usual, since its code has been evicted from the processor's caches.
 """
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any
+from typing import Any, TypeAlias
 
 import torch
 from torch import _VF, Tensor, UntypedStorage
@@ -16,10 +16,10 @@ from torch._ops import OpOverload
 from torch.utils._pytree import tree_leaves, tree_map_only
 
 from decentral.simulator.fast.recording import Memory, Operation, Recording, View
-from decentral.simulator.fast.small_products import Call, Product, fastest_product, layout
 from decentral.training.flat_model import Tensors
 
 aten = torch.ops.aten
+Call: TypeAlias = Callable[[], object]
 
 # Operations for which torch has no `out=` overload, or only one that copies the result.
 WITH_OUT: dict[OpOverload, Callable[..., Call]] = {
@@ -35,7 +35,6 @@ class Replay:
     def __init__(self, recording: Recording):
         self._recording = recording
         self._blocks = _plan_memory(recording)
-        self._products: dict[tuple[Any, ...], Product] = {}
 
     def bind(self, arguments: Tensors, places: Tensors) -> tuple[list[Call], Tensors]:
         """Turn the recorded operations into a list of calls on the given tensors.
@@ -63,37 +62,15 @@ class Replay:
             )
 
         others = len(recording.results) - len(places)
-        wanted = list(zip(recording.results[others:], places, strict=True))
-        direct = self._written_directly(wanted)
+        wanted = zip(recording.results[others:], places, strict=True)
         calls = []
         for operation in recording.operations:
             args, kwargs = tree_map_only(View, tensor, (operation.args, operation.kwargs))
-            out = [view and direct.get(view.memory, tensor(view)) for view in operation.outputs]
-            if operation.function is aten.bmm.default:
-                calls += self._product(*args, *out)
-            elif "empty" not in operation.function.overloadpacket.__name__:
+            out = [view and tensor(view) for view in operation.outputs]
+            if "empty" not in operation.function.overloadpacket.__name__:
                 calls.append(_call(operation.function, args, kwargs, out))
-        calls += [partial(to.copy_, tensor(of)) for of, to in wanted if of.memory not in direct]
+        calls += [partial(to.copy_, tensor(of)) for of, to in wanted]
         return calls, (*map(tensor, recording.results[:others]), *places)
-
-    def _written_directly(self, wanted: list[tuple[View, Tensor]]) -> dict[Memory, Tensor]:
-        """Find the results that a matrix product can write straight into their output tensors.
-
-        `wanted` pairs each recorded result with its output tensor. A result qualifies if it comes
-        from `bmm` and has no other use. The returned dict maps its memory to the output tensor.
-        """
-        operations, results = self._recording.operations, self._recording.results
-        products = {each.outputs[0] for each in operations if each.function is aten.bmm.default}
-        uses = Counter(view.memory for each in operations for view in each.inputs)
-        uses.update(view.memory for view in results)
-        return {of.memory: to for of, to in wanted if of in products and uses[of.memory] == 1}
-
-    def _product(self, a: Tensor, b: Tensor, out: Tensor) -> list[Call]:
-        """Return the calls that compute `bmm(a, b)` into `out`, with the fastest implementation."""
-        key = tuple(map(layout, (a, b, out)))
-        if key not in self._products:
-            self._products[key] = fastest_product(a, b, out)
-        return self._products[key](a, b, out)
 
 
 def _plan_memory(recording: Recording) -> dict[Memory, UntypedStorage]:
