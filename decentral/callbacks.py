@@ -10,7 +10,7 @@ from torch import Tensor, nn
 from decentral.errors import UserError
 from decentral.messages import warn
 from decentral.records.run_directory import Record
-from decentral.runs.threads import regain_turn
+from decentral.runs.threads import in_callback
 from decentral.training.module_copies import with_one_dtype
 
 # The names that callbacks have never been allowed to return. Never add one: a user's column
@@ -81,8 +81,8 @@ class Callbacks:
         progress, self._returned = Progress(record, average_model), {}
         for callback in self.functions:
             name = getattr(callback, "__name__", type(callback).__name__)
-            metrics = callback(progress)
-            regain_turn()
+            with in_callback():
+                metrics = callback(progress)
             if not isinstance(metrics, Mapping | None):
                 raise TypeError(
                     f"the callback {name} must return None or a mapping of names to numbers; got"

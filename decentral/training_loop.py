@@ -22,7 +22,7 @@ from decentral.runs.engine import Engine
 from decentral.runs.lease import TakenOver
 from decentral.runs.lifecycle import Lifecycle, State
 from decentral.runs.output import Output
-from decentral.runs.threads import regain_turn
+from decentral.runs.threads import in_callback
 from decentral.tasks.task import model_and_loss
 
 
@@ -99,8 +99,8 @@ class TrainingLoop:
             return
         if record is not None and coordinator.evaluates:
             self._check_early_stopping()
-        self._watcher.advance(coordinator.step, record)
-        regain_turn()
+        with in_callback():
+            self._watcher.advance(coordinator.step, record)
         self._complete_checkpoint(wait=False)
         if self._has_diverged:
             raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")

@@ -24,7 +24,6 @@ ALLOWED = {
     "codecs/chunks.py": "copies many tensors at once",
     "runs/shared_tensors.py": "pytree",
     "runs/state_files.py": "pytree",
-    "runs/threads.py": "Python's documented `sys._current_frames`",
     "evaluation/averaged_model.py": "the base class of BatchNorm",
     "evaluation/outputs.py": "pytree",
     "hf.py": "the folder of a trial of the Trainer, and its random states",

@@ -1,40 +1,77 @@
 """Makes simulated runs in threads take turns, because a process has one set of generators.
 
 A run keeps its turn while it calls the user's code, which may draw random numbers too. If that code
-waits, perhaps for a run in another thread, that run borrows the turn, and then returns it with the
-generators as they were.
+is idle, it may be waiting for a run in another thread. That run then borrows the turn, and returns
+it with the generators as they were.
 """
 
-import sys
+import os
 import threading
 import time
-import traceback
 from collections.abc import Iterator
 from contextlib import contextmanager
-from types import FrameType
 
 from decentral.messages import warn
 from decentral.tasks.generators import States, generator_states, set_generator_states
 
-POLL_S = 0.05
-MAX_BLOCKED_S = 1.0  # in one wait of the user's code for a thread, a future, an event or a queue
-MAX_IDLE_S = 30.0  # in any other call, while the process hardly uses the CPU
+MAX_CALLBACK_IDLE_S = 1.0
+MAX_IDLE_S = 30.0  # outside of callbacks, where a run also waits for its data and its files
+REGAIN_S = 0.05  # runs that wait for each other once may do so at every record
 IDLE_LOAD = 0.1  # as a share of one core
 
-_condition = threading.Condition()
-_holder: int | None = None  # the thread whose turn it is
-_lenders: dict[int, States] = {}  # the threads whose turn is borrowed, with their generators
+
+class _Turns:
+    """The state of all turns in this process, which `condition` guards."""
+
+    def __init__(self) -> None:
+        self.condition = threading.Condition()
+        self.holder: int | None = None  # the thread whose turn it is
+        self.lenders: dict[int, States] = {}  # the threads whose turn is borrowed
+        self.clocks: dict[int, int] = {}  # the CPU clock of each thread that is in a callback
+        self.changes = 0
+
+    def take(self, callback_idle_s: float) -> bool:
+        """Wait until the turn is free or its holder is idle. Return whether it is borrowed."""
+        thread = threading.get_ident()
+        with self.condition:
+            while self.holder is not None and self.holder != thread:
+                if self._stays_idle(self.holder, callback_idle_s):
+                    self.lenders[self.holder] = generator_states()
+                    self.give(thread)
+                    return True
+            self.give(thread)
+        return False
+
+    def give(self, thread: int | None) -> None:
+        """Make `thread` the holder, and restore its generators if it has lent its turn."""
+        self.holder = thread
+        if thread in self.lenders:
+            set_generator_states(self.lenders.pop(thread))
+        self.changes += 1
+        self.condition.notify_all()
+
+    def _stays_idle(self, holder: int, callback_idle_s: float) -> bool:
+        """Wait for a change or a timeout. Return whether `holder` hardly used the CPU meanwhile."""
+        seconds = callback_idle_s if holder in self.clocks else MAX_IDLE_S
+        clock = self.clocks.get(holder, time.CLOCK_PROCESS_CPUTIME_ID)
+        changes, before = self.changes, time.clock_gettime(clock)
+        has_changed = self.condition.wait_for(lambda: self.changes != changes, seconds)
+        return not has_changed and time.clock_gettime(clock) - before < IDLE_LOAD * seconds
+
+
+_turns = _Turns()
+os.register_at_fork(after_in_child=_turns.__init__)  # a child has none of the other threads
 
 
 @contextmanager
 def exclusive_generators() -> Iterator[None]:
     """Keep the runs of other threads from seeding the global generators within the context."""
     thread = threading.get_ident()
-    with _condition:
-        is_nested = thread == _holder or thread in _lenders  # a callback may start a run
-        is_taken = _holder is not None
+    with _turns.condition:
+        is_nested = thread == _turns.holder or thread in _turns.lenders  # a callback starts a run
+        is_taken = _turns.holder is not None
     if is_nested:
-        regain_turn()
+        _turns.take(REGAIN_S)
         yield
         return
     if is_taken:
@@ -43,82 +80,32 @@ def exclusive_generators() -> Iterator[None]:
             " numbers. Any that your own threads draw still change a run; use processes instead"
         )
     try:
-        if _take_turn(MAX_BLOCKED_S):
+        if _turns.take(MAX_CALLBACK_IDLE_S):
             warn(
                 "the run in the other thread is waiting too, so this run goes first. If"
                 " the other continues meanwhile, random numbers may not follow from the seeds"
             )
         yield
     finally:
-        with _condition:
-            _lenders.pop(thread, None)
-            if _holder == thread:
-                _give_turn(next(reversed(_lenders), None))
+        with _turns.condition:
+            _turns.lenders.pop(thread, None)
+            if _turns.holder == thread:
+                _turns.give(next(reversed(_turns.lenders), None))
 
 
-def regain_turn() -> None:
-    """Wait for this thread's turn, if another run has borrowed it while the user's code ran."""
-    if threading.get_ident() in _lenders:
-        _take_turn(POLL_S)  # runs that wait for each other once may do so at every record
-
-
-def _take_turn(max_blocked_s: float) -> bool:
-    """Wait until the turn is free or its holder has stalled. Return whether it is borrowed."""
-    thread, watch = threading.get_ident(), _StallWatch(max_blocked_s)
-    with _condition:
-        while _holder is not None and _holder != thread:
-            if watch.has_stalled(_holder):
-                _lenders[_holder] = generator_states()
-                _give_turn(thread)
-                return True
-            if _condition.wait(POLL_S):
-                watch = _StallWatch(max_blocked_s)
-        _give_turn(thread)
-    return False
-
-
-def _give_turn(thread: int | None) -> None:
-    """Make `thread` the holder, and restore its generators if it has lent its turn."""
-    global _holder
-    _holder = thread
-    if thread in _lenders:
-        set_generator_states(_lenders[thread])
-        del _lenders[thread]
-    _condition.notify_all()
-
-
-class _StallWatch:
-    """Observes the stack of the thread that holds the turn."""
-
-    def __init__(self, max_blocked_s: float):
-        self._max_blocked_s = max_blocked_s
-        self._wait: FrameType | None = None
-        self._call: tuple[FrameType, int] | None = None
-        self._blocked_since = self._idle_since = time.monotonic()
-        self._cpu_s = time.process_time()
-
-    def has_stalled(self, thread: int) -> bool:
-        """Return whether `thread` has been blocked or idle for too long."""
-        top, now = sys._current_frames().get(thread), time.monotonic()
-        if top is None:  # a forked process has only the thread that forked it
-            return True
-        frames = [frame for frame, _ in traceback.walk_stack(top)]
-        depth = next((i for i, frame in enumerate(frames) if _package(frame) == "decentral"), -1)
-        is_blocked = _package(top) == "threading" and any(map(_is_users, frames[:depth]))
-        if not is_blocked or top is not self._wait:
-            self._wait, self._blocked_since = top, now
-        call, cpu_s = (frames[depth], frames[depth].f_lasti), time.process_time()
-        if call != self._call or cpu_s - self._cpu_s > IDLE_LOAD * MAX_IDLE_S:
-            self._call, self._idle_since, self._cpu_s = call, now, cpu_s
-        blocked_s, idle_s = now - self._blocked_since, now - self._idle_since
-        return blocked_s >= self._max_blocked_s or idle_s >= MAX_IDLE_S
-
-
-def _package(frame: FrameType) -> str:
-    return frame.f_globals.get("__name__", "").partition(".")[0]
-
-
-def _is_users(frame: FrameType) -> bool:
-    """Return whether `frame` is neither of the standard library nor of an installed package."""
-    is_installed = "-packages" in frame.f_code.co_filename
-    return not is_installed and _package(frame) not in sys.stdlib_module_names
+@contextmanager
+def in_callback() -> Iterator[None]:
+    """Let other runs borrow the turn soon if this thread is idle, and regain it at the end."""
+    thread = threading.get_ident()
+    own_clock = getattr(time, "pthread_getcpuclockid", None)  # macOS lacks it
+    with _turns.condition:
+        _turns.clocks[thread] = own_clock(thread) if own_clock else time.CLOCK_PROCESS_CPUTIME_ID
+        if _turns.holder == thread:
+            _turns.give(thread)  # waiting threads begin a new measurement
+    try:
+        yield
+    finally:
+        with _turns.condition:
+            _turns.clocks.pop(thread, None)
+            if thread == _turns.holder or thread in _turns.lenders:
+                _turns.take(REGAIN_S)

@@ -1,5 +1,6 @@
 """A simulated run may wait for a run in another thread, and both keep their random numbers."""
 
+import hashlib
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +17,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(120)]
 
 @pytest.fixture(autouse=True)
 def impatient(monkeypatch):
-    monkeypatch.setattr(threads, "MAX_BLOCKED_S", 0.1)
+    monkeypatch.setattr(threads, "MAX_CALLBACK_IDLE_S", 0.1)
     monkeypatch.setattr(threads, "MAX_IDLE_S", 3600)
 
 
@@ -67,7 +68,9 @@ def in_thread(function, polls=False):
 
 
 @pytest.mark.parametrize("place", ["callback", "watcher", "factory", "metric"])
-def test_user_code_may_wait_for_a_run_in_another_thread(small, place):
+def test_user_code_may_wait_for_a_run_in_another_thread(small, place, monkeypatch):
+    if place in ("factory", "metric"):
+        monkeypatch.setattr(threads, "MAX_IDLE_S", 0.5)
     inner = []
     outer = run(small, {place: lambda: inner.append(in_thread(lambda: run(small, seed=5)))})
     assert_same(outer, run(small))
@@ -80,17 +83,38 @@ def test_user_code_may_poll_for_a_run_in_another_thread(small, monkeypatch):
     assert_same(outer, run(small))
 
 
-def test_a_slow_callback_keeps_its_turn(small):
+def test_a_callback_may_wait_for_a_run_while_a_third_thread_computes(small):
+    has_ended = threading.Event()
+
+    def compute():
+        while not has_ended.is_set():
+            hashlib.sha256(bytes(2**22))
+
+    threading.Thread(target=compute, daemon=True).start()
+    try:
+        outer = run(small, {"callback": lambda: in_thread(lambda: run(small, seed=5))})
+    finally:
+        has_ended.set()
+    assert_same(outer, run(small))
+
+
+@pytest.mark.parametrize("place", ["callback", "factory"])
+def test_a_callback_that_computes_and_a_task_that_waits_keep_their_turn(small, place, monkeypatch):
+    monkeypatch.setattr(threads, "MAX_CALLBACK_IDLE_S", 0.3)
+    monkeypatch.setattr(threads, "IDLE_LOAD", 0.01)  # a busy machine may grant little more
     events = []
     with ThreadPoolExecutor(1) as pool:
 
         def slow():
             pool.submit(run, small, {"factory": lambda: events.append("other run")})
-            time.sleep(5 * threads.MAX_BLOCKED_S)
-            events.append("callback")
+            end = time.monotonic() + 3 * threads.MAX_CALLBACK_IDLE_S
+            while time.monotonic() < end:
+                if place == "factory":
+                    time.sleep(0.1)
+            events.append(place)
 
-        run(small, {"callback": slow})
-    assert events == ["callback", "other run"]
+        run(small, {place: slow})
+    assert events == [place, "other run"]
 
 
 def test_two_runs_may_meet_at_every_record(small):
