@@ -45,8 +45,9 @@ from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
+from decentral.tasks.target_counts import TargetCounts, loss_factors
 from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
-from decentral.tasks.weights import Alignment, Compared, WeightedMeans, find_alignment, loss_factors
+from decentral.tasks.weights import Alignment, Compared, find_alignment
 from decentral.training.flat_model import FlatModel
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
@@ -329,7 +330,7 @@ class _MetricTrial:
         def keep(output: Any, *_: Any) -> None:
             self._output = output
 
-        with WeightedMeans() as means:
+        with TargetCounts(evaluates=True) as means:
             arguments = self._module, self.batch, ["loss"], keep, self._loss_trains
             self.attempt(lambda: self._task.evaluate(*arguments))
         self._compared = means.compared

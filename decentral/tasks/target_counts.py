@@ -1,4 +1,4 @@
-"""Finds the number of targets over which a training loss is a mean, for `gradient.mean_over`.
+"""Finds the number of targets over which a loss is a mean, for training and for evaluations.
 
 The count is the denominator that the loss itself uses, so shifted labels, `ignore_index` and class
 weights need no special treatment.
@@ -9,11 +9,13 @@ from typing import Any
 
 import torch
 from torch import Tensor
+from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 
 from decentral.errors import UserError
-from decentral.tasks.weights import WEIGHTED_MEANS, mean_over_targets, nonzero, total_weight
+from decentral.tasks.weights import Compared, mean_over_targets, nonzero, total_weight
 
+CROSS_ENTROPIES = (functional.cross_entropy, functional.nll_loss)
 SUMS = (torch.sum, Tensor.sum)
 QUOTIENTS = (torch.div, Tensor.div, Tensor.div_, Tensor.__truediv__)
 ADDITIONS = (torch.add, Tensor.add, Tensor.add_, torch.sub, Tensor.sub, Tensor.sub_)
@@ -41,15 +43,22 @@ class TargetCounts(TorchFunctionMode):
 
     Args:
         allows_empty: Whether a mean over no targets becomes 0, with zero gradient, instead of NaN.
+        evaluates: Whether to fill `compared`, and to count only for the unchanged results of a
+            cross entropy or `mean_over_targets`. An evaluation weights other values by samples.
 
     Attributes:
         positions: The size of the last cross entropy's target, with ignored entries, or None.
+        ignore_index: The `ignore_index` of the last cross entropy.
+        compared: The arguments of each cross entropy.
     """
 
-    def __init__(self, allows_empty: bool = True):
+    def __init__(self, *, allows_empty: bool = False, evaluates: bool = False):
         super().__init__()
         self._allows_empty = allows_empty
+        self._evaluates = evaluates
         self.positions: int | None = None
+        self.ignore_index = -100
+        self.compared: list[Compared] = []
         self._sums: list[Tensor] = []
         self._unguarded: dict[int, Tensor] = {}  # the original of each guarded sum, by id
         self._guarded_means: set[int] = set()  # by id
@@ -75,21 +84,23 @@ class TargetCounts(TorchFunctionMode):
     ) -> Any:
         """Call `func`, and record the count of its result if that is a mean over targets."""
         options = kwargs or {}
-        if func in WEIGHTED_MEANS and not args[1].is_floating_point():
+        if func in CROSS_ENTROPIES and not args[1].is_floating_point():
             return self._cross_entropy(func, args, options)
         if func in QUOTIENTS and not options and self._is_sum_over_count(*args):
             return self._mean(func, *args)
         result = func(*args, **options)
         if not isinstance(result, Tensor) or result.dim():
             return result
+        if func is mean_over_targets:
+            self._means.append((result, args[1].detach().to(result.device, torch.float64)))
+        if func is mean_over_targets or self._evaluates:
+            return result
         tensors = [value for value in args if isinstance(value, Tensor)]
         means = [t for t in tensors if any(t is mean for mean, _ in self._means)]
         # Beside another mean, a mean with a guarded count is only an added term.
         plain = [mean for mean in means if id(mean) not in self._guarded_means]
         counts = [*map(self.count_of, plain or means)]
-        if func is mean_over_targets:
-            self._means.append((result, args[1].detach().to(result.device, torch.float64)))
-        elif counts:
+        if counts:
             keeps = func in ADDITIONS or (func in CONVERSIONS and len(tensors) == 1)
             self._means.append((result, counts[0] if keeps and len(counts) == 1 else None))
             if plain:
@@ -109,8 +120,12 @@ class TargetCounts(TorchFunctionMode):
         self, func: Callable[..., Tensor], args: tuple[Any, ...], options: dict[str, Any]
     ) -> Tensor:
         """Call `cross_entropy` or `nll_loss`, and record its result as a mean or a sum."""
-        self.positions = args[1].numel()
+        self.positions, self.ignore_index = args[1].numel(), options["ignore_index"]
         is_deprecated = options["size_average"] is not None or options["reduce"] is not None
+        if self._evaluates:
+            scores = args[0].movedim(1, -1) if args[0].ndim > 2 else args[0]
+            self.compared.append(Compared(scores, args[1], self.ignore_index))
+            is_deprecated = False  # an evaluation cannot refuse a loss
         if is_deprecated or options["reduction"] != "mean":
             result = func(*args, **options)
             if not is_deprecated and options["reduction"] == "sum":
@@ -134,7 +149,7 @@ class TargetCounts(TorchFunctionMode):
         return mean
 
     def _is_sum(self, value: object) -> bool:
-        return any(value is each for each in self._sums)
+        return not self._evaluates and any(value is each for each in self._sums)
 
     def _is_sum_over_count(self, total: object, count: Any) -> bool:
         return self._is_sum(total) and self._is_sum(count) and not count.requires_grad
@@ -154,6 +169,26 @@ def loss_and_count(compute: Callable[[], Tensor]) -> Tensor:
     Raises:
         UserError: If the number is unknown.
     """
-    with TargetCounts() as counts:
+    with TargetCounts(allows_empty=True) as counts:
         loss = compute()
     return torch.stack([loss.double(), counts.required_count(loss)])
+
+
+def loss_factors(compute: Callable[[], Tensor]) -> list[float]:
+    """Return the factor of each cross entropy in the loss that `compute` returns, in call order."""
+    with torch.enable_grad(), _Terms() as terms:
+        loss = compute()
+    gradients = torch.autograd.grad(loss, terms.leaves, materialize_grads=True)
+    return [gradient.sum().item() for gradient in gradients]
+
+
+class _Terms(TargetCounts):
+    """Replaces the result of each cross entropy by one of `leaves`, for `loss_factors`."""
+
+    def __init__(self) -> None:
+        super().__init__(evaluates=True)
+        self.leaves: list[Tensor] = []
+
+    def _cross_entropy(self, func: Any, args: Any, options: Any) -> Tensor:
+        self.leaves.append(func(*args, **options).detach().requires_grad_())
+        return self.leaves[-1].clone()  # the loss may add to it in place

@@ -39,7 +39,8 @@ from decentral.tasks.metrics import entries_of, named_metrics
 from decentral.tasks.nests import is_flat, map_leaves
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
-from decentral.tasks.weights import Alignment, WeightedMeans
+from decentral.tasks.target_counts import TargetCounts
+from decentral.tasks.weights import Alignment
 
 Metric: TypeAlias = Callable[..., Tensor]
 """A loss or metric that returns the mean over a batch as a scalar. Its signature is
@@ -377,7 +378,7 @@ class Task:
         Returns:
             The values in row 0 and their weights in row 1, float64 [2, names].
         """
-        means = WeightedMeans()
+        means = TargetCounts(evaluates=True)
         ignored = means.ignore_index
         target = given_target = target_of(self.unpacked(batch))
 
@@ -412,7 +413,7 @@ class Task:
             found = entries_of(name, result)
             results |= {key: found.get(key, math.nan) for key in (entries or {}).get(name, [name])}
         for name, value in results.items():
-            weight = means.weight_of(value)
+            weight = means.count_of(value)
             if name in overrides:
                 weight = _is_labelled(target, ignored).sum()
             if not isinstance(value, Tensor):

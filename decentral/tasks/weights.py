@@ -4,15 +4,12 @@ A cross entropy is a mean over the targets that it does not ignore, weighted by 
 mean of its values on several batches therefore differs from its value on all samples.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Sequence
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
-from torch.nn import functional
-from torch.overrides import TorchFunctionMode, handle_torch_function, has_torch_function
-
-WEIGHTED_MEANS = (functional.cross_entropy, functional.nll_loss)
+from torch.overrides import handle_torch_function, has_torch_function
 
 
 class Compared(NamedTuple):
@@ -51,14 +48,6 @@ def find_alignment(scores: Tensor, target: Tensor, calls: Sequence[Compared]) ->
     return None
 
 
-def loss_factors(compute: Callable[[], Tensor]) -> list[float]:
-    """Return the factor of each cross entropy in the loss that `compute` returns, in call order."""
-    with torch.enable_grad(), _Terms() as terms:
-        loss = compute()
-    gradients = torch.autograd.grad(loss, terms.leaves, materialize_grads=True)
-    return [gradient.sum().item() for gradient in gradients]
-
-
 def mean_over_targets(total: Tensor, count: Tensor | float) -> Tensor:
     """Return `total / count`, and declare `count` as the number of targets of a loss.
 
@@ -94,61 +83,3 @@ def total_weight(target: Tensor, ignore_index: int, class_weights: Tensor | None
     if class_weights is not None:
         weights = counts * class_weights[target.long() * counts]
     return weights.sum(dtype=torch.float64)
-
-
-class WeightedMeans(TorchFunctionMode):
-    """A context manager that records the denominator of each `cross_entropy` or `nll_loss` call.
-
-    Attributes:
-        ignore_index: the `ignore_index` of the most recent call.
-        compared: the arguments of each call.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.ignore_index = -100
-        self.compared: list[Compared] = []
-        self._totals: list[tuple[Tensor, Tensor]] = []  # each mean and its denominator
-
-    def weight_of(self, value: Tensor) -> Tensor | None:
-        """Return the total weight of the targets over which the loss `value` was averaged.
-
-        Returns None unless `value` came from an observed cross entropy or `mean_over_targets`.
-        """
-        return next((total for mean, total in self._totals if mean is value), None)
-
-    def __torch_function__(
-        self,
-        func: Callable[..., Any],
-        types: Sequence[type],
-        args: tuple[Any, ...] = (),
-        kwargs: dict[str, Any] | None = None,
-    ) -> Any:
-        """Call `func`, and record the mean's denominator for `cross_entropy` and `nll_loss`."""
-        options = kwargs or {}
-        result = func(*args, **options)
-        if func in WEIGHTED_MEANS and not args[1].is_floating_point():
-            target, self.ignore_index = args[1], options["ignore_index"]
-            scores = args[0].movedim(1, -1) if args[0].ndim > 2 else args[0]
-            self.compared.append(Compared(scores, target, self.ignore_index))
-            if options["reduction"] == "mean":
-                total = total_weight(target, self.ignore_index, options["weight"])
-                self._totals.append((result, total))
-        elif func is mean_over_targets:
-            self._totals.append((result, args[1]))
-        return result
-
-
-class _Terms(WeightedMeans):
-    """Replaces the result of each cross entropy by one of `leaves`, for `loss_factors`."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.leaves: list[Tensor] = []
-
-    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        result = super().__torch_function__(func, types, args, kwargs)
-        if len(self.compared) == len(self.leaves):
-            return result
-        self.leaves.append(result.detach().requires_grad_())
-        return self.leaves[-1].clone()  # the loss may add to it in place
