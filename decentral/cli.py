@@ -20,6 +20,7 @@ from decentral.compat import programs
 from decentral.errors import RunError, UserError
 from decentral.messages import sent_to
 from decentral.records.progress import wrapped
+from decentral.training.freed_memory import keep_freed_memory
 from decentral.version import VERSION
 
 app = typer.Typer(
@@ -46,11 +47,13 @@ def _print_version(is_given: bool) -> None:
 
 @app.callback()
 def _options(
+    context: typer.Context,
     version: Annotated[
         bool, typer.Option("--version", callback=_print_version, help="Print the version and exit.")
     ] = False,
 ) -> None:
-    pass
+    if context.invoked_subcommand != "profile":  # which measures the user's script as it is
+        keep_freed_memory()
 
 
 def main(arguments: list[str] | None = None) -> None:

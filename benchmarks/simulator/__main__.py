@@ -2,8 +2,10 @@
 
 from benchmarks.common.driver import build_app
 from benchmarks.simulator import gpu_rate, how_fast, simulator_rate
+from decentral.training.freed_memory import keep_freed_memory
 
 app = build_app(__doc__, [simulator_rate, gpu_rate, how_fast])
 
 if __name__ == "__main__":
+    keep_freed_memory()  # as the command `decentral` does
     app()

@@ -28,7 +28,6 @@ from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
-from decentral.training.freed_memory import keep_freed_memory
 from decentral.training.module_gradient import ModuleGradient
 from decentral.training.recovery import change_workers, rows_of
 from decentral.training.segment import Report, Segment
@@ -43,7 +42,6 @@ class Simulator(Engine):
     """An engine that holds all workers in one replica, [n, D], and mixes by a matrix product."""
 
     def __init__(self, experiment: Experiment):
-        keep_freed_memory()
         self.experiment = experiment
         self._model = experiment.flat_model(experiment.config.sim.device)
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)

@@ -12,7 +12,7 @@ def keep_freed_memory() -> None:
 
     Otherwise every page causes a page fault in every step: glibc returns free memory above
     M_TRIM_THRESHOLD to the system, as well as all blocks larger than M_MMAP_THRESHOLD, which is at
-    most 32 MiB (malloc.c).
+    most 32 MiB (malloc.c). This cannot be undone, so call it only in decentral's own processes.
     """
     if sys.platform == "linux":
         set_option = getattr(ctypes.CDLL(None), "mallopt", None)  # musl has none

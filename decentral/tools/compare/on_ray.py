@@ -18,6 +18,7 @@ from decentral.config.schema import RayConfig
 from decentral.records.run_directory import remove, write_atomically
 from decentral.tools.compare.job import Job, Outcome, record_failure, run
 from decentral.tools.compare.spec import Point
+from decentral.training.freed_memory import keep_freed_memory
 
 
 class Cluster:
@@ -86,6 +87,7 @@ def _run(driver: DriverContext, point: Point, threads: int) -> tuple[str | None,
         The error message (None on success), and the contents of the run's files by relative path.
     """
     driver.use()
+    keep_freed_memory()
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch) / "point"
         error = run(Job(point, directory), threads)

@@ -16,6 +16,7 @@ from multiprocessing.connection import Connection
 from decentral.records.signals import ignoring_interrupts
 from decentral.resources import allowed_cores
 from decentral.tools.compare.job import Job, Outcome, record_failure, run
+from decentral.training.freed_memory import keep_freed_memory
 
 
 class Processes:
@@ -97,6 +98,7 @@ class _Process:
 def _serve(connection: Connection, threads: int) -> None:
     """Run each job received on `connection` and send back its error or None, until it closes."""
     threading.Thread(target=_end_with_driver, daemon=True).start()
+    keep_freed_memory()
     while True:
         try:
             job: Job = connection.recv()
