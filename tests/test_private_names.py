@@ -21,6 +21,7 @@ ALLOWED = {
     "validation.py": "the base class of norms",
     "cluster/local_head.py": "starts a cluster that only this user can reach",
     "cluster/nccl_setup.py": "the GPUs with which Ray was started, with a fallback",
+    "cluster/ray_cluster.py": "keeps Ray from replacing signal handlers, with a fallback",
     "codecs/chunks.py": "copies many tensors at once",
     "runs/shared_tensors.py": "pytree",
     "runs/state_files.py": "pytree",
@@ -76,6 +77,8 @@ def private_names(tree, own):
     for node in ast.walk(tree):
         if isinstance(node, ast.ImportFrom) and node.module.startswith(("torch", "ray")):
             yield from filter(is_private, [*node.module.split("."), *(a.name for a in node.names)])
+        elif isinstance(node, ast.Constant) and isinstance(node.value, str):  # a module's name
+            yield from re.findall(r"^(?:torch|ray)\.(?:\w+\.)*(_[a-zA-Z]\w*)", node.value)
         elif isinstance(node, ast.Attribute) and is_private(node.attr) and node.attr not in own:
             if ast.unparse(node.value) not in ("self", "super()"):
                 yield node.attr
@@ -148,3 +151,12 @@ def test_without_the_names_of_its_hooks_an_optimizer_is_torchs_own(monkeypatch):
     assert without_compiler.__wrapped__(torch.optim.SGD) is not torch.optim.SGD
     monkeypatch.delattr(sys.modules["torch.optim.optimizer"], "_global_optimizer_pre_hooks")
     assert without_compiler.__wrapped__(torch.optim.SGD) is torch.optim.SGD
+
+
+@pytest.mark.slow
+def test_the_design_lists_every_file_with_a_function_mode():
+    page = (PACKAGE.parent / "docs/design.md").read_text().partition("## Patches, function")[2]
+    mode = re.compile(r"^class \w+\(Torch(Function|Dispatch)Mode\)", re.MULTILINE)
+    files = [path for path in PACKAGE.rglob("*.py") if mode.search(path.read_text())]
+    assert files
+    assert [path for path in files if f"`{path.relative_to(PACKAGE)}`" not in page] == []
