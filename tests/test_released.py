@@ -9,6 +9,7 @@ import pytest
 import torch
 from released.machines import make as machines
 from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
+from released.programs import make as programs
 
 import decentral
 from decentral.algorithms import PRESETS
@@ -147,6 +148,16 @@ def unpack(path, folder):
         known = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
         archive.extractall(folder, **known)
     return folder
+
+
+@pytest.mark.system
+def test_the_tutorial_and_examples_of_the_previous_release_write_what_they_did(tmp_path):
+    for package in "accelerate", "matplotlib", "sklearn":
+        pytest.importorskip(package)
+    release = unpack(programs.ARCHIVE, tmp_path / "release")
+    expected = {*(release / "expected.txt").read_text().splitlines()}
+    assert "runs/first/summary.json: final.loss" in expected
+    assert sorted(expected - programs.run_programs(release, tmp_path)) == []
 
 
 @pytest.fixture(params=SAMPLES, ids=[path.name.partition(".")[0] for path in SAMPLES])
