@@ -113,6 +113,8 @@ def connectivity(
             kept = configs[0].optimizer.train_loss_module if key == "optimizer" else None
             unused[key] = {"name": "sgd", "lr": 0.1, "train_loss_module": kept}
             unused[key]["params"] = getattr(part, "params", None)
+    if configs[0].lr_schedule is not None and ":" in configs[0].lr_schedule.name:
+        unused["lr_schedule"] = None
     experiment = prepare(load(configs[0], unused))
     task = experiment.task
     data = data or ("train" if task.test is None else "test")

@@ -1,23 +1,38 @@
 """A hostile run directory: nothing in it is executed, followed, or read without end."""
 
+import inspect
 import io
 import json
 import os
+import re
 import shutil
 import socket
 import sys
 import zipfile
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import get_args, get_origin
 
 import pytest
 import torch
 import yaml
+from pydantic import BaseModel
 from rich.table import Table
 
+import decentral
+from decentral.algorithms import PRESETS, typical
+from decentral.config.reading import load
+from decentral.config.schema import Config
+from decentral.errors import UserError
+from decentral.experiment import build
 from decentral.records.loggers import read_or_create
 from decentral.records.progress import SafeConsole
 from decentral.states import load_safely
+from decentral.tasks import TASKS
 from decentral.tools.report import curves
 from decentral.tools.watch import watch
+from decentral.topology import GENERATORS
+from tests.helpers.pages import ROOT
 from tests.helpers.runs import command, contents, sign
 
 pytestmark = pytest.mark.slow
@@ -289,3 +304,51 @@ def test_a_stored_config_cannot_choose_a_ray_cluster(alone, crashed, address, mo
         code, said = command(*resume, *words)
         assert code == 2
         assert f"cannot join a Ray cluster at '{address}'" in said
+
+
+def keys_of(kind, section=""):
+    """Yield the dotted keys of all schemas in a type."""
+    for inner in get_args(kind):
+        yield from keys_of(inner, section)
+    if get_origin(kind) is None and isinstance(kind, type) and issubclass(kind, BaseModel):
+        for key, field in kind.model_fields.items():
+            yield section + key
+            yield from keys_of(field.annotation, f"{section}{key}.")
+
+
+def test_the_manual_lists_exactly_the_keys_that_run_code(small, monkeypatch):
+    """Give each key, and each option of a method, graph or task, the name of a function."""
+    asked = []
+
+    def find_spec(name, *_):
+        asked.append(name)
+
+    monkeypatch.setattr(sys, "meta_path", [SimpleNamespace(find_spec=find_spec), *sys.meta_path])
+    base = small | {"algorithm": {"name": "gossip_sgd"}, "topology": {"name": "ring"}}
+    sgd = {"name": "sgd", "lr": 0.1}
+    two = {"optimizer": {"matrices": sgd, "others": sgd}}
+    cases = [(changes, key) for changes in ({}, two) for key in {*keys_of(Config)}]
+    tables = {"algorithm": PRESETS, "topology": GENERATORS, "task": {"digits": TASKS["digits"]}}
+    for section, table in tables.items():
+        for name, make in table.items():
+            chosen = {"name": name} | (typical(make) if table is PRESETS else {})
+            options = inspect.signature(make).parameters.keys() - {"n"}  # the number of workers
+            cases += [({section: chosen}, f"{section}.{option}") for option in options]
+    found = set()
+    for changes, key in cases:
+        for value in "trap:code", {"name": "trap:code"}:
+            asked.clear()
+            with suppress(UserError):
+                build(load(base | changes, {key: value}))
+            found |= {key.removesuffix(".name") + ".name"} if "trap" in asked else set()
+    page = (ROOT / "docs/security.md").read_text()
+    (row,) = [line for line in page.splitlines() if "they run that code" in line]
+    assert {*re.findall(r"`(\S+)`", row.split("|")[1])} == found
+
+
+@pytest.mark.parametrize("key", ["optimizer", "lr_schedule"])
+def test_connectivity_imports_no_code_that_only_training_needs(quick, tmp_path, key):
+    decentral.run(quick, out=tmp_path, steps=3)
+    change_config(tmp_path, **{key: {"name": "trap:code", "lr": 0.1}})
+    code, said = command("connectivity", tmp_path, tmp_path, "--points", 2)
+    assert code == 0, said
