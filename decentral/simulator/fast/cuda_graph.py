@@ -1,4 +1,4 @@
-"""Launches all kernels of a pass at once, as a CUDA graph: simulated steps are 4 to 7 times faster.
+"""Launches all kernels of a pass at once, as a CUDA graph.
 
 A pass over small models consists of a few hundred short kernels. Python takes longer to launch one
 of them than the GPU takes to run it.
