@@ -51,6 +51,7 @@ def test_the_keys_that_it_recommends_are_valid():
 
 def lines_of(text):
     """The numbers of each line, by the rest of its text."""
+    text = re.sub(r"\n +eval", " eval", text)  # the pages show a terminal, which breaks this line
     return {
         re.sub(r"\d+\.\d+", "0", line): [float(x) for x in re.findall(r"\d+\.\d+", line)]
         for line in (" ".join(line.split()) for line in text.splitlines())
