@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from decentral.algorithms import PRESETS
+from decentral.algorithms.adam_advice import short_second_moment
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, check_callbacks
 from decentral.clock.options import unused_all_reduce
@@ -25,7 +26,7 @@ from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
 from decentral.messages import receiver, say, sent_to, warn
 from decentral.network.wall_clock import REAL_TIME
-from decentral.optim.optimizers import needs_whole_parameters, optimizer_warnings
+from decentral.optim.optimizers import adam_beta2, needs_whole_parameters, optimizer_warnings
 from decentral.optim.parameter_groups import describe_split
 from decentral.optim.schedule_preview import preview
 from decentral.records import run_directory
@@ -279,7 +280,10 @@ def _announce(experiment: Experiment) -> None:
         )
     if warning := discarded_steps(experiment.algorithm):
         warn(warning)
-    algorithm = experiment.algorithm
+    algorithm, beta2 = experiment.algorithm, adam_beta2(config.optimizer)
+    model = experiment.task.model
+    if warning := short_second_moment(algorithm, config.workers, model, lambda _: beta2):
+        warn(warning)
     if experiment.estimates_consensus and (algorithm.bits is not None or algorithm.overlap):
         say("with bits or overlap, the consensus distance is an estimate")
     if warning := unused_all_reduce(config, experiment.algorithm):

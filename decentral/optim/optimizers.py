@@ -154,6 +154,13 @@ def _factory(kind: type[torch.optim.Optimizer], options: dict[str, Any]) -> Make
     return make
 
 
+def adam_beta2(chosen: OptimizerConfig) -> float | None:
+    """Return the beta2 that the config sets for Adam or AdamW on embeddings, or None."""
+    part = chosen.others or chosen
+    betas = part.options.get("betas") if part.name in ("adam", "adamw") else None
+    return None if betas is None else float(betas[1])
+
+
 EXCLUDE = "weight_decay_exclude"
 
 

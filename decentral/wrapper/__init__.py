@@ -33,7 +33,12 @@ from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.sites import Bucket
 from decentral.wrapper.accelerated import follow_accelerators
-from decentral.wrapper.advice import warn_of_discarded_steps, warn_of_short_job, warn_of_traffic
+from decentral.wrapper.advice import (
+    warn_of_discarded_steps,
+    warn_of_short_job,
+    warn_of_short_second_moment,
+    warn_of_traffic,
+)
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.ddp import turn_off
@@ -181,6 +186,7 @@ def wrap(
     warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
     if over is None:
         warn_of_discarded_steps(chosen, checked.replica_groups)
+        warn_of_short_second_moment(chosen, model, optimizers, checked.replica_groups)
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
     return wrapped

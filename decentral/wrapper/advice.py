@@ -4,14 +4,16 @@ Each warning is logged once, by the first process of the first worker.
 """
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch import nn
 
 from decentral.algorithms import PRESETS, Algorithm
+from decentral.algorithms.adam_advice import short_second_moment
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.config.choices import Choices
 from decentral.messages import warn_once
@@ -19,6 +21,7 @@ from decentral.network.comm import all_reduce_bytes
 from decentral.sites import Bucket
 from decentral.topology import Topology
 from decentral.wrapper.core.replica_groups import ReplicaGroups
+from decentral.wrapper.core.user_optimizers import innermost
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.site.site import SiteStrategy
 
@@ -80,6 +83,21 @@ def warn_of_discarded_steps(algorithm: Algorithm, replica_groups: ReplicaGroups)
     """Warn if a delayed outer step overwrites the local steps taken meanwhile."""
     if warning := discarded_steps(algorithm):
         _warn(replica_groups, warning.capitalize())
+
+
+def warn_of_short_second_moment(
+    algorithm: Algorithm, model: nn.Module, optimizers: Sequence[Any], replica_groups: ReplicaGroups
+) -> None:
+    """Warn if one of the user's `optimizers` is Adam, with a beta2 that is too low for `model`."""
+    beta2 = {
+        parameter: float(group["betas"][1])
+        for optimizer in map(innermost, optimizers)
+        if isinstance(optimizer, torch.optim.Adam | torch.optim.AdamW)
+        for group in optimizer.param_groups
+        for parameter in group["params"]
+    }
+    if warning := short_second_moment(algorithm, len(replica_groups.workers), model, beta2.get):
+        _warn(replica_groups, warning[0].upper() + warning[1:])
 
 
 def warn_of_traffic(

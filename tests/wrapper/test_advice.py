@@ -56,6 +56,25 @@ def test_the_first_rank_warns_once_of_gossip_that_sends_no_less_than_ddp():
     assert others == [[[]] * 4] * 2
 
 
+def warnings_of_adam(rank, beta2s):
+    found = []
+    for beta2 in beta2s:
+        model = nn.Sequential(nn.Embedding(4096, 2), nn.Linear(2, 2))
+        groups = [{"params": model[0].parameters(), "betas": (0.9, beta2)}]
+        groups.append({"params": model[1].parameters()})
+        with listening() as said:
+            optimizer = torch.optim.AdamW(groups, betas=(0.9, 0.95))
+            decentral.wrap(model, optimizer, "local_sgd", period=8)
+        found.append(said)
+    return found
+
+
+def test_the_first_rank_warns_of_a_short_second_moment_in_the_group_of_the_embedding():
+    ((text,), silent), other = run_on_ranks(2, warnings_of_adam, [0.9, 0.999])
+    assert text.startswith("With beta2=0.9 in Adam, local_sgd learns rare tokens worse")
+    assert [silent, *other] == [[]] * 3
+
+
 def test_two_workers_that_gossip_send_as_much_as_ddp_and_one_sends_nothing():
     ((text,),), _ = run_on_ranks(2, warnings_of_gossip, [("ring", {})])
     assert "sends 100% of its model's size in a step, and 100% with DDP" in text

@@ -1,0 +1,42 @@
+"""Warns of settings of Adam that suit DDP, but cost loss if each worker takes its own steps.
+
+A worker sees a rare token once in many steps. If its second moment is short, it has forgotten that
+token by then, so it damps the one large gradient and magnifies the many small ones of the other
+sign. benchmarks/methods/vocabulary.py measures the cost. `run` and `wrap` both give this warning.
+"""
+
+from collections.abc import Callable
+
+from torch import Tensor, nn
+
+from decentral.algorithms.algorithm import Algorithm
+
+MIN_BETA2 = 0.99
+MIN_VOCABULARY = 4096  # the size that was measured; models of characters are not affected
+
+
+def short_second_moment(
+    algorithm: Algorithm, workers: int, model: nn.Module, beta2_of: Callable[[Tensor], float | None]
+) -> str | None:
+    """Return a warning if workers train a large embedding locally with a low beta2, or None.
+
+    Args:
+        algorithm: The method. One with an outer optimizer gets no warning, as none was measured.
+        workers: The number of workers.
+        model: The model.
+        beta2_of: Returns beta2 for a parameter that Adam or AdamW trains, and otherwise None.
+    """
+    if workers < 2 or not algorithm.rule.plain_average or algorithm.outer is not None:
+        return None
+    for layer in model.modules():
+        is_large = isinstance(layer, nn.Embedding) and layer.num_embeddings >= MIN_VOCABULARY
+        if not (is_large and layer.weight.requires_grad):
+            continue
+        beta2 = beta2_of(layer.weight)
+        if beta2 is not None and beta2 < MIN_BETA2:
+            return (
+                f"with beta2={beta2:.4g} in Adam, {algorithm.name} learns rare tokens worse than"
+                " DDP does, because each worker seldom sees them; use beta2=0.999 and a higher"
+                " learning rate for the embedding, as in docs/slow_links.md"
+            )
+    return None
