@@ -7,7 +7,7 @@ copy.
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import cache, cached_property
+from functools import cache, cached_property, lru_cache
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
@@ -48,6 +48,7 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.compiled import is_compiled, original, unwrap_
+from decentral.tasks.data_order import DataOrder, QueueSampler, SampleQueue
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.images import Augmented
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
@@ -115,6 +116,8 @@ class Experiment:
         fingerprints: Returns summaries of the task's `model` and `data`. The first call computes
             them, and must precede training.
         trial: The result of trying the task, or None before that.
+        keeps_shards: Whether the run was begun by a release in which workers always kept their
+            shards. Such a run has no `DataOrder`.
     """
 
     config: Config
@@ -133,6 +136,7 @@ class Experiment:
     has_common_data: bool
     fingerprints: Callable[[], dict[str, Fingerprint]]
     trial: Trial | None = None
+    keeps_shards: bool = False
 
     @property
     def evaluation(self) -> "EvaluationPlan":
@@ -230,11 +234,10 @@ class Experiment:
 
         None if the workers' data is identically distributed, or if the classes are unknown.
         """
-        task, partition = self.task, self.config.task.partition
+        task = self.task
         if task.test_shards is not None:
             return task.test_shards
-        are_similar = task.shards is None and (partition is None or partition.kind == "iid")
-        if task.test is None or are_similar:
+        if task.test is None or self._has_default_split:
             return None
         labels, counts = known_labels(task.test), self.label_counts
         if labels is None or counts is None:
@@ -242,6 +245,19 @@ class Experiment:
         return select_worker_test_samples(
             labels, counts[1], counts[0], self.config.seed, self.worker_test_size
         )
+
+    @property
+    def _has_default_split(self) -> bool:
+        """Whether the task and the config leave it to chance which worker has which sample."""
+        partition = self.config.task.partition
+        return self.task.shards is None and (partition is None or partition.kind == "iid")
+
+    @property
+    def shares_samples(self) -> bool:
+        """Whether the workers read from one queue once they have changed; see data_order.py."""
+        has_epochs = self.config.task.sampling == "shuffle" and len(self.shards[0]) > 0
+        is_fixed = self.keeps_shards or self.algorithm.rule.asynchronous
+        return self._has_default_split and has_epochs and not is_fixed
 
     @property
     def knows_optimum(self) -> bool:
@@ -353,10 +369,13 @@ class Experiment:
     def shards_of(self, members: Sequence[int] | None) -> dict[int, Tensor]:
         """Map each present worker in `members` (None means all) to its sample indices.
 
-        The shards of absent workers are added to those of the members, round-robin.
+        The shards of absent workers are added to those of the members, round-robin. With
+        `shares_samples`, all members read equal parts of the data instead, so none is added.
         """
         if members is None or len(members) == len(self.shards):
             return dict(enumerate(self.shards))
+        if self.shares_samples:
+            return {worker: self.shards[worker] for worker in members}
         assigned = {worker: [self.shards[worker]] for worker in members}
         absent = sorted(set(range(len(self.shards))) - set(members))
         for place, worker in enumerate(absent):
@@ -379,16 +398,21 @@ class Experiment:
         workers: list[int],
         members: Sequence[int] | None = None,
         local_rank: tuple[int, int] = (0, 1),
+        order: DataOrder | None = None,
     ) -> Sampler:
         """Return a sampler for the batches of `workers`.
 
         Args:
             workers: The workers to draw batches for.
-            members: The workers that are currently present. Defaults to all. The data of absent
-                workers is distributed among them, unless it is a stream.
+            members: The workers that are currently present. Defaults to all.
             local_rank: (rank, count) of this process among the processes that share a worker.
+            order: The changes of the workers so far. Without it, each worker reads `shards_of`.
         """
         task = self.config.task
+        if order is not None and order.has_changed and self.shares_samples:
+            queue = self._queue_of(order.split, order.first_change)
+            seed = self.config.seed
+            return QueueSampler(queue, order, task.batch_size, seed, workers, local_rank)
         if isinstance(self.task.train, Stream):
             return StreamSampler(task.batch_size, self.config.seed, workers, local_rank)
         if task.sampling == "full":
@@ -402,6 +426,21 @@ class Experiment:
             local_rank=local_rank,
         )
 
+    @cached_property
+    def _queue_of(self) -> Callable[[int, int], SampleQueue]:
+        """A function that returns the queue after `split` workers have each read `batches`."""
+        task, config, shards = self.task, self.config, self.shards
+
+        @lru_cache(maxsize=1)
+        def queue_of(split: int, batches: int) -> SampleQueue:
+            # A task may generate less data if the run is resumed with fewer workers.
+            split, first = min(split, sum(map(len, shards))), shards
+            if split != len(shards):
+                first = split_data(task, config.task, split, config.seed)[0]
+            return SampleQueue(first, batches * config.task.batch_size, config.seed)
+
+        return queue_of
+
 
 def split_task(config: Config) -> tuple[Task, list[Tensor], Tensor | None]:
     """Build the task, and return it with the workers' shards and the validation samples."""
@@ -410,7 +449,13 @@ def split_task(config: Config) -> tuple[Task, list[Tensor], Tensor | None]:
     return task, *split_data(task, config.task, config.workers, config.seed)
 
 
-def build(config: Config, topology: Topology | None = None, *, check: bool = True) -> Experiment:
+def build(
+    config: Config,
+    topology: Topology | None = None,
+    *,
+    check: bool = True,
+    starting: Callable[[Config], int] | None = None,
+) -> Experiment:
     """Build the components of the run that `config` describes.
 
     Args:
@@ -418,6 +463,8 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         topology: The run's topology, if it has already been built.
         check: Whether to verify that the components are compatible. Ray workers skip this, because
             the driver has done it.
+        starting: Returns the number of workers that will start, which determines the length of an
+            epoch. By default, all start.
 
     Raises:
         UserError: If a component is invalid, or components are incompatible. It names the key.
@@ -437,7 +484,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     split = None  # it may take long, so all checks that can come first do
     if lacks_epoch(config):
         split = split_task(config)
-        config = with_samples(config, sum(map(len, split[1])))
+        config = with_samples(config, sum(map(len, split[1])), starting and starting(config))
     make_scheduler = None
     if config.lr_schedule is not None:
         schedule = config.lr_schedule

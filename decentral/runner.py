@@ -264,8 +264,10 @@ def _announce(experiment: Experiment) -> None:
         )
     if config.steps_per_epoch is not None:
         say(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")
-        needed = steps_for_samples(config, sum(map(len, experiment.shards)))
-        if needed not in (None, config.steps_per_epoch):
+        samples = sum(map(len, experiment.shards))
+        needed = steps_for_samples(config, samples)
+        with_fewest = steps_for_samples(config, samples, config.min_workers)
+        if needed and with_fewest and not needed <= config.steps_per_epoch <= with_fewest:
             warn(
                 f"steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
                 f" takes {needed} steps"
@@ -312,7 +314,7 @@ def _execute(
     times, resumes = TimeSplit(REAL_TIME.now), resumed is not None
     check_callbacks(callbacks)
     with exclusive_generators():
-        experiment = build(config)
+        experiment = build(config, starting=_starting_workers)
     if resumed is not None:
         experiment = resumed.adopt(experiment)
         if (result := _stored_result(experiment, resumed)) is not None:
@@ -415,6 +417,16 @@ def _result(
     )
 
 
+def _starting_workers(config: Config) -> int:
+    """Return the number of workers with which the run will start."""
+    if config.engine == "sim" or config.min_workers is None:
+        return config.workers
+    with without_garbage_collection():
+        from decentral.cluster.ray_cluster import count_starting_workers  # importing ray is slow
+
+    return count_starting_workers(config)
+
+
 def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
@@ -440,6 +452,8 @@ def _summary(
         final=coordinator.unwritten or next(reversed(output.writer.records), None),
         failures=coordinator.failures,
     )
+    if coordinator.passes is not None:
+        summary[run_directory.PASSES] = coordinator.passes
     if experiment.task.description is not None:
         summary["data"] = experiment.task.description
     if (test := experiment.task.test) is not None and experiment.worker_test_size < length(test):

@@ -4,6 +4,7 @@ The loop reports what happens to the run's `Lifecycle`, which decides when to sa
 at a step is saved before that step's evaluation, which may fail.
 """
 
+import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -11,7 +12,7 @@ from torch import nn
 
 from decentral.callbacks import Callback, Callbacks
 from decentral.errors import RunError, WorkerError
-from decentral.messages import say
+from decentral.messages import say, warn
 from decentral.optim.lr_schedules import early_end
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
@@ -52,6 +53,7 @@ class TrainingLoop:
         self._lifecycle = Lifecycle(self._config, coordinator.step, output.is_resumable)
         self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
         self._model: nn.Module | None = None
+        self._was_at_risk = False
         self._uploads = UploadDelay(self._times, coordinator.step)
         self.exit: SystemExit | None = None
 
@@ -69,7 +71,26 @@ class TrainingLoop:
             raise
         if self._lifecycle.state is State.STOPPED:
             say(f"stopped at step {self._coordinator.step}; {self._describe_checkpoint()}")
+        self._warn_if_short()
         return self._lifecycle.state.name.lower(), self._final_model()
+
+    def _warn_if_short(self) -> None:
+        """Warn if the run has made too few passes for its `epochs`, and say how to complete it."""
+        coordinator, config = self._coordinator, self._config
+        if not (missing := coordinator.missing_steps):
+            return
+        steps = config.steps + missing
+        remedy = f"repeat it with steps={steps}"
+        if self._has_checkpoint and (directory := self._output.writer.directory) is not None:
+            words = ["decentral", "run", "--resume", str(directory.path), f"steps={steps}"]
+            if config.engine == "ray" and config.ray.address is not None:
+                words.append(f"ray.address={config.ray.address}")
+            remedy = f"complete it with: {shlex.join(words)}"
+        warn(
+            f"after {config.steps} steps, the run has made {coordinator.passes:.2f} passes over the"
+            f" data instead of epochs={config.epochs:g}, because it had fewer workers than planned;"
+            f" {remedy}"
+        )
 
     def _train(self) -> None:
         """Take steps until the run leaves the state TRAINING."""
@@ -112,6 +133,7 @@ class TrainingLoop:
                 lifecycle.end(State.STOPPED)
             self._check_failures()
             if lifecycle.state is State.TRAINING:
+                self._save_if_at_risk()
                 self._save_if_due()
             is_writing = self._checkpoints is not None and self._checkpoints.is_writing
             self._uploads.observe(coordinator.step, is_writing)
@@ -208,7 +230,10 @@ class TrainingLoop:
             return
         self._save_if_due()
         # An evaluation that has not yet succeeded may kill the processes that write the files.
-        self._complete_checkpoint(wait=self._is_last_step or not self._has_evaluated)
+        has_path = self._config.checkpoint.path is not None
+        self._complete_checkpoint(wait=self._is_last_step or not (self._has_evaluated or has_path))
+        if not self._has_evaluated:
+            self._complete_checkpoint_soon()
         self._has_evaluated |= self._coordinator.evaluates
         if self._is_last_step:
             self._final_model()
@@ -230,12 +255,32 @@ class TrainingLoop:
                     self._final_model()
             raise make_error()
 
-    def _save_if_due(self) -> None:
+    def _save_if_at_risk(self) -> None:
+        """Save a checkpoint when a failure begins to threaten the last worker."""
+        was_at_risk, self._was_at_risk = self._was_at_risk, self._engine.is_at_risk
+        if self._was_at_risk and not was_at_risk:
+            self._lifecycle.is_resumable = True  # or this would be a finished run's last checkpoint
+            self._save_if_due(is_urgent=True)
+            self._complete_checkpoint_soon()
+
+    def _save_if_due(self, is_urgent: bool = False) -> None:
+        """Begin a checkpoint if one is due. Only a run that ends waits for `checkpoint.path`."""
+        lifecycle, checkpoints = self._lifecycle, self._checkpoints
         step, workers = self._coordinator.step, len(self._engine.members)
-        if self._lifecycle.needs_checkpoint(step):
-            with self._times.counting("checkpoints"):
+        lifecycle.is_resumable |= self._coordinator.missing_steps > 0
+        is_urgent |= checkpoints is not None and checkpoints.is_overdue
+        if not lifecycle.needs_checkpoint(step, is_urgent):
+            return
+        ends = lifecycle.state is not State.TRAINING or self._is_last_step
+        with self._times.counting("checkpoints"):
+            if ends or checkpoints is None or checkpoints.is_ready(step, self._engine):
                 self._output.save_checkpoint(self._coordinator, self._engine)
-            self._lifecycle.note_checkpoint(step, workers)
+                lifecycle.note_checkpoint(step, workers)
+
+    def _complete_checkpoint_soon(self) -> None:
+        if self._checkpoints is not None:
+            with self._times.counting("checkpoints"):
+                self._checkpoints.finish_soon(self._engine)
 
     def _complete_checkpoint(self, wait: bool = True) -> None:
         if self._checkpoints is not None:

@@ -62,6 +62,11 @@ def _nodes() -> list[Resources]:
     return [node["Resources"] for node in ray.nodes() if node["Alive"]]
 
 
+def live_addresses() -> set[str]:
+    """Return the address of each live node of the cluster."""
+    return {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
+
+
 def check_resources(
     config: RayConfig, workers: int, nodes: Sequence[Resources] | None = None
 ) -> None:

@@ -24,20 +24,19 @@ from typing import Any
 
 import numpy as np
 import ray
-from ray.exceptions import RayActorError, RayError
 from torch import Tensor
 
 from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster import placement
 from decentral.cluster.actor import ProcessActor
-from decentral.cluster.capacity import workers_to_start
+from decentral.cluster.capacity import live_addresses, workers_to_start
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
 from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
-from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
+from decentral.cluster.worker_group import NO_WORKERS_LEFT, WorkerGroup, WorkerHandle, needs_of
 from decentral.cluster.worker_start import (
     Start,
     join,
@@ -48,19 +47,22 @@ from decentral.cluster.worker_start import (
 )
 from decentral.errors import UserError, WorkerError
 from decentral.experiment import Experiment, Trial
-from decentral.messages import say, warn
+from decentral.messages import say
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import Engine
 from decentral.runs.preflight import tried
 from decentral.runs.shared_tensors import Digests, in_common
 from decentral.states import pickled_as_arrays
-from decentral.training.segment import Batches, Report, Segment, joined, of_worker
+from decentral.tasks.data_order import DataOrder
+from decentral.training.segment import Report, Segment, joined, of_worker
 
 OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first worker has answered
 # An evaluation, or a pause in a transfer, may take this multiple of ray.timeout_s.
 LONG_CALL_FACTOR = 12
 TRANSFER_POLL_S = 0.02
+
+Orders = dict[int, DataOrder]
 
 
 class RayEngine(Engine):
@@ -105,7 +107,7 @@ class RayEngine(Engine):
         experiment = self.experiment
         assert experiment.trial is not None
         self._step_s = experiment.trial.batch_s * config.gradient.accumulate
-        self._poison_samples = PoisonSamples(experiment, self._replay_steps)
+        self._poison_samples = PoisonSamples(experiment)
         self._evaluation = SharedEvaluation(experiment, self._call_evaluation, lambda: self.members)
 
     @property
@@ -150,6 +152,11 @@ class RayEngine(Engine):
         """The failure because of which the run must end, if healthy workers can still save."""
         return None if self._error is not None else self._worker_group.stop_reason
 
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether a sample may have killed the other workers, and only one worker is left."""
+        return self._poison_samples.suspicion is not None and len(self.members) == 1
+
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
         self._worker_group.defers_stops = not self.experiment.algorithm.rule.asynchronous
@@ -190,20 +197,25 @@ class RayEngine(Engine):
         began = time.perf_counter()
         self._evaluation.forget_mean()
         steps = sum((segment.stop - segment.start) * segment.load for segment in segments)
-        members = self.members
-        answers = self._call_members("run", segments, limit_s=self._limit_s(steps))
+        group, poison = self._worker_group, self._poison_samples
+        members, machines, known = self.members, self.machines, len(self.failures)
+        try:
+            answers = self._call_members("run", segments, limit_s=self._limit_s(steps))
+        except WorkerError as error:
+            if NO_WORKERS_LEFT not in str(error):
+                raise
+            group.missed += group.unrecovered
+            self._note_deaths(segments, self._orders(segments, members, known), machines)
+            raise WorkerError("; ".join(filter(None, [str(error), poison.suspicion]))) from None
         stop = segments[-1].stop
-        lost = self._worker_group.missed
-        self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
-        while lost:
-            worker, step, has_died = lost.pop(0)
-            if has_died:  # otherwise Ray might start the check on a machine that has vanished
-                try:
-                    self._poison_samples.check(worker, step, segments, members)
-                except WorkerError as error:
-                    if not self._worker_group.defers_stops:
-                        raise
-                    self._worker_group.stop_reason = str(error)
+        self._missed_at = [step for _, step, _ in group.missed if step is not None and step < stop]
+        orders = self._orders(segments, members, known)
+        if group.missed:
+            self._note_deaths(segments, orders, machines)
+            if poison.is_certain and not group.defers_stops:
+                raise WorkerError(str(poison.suspicion))
+            if poison.is_certain or group.stop_reason is not None:
+                group.stop_reason = "; ".join(filter(None, [group.stop_reason, poison.suspicion]))
         survivors = {worker: answers[worker] for worker in self.members if worker in answers}
         if survivors and all(error is None for each in survivors.values() for _, error in each):
             answers = survivors  # without those that were dropped after an error in their step
@@ -223,41 +235,37 @@ class RayEngine(Engine):
             reports = {
                 w: of_worker([r[number] for r, _ in results]) for w, results in answers.items()
             }
-            self._reports.append(self._merge_reports(reports, began))
+            report = self._merge_reports(reports, began)
+            if segments[0].order is not None:
+                report = replace(report, order=orders[max(s for s in orders if s <= report.stop)])
+            self._reports.append(report)
 
-    def _replay_steps(
-        self, worker: int, steps: Sequence[int], members: Sequence[int], batches: Batches
-    ) -> int | None:
-        """Recompute a dead worker's gradients in a spare process, to find a sample that kills it.
+    def _orders(self, segments: Sequence[Segment], members: Sequence[int], known: int) -> Orders:
+        """Return the data orders that `members` followed in `segments`, by their first steps.
 
-        Args:
-            worker: The worker that died.
-            steps: The steps to recompute, in order.
-            members: The workers that shared the data at those steps.
-            batches: Maps each step to its micro-batches.
-
-        Returns:
-            The step at which the spare process died, or None if it did not die in any step.
+        `known` is the number of failures before these steps.
         """
-        say(f"repeating the last steps of worker {worker}, to look for a poison sample")
-        timeout_s = self.experiment.config.ray.timeout_s
-        actor = self._worker_group.start_spare(worker)
-        try:
-            ray.get(
-                actor.call.remote(join, self._parts, self._start_with, worker, False),
-                timeout=timeout_s,
-            )
-            for step in steps:
-                repeated = actor.call.remote(call_worker, "dry_run", step, members, batches)
-                try:
-                    ray.get(repeated, timeout=timeout_s)
-                except RayActorError:
-                    return step
-        except RayError as error:
-            warn("cannot repeat a step in which worker %d failed: %s", worker, error)
-        finally:
-            ray.kill(actor)
-        return None
+        first, config = segments[0], self.experiment.config
+        order = first.order or DataOrder(tuple(members), config.workers)
+        orders = {first.start: order}
+        for failure in self.failures[known:]:
+            step = max(first.start, failure["step"])
+            left = [worker for worker in order.members if worker not in failure["lost"]]
+            batch = first.batches_of(step, config.gradient.accumulate).start
+            order = orders[step] = order.changed(batch, left)
+        return orders
+
+    def _note_deaths(
+        self, segments: Sequence[Segment], orders: Orders, machines: Mapping[int, str]
+    ) -> None:
+        """Check the samples of the workers that have died in `segments` on their `machines`.
+
+        The loss of a whole machine says nothing about the data.
+        """
+        lost, self._worker_group.missed = self._worker_group.missed, []
+        for worker, step, has_died in lost:
+            if has_died and worker in machines and machines[worker] in live_addresses():
+                self._poison_samples.note_death(worker, step, segments, orders)
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         """Continue the run with the workers in `members`: start missing ones, then reconnect.

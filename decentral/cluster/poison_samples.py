@@ -1,81 +1,109 @@
 """Finds training samples that kill every process that reads them, such as a corrupt image file.
 
-Without this check, each worker that takes over the data of a failed worker would die too.
+Such a sample kills one worker in each epoch. Workers that die for other reasons may have read the
+same samples too, so a sample is blamed only if chance cannot explain the repeated deaths.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Mapping, Sequence
 
-from decentral.errors import WorkerError
+import torch
+from torch import Tensor
+
 from decentral.experiment import Experiment
+from decentral.messages import warn
 from decentral.tasks import Stream
-from decentral.training.segment import Batches, Segment
+from decentral.tasks.data_order import DataOrder
+from decentral.training.segment import Segment
 
-MAX_LISTED = 20  # samples that the error message names
-LOOKBACK_STEPS = 20  # earlier steps that are searched for a harmless step
-
-Repeat = Callable[[int, Sequence[int], Sequence[int], Batches], int | None]
+MAX_LISTED = 20  # samples that a message names
+# Limits on the probability that deaths from other causes share a sample as often.
+MAX_CHANCE_TO_WARN, MAX_CHANCE_TO_STOP = 0.05, 1e-4
 
 
 class PoisonSamples:
-    """Tracks the samples that failed workers read last, to detect samples that cause the failures.
+    """Counts how many dead workers have read each sample in their last steps.
 
-    Args:
-        experiment: The running experiment.
-        repeat: `repeat(worker, steps, members, batches)` replays a worker's steps in another
-            process, and returns the step that kills the process, or None.
+    Attributes:
+        suspicion: Names the samples that the last dead worker shares with the most earlier ones.
+            None if it shares no sample.
+        is_certain: Whether chance cannot explain `suspicion`.
     """
 
-    def __init__(self, experiment: Experiment, repeat: Repeat):
+    def __init__(self, experiment: Experiment):
         self._experiment = experiment
-        self._repeat = repeat
-        self._read: set[int] = set()
+        self._read: list[Tensor] = []  # by each dead worker
+        # Entry k bounds the probability that a given sound sample is in k of these sets.
+        self._chance = [1.0]
+        self.suspicion: str | None = None
+        self.is_certain = False
 
-    def check(
-        self, worker: int, missed: int | None, segments: Sequence[Segment], members: Sequence[int]
+    def note_death(
+        self,
+        worker: int,
+        missed: int | None,
+        segments: Sequence[Segment],
+        orders: Mapping[int, DataOrder],
     ) -> None:
-        """Raise WorkerError if a training sample killed `worker`.
-
-        A sample is suspect if both this worker and an earlier failed worker read it shortly before
-        they died. A spare process replays the suspect steps, and the error is raised if it dies
-        too.
+        """Compare the last samples of a dead worker with those of earlier ones.
 
         Args:
             worker: The worker that died.
             missed: The step at which its peers noticed the failure, or None if they did not.
             segments: The step ranges that were running when the worker died.
-            members: The workers that were training.
+            orders: The data order of these steps, by the first step to which it applies.
         """
-        algorithm = self._experiment.algorithm
-        last = segments[-1].stop - 1 if missed is None else missed
-        segment = next((part for part in segments if last < part.stop), segments[-1])
-        batches = segment.batches or Batches(self._experiment.config.gradient.accumulate)
-        # Neighbours may have received the message of the step in which the worker died, and miss
-        # only the next one. Without neighbours, the failure shows at the average that ends a
-        # segment.
-        first = last - algorithm.gossip_period if algorithm.needs_topology else segment.start
-        members = sorted({*members, worker})
-        sampler = self._experiment.sampler([worker], members)
+        experiment = self._experiment
+        is_full = experiment.config.task.sampling == "full"
+        if self.is_certain or is_full or isinstance(experiment.task.train, Stream):
+            return  # full batches repeat all samples, and a stream repeats no index
+        steps = self._last_steps(missed, segments)
+        batches, members = [], None
+        for (start, order), stop in zip(orders.items(), [*[*orders][1:], steps.stop], strict=True):
+            own = range(max(start, steps.start), min(stop, steps.stop))
+            if own and worker in order.members:
+                members = order.members
+                sampler = experiment.sampler([worker], members, order=order)
+                accumulate = experiment.config.gradient.accumulate
+                numbers = (i for step in own for i in segments[0].batches_of(step, accumulate))
+                batches += [sampler.indices(number)[0] for number in numbers]
+        if members is not None:
+            total = sum(map(len, experiment.shards))
+            pool = (
+                total if experiment.shares_samples else len(experiment.shards_of(members)[worker])
+            )
+            self._compare(torch.cat(batches).unique(), pool, total)
 
-        def samples_of(step: int) -> set[int]:
-            return {int(i) for batch in batches.of(step) for i in sampler.indices(batch)[0]}
+    def _last_steps(self, missed: int | None, segments: Sequence[Segment]) -> range:
+        """Return the steps in which a worker may have died, if its peers `missed` it then."""
+        algorithm, start, stop = self._experiment.algorithm, segments[0].start, segments[-1].stop
+        if missed is None:
+            return range(start, stop)
+        last, delay = min(missed, stop - 1), bool(algorithm.overlap)
+        if algorithm.needs_topology or algorithm.rule.averages_gradients:
+            # Peers may have received the message of the step in which the worker died, and miss
+            # only the next one.
+            return range(last - algorithm.gossip_period - delay, last + 1)
+        # Otherwise the failure shows at the next global average.
+        averages = [each.stop for each in segments if each.global_average]
+        return range(max([start, *(step for step in averages if step + delay <= last)]), last + 1)
 
-        first = max(0, min(first, last))
-        read = {step: samples_of(step) for step in range(first, last + 1)}
-        overlap = {step: sorted(samples & self._read) for step, samples in read.items()}
-        if suspects := [step for step, samples in overlap.items() if samples]:
-            # If the process also dies in a harmless step, the machine is at fault, not a sample.
-            earlier = range(max(0, first - LOOKBACK_STEPS), first)
-            harmless = [step for step in earlier if not samples_of(step) & self._read][-1:]
-            step = self._repeat(worker, [*harmless, *suspects], members, batches)
-            if step is not None and step in suspects:
-                samples = overlap[step]
-                train = self._experiment.task.train
-                names = map(train.name if isinstance(train, Stream) else str, samples[:MAX_LISTED])
-                more = f" and {len(samples) - MAX_LISTED} more" if len(samples) > MAX_LISTED else ""
-                raise WorkerError(
-                    f"worker {worker} died at step {step}, and another process that repeated"
-                    " this step died too. A worker that failed before read the same training"
-                    f" samples: {', '.join(names)}{more}. Correct or remove them"
-                )
-            self._read.clear()
-        self._read.update(*read.values())
+    def _compare(self, samples: Tensor, pool: int, total: int) -> None:
+        """Add the `samples` of a worker that reads from a `pool` of the `total` samples."""
+        self._read.append(samples)
+        share, chance = len(samples) / pool, self._chance
+        self._chance = [a + share * b for a, b in zip([*chance, 0], [0, *chance], strict=True)]
+        counts = torch.stack([torch.isin(samples, read) for read in self._read]).sum(0)
+        if (deaths := int(counts.max())) == 1:
+            self.suspicion = None
+            return
+        suspects = samples[counts == deaths].tolist()
+        more = f" and {len(suspects) - MAX_LISTED} more" if len(suspects) > MAX_LISTED else ""
+        names = ", ".join(map(str, suspects[:MAX_LISTED])) + more
+        self.suspicion = f"{deaths} workers died in steps with the same training samples: {names}"
+        self.is_certain = total * self._chance[deaths] < MAX_CHANCE_TO_STOP
+        if self.is_certain:
+            self.suspicion += ". Correct or remove them"
+            return
+        self.suspicion += ". Check whether reading them kills a process"
+        if total * self._chance[deaths] < MAX_CHANCE_TO_WARN:
+            warn(self.suspicion)

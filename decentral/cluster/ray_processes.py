@@ -23,6 +23,7 @@ from ray.util.placement_group import (
 from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from decentral.cluster.actor import Place, ProcessActor
+from decentral.cluster.capacity import live_addresses
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
 from decentral.cluster.shipping import DriverContext
 from decentral.network.tcp.keepalive import Watcher
@@ -120,7 +121,7 @@ class RayProcesses:
 
     def move(self, worker: int, avoided: Collection[str]) -> bool:
         """Move the reservation of `worker` to a node outside `avoided`. Return True on success."""
-        nodes = {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]} - {*avoided}
+        nodes = live_addresses() - {*avoided}
         for node in random.Random().sample(sorted(nodes), min(len(nodes), MAX_NODES_TRIED)):
             bundles = [each | {f"node:{node}": 0.001} for each in self._bundles(worker)]
             place = placement_group(bundles, strategy="PACK")
@@ -172,13 +173,6 @@ class RayProcesses:
             )
             for process in range(processes)
         ]
-
-    def start_spare(self, worker: int, incarnation: str) -> Any:
-        """Start an extra process for `worker` that reserves no resources; return its Ray actor.
-
-        `incarnation` is a unique name for the process, which does the work of the whole worker.
-        """
-        return self._actor(worker, incarnation, (0, 1), {}, "DEFAULT")
 
     def _resources(self, worker: int) -> dict[str, float]:
         """Return the resources that each process of `worker` requires."""

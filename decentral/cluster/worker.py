@@ -34,12 +34,13 @@ from decentral.runs.shared_tensors import Digests, digests
 from decentral.runs.state_files import CHANGED
 from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler
+from decentral.tasks.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.changed_tensors import ChangedTensors
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
-from decentral.training.segment import Batches, Report, Segment, combine_reports
+from decentral.training.segment import Report, Segment, combine_reports
 from decentral.training.synchronous import SynchronousReplica
 
 # Flags of a `Segment` that request work at its end.
@@ -100,6 +101,8 @@ class ClusterWorker:
         self._has_begun = False
         self._segments: Sequence[Segment] = ()  # the segments that the driver requested last
         self._reports: list[Report] = []  # of the finished ones among them
+        self._members: Sequence[int] = ()  # of the last rendezvous
+        self._order: DataOrder | None = None  # of the sampler
         self._files = WorkerFiles(number, self._local_rank)
         self._changed = ChangedTensors(self._model.module, experiment.task.loss)
         self._gauges = None
@@ -124,16 +127,6 @@ class ClusterWorker:
         """Measure the median duration of a local step, in seconds."""
         return self._parts.step_seconds()
 
-    def dry_run(
-        self, step: int = 0, members: Sequence[int] | None = None, batches: Batches | None = None
-    ) -> None:
-        """Compute the gradient of `step` and discard it. This needs no other worker.
-
-        `members` (the workers that share the data) and `batches` (the micro-batches of each step)
-        determine the samples. They default to their values at the start of the run.
-        """
-        self._parts.dry_run(step, members, batches)
-
     def try_evaluation(self) -> None:
         """Evaluate one batch and discard the result, to find out whether it fits on the device."""
         with self._parts.restoring_state():
@@ -141,7 +134,7 @@ class ClusterWorker:
 
     def prepare(self) -> None:
         """Build the replica and run a warm-up step, before peers have to wait for this worker."""
-        self.dry_run()
+        self._parts.dry_run()
         comm = PeerComm(None, Transport(group_of_one(), self._model.device, backend="gloo"))
         if not self._experiment.algorithm.rule.asynchronous:
             self._build(self._parts.sampler(), comm, None)
@@ -202,6 +195,7 @@ class ClusterWorker:
         self._segments = segments
         self._evaluation.hold(None)
         self.steps = segments[0].start
+        self._follow(segments[0].order)
         self._began = time.perf_counter()
         self._has_begun = True
         error = None
@@ -214,6 +208,17 @@ class ClusterWorker:
             error = raised
         reports, self._reports = self._reports, []
         return reports, error
+
+    def _follow(self, order: DataOrder | None) -> None:
+        """Continue `order` with the current members, starting at the current step."""
+        if order is None:
+            return
+        accumulate = self._experiment.config.gradient.accumulate
+        batch = self._segments[0].batches_of(self.steps, accumulate).start
+        order = order.changed(batch, self._members)
+        if order != self._order:  # a new sampler restarts the readers
+            self._gradient.sampler = self._parts.sampler(self._members, order)
+        self._order = order
 
     def average(self) -> dict[str, Any] | None:
         """Compute the averaged model, and hold it for the next three methods until `run`.
@@ -390,11 +395,14 @@ class ClusterWorker:
             # NCCL opens its connections at the first collective; point to point needs them.
             # All name step 0, because a new worker does not know the step yet.
             comm.mean(torch.zeros(1, device=self._model.device), 0, counted=False)
-        sampler = self._parts.sampler(assignment.members)
-        if self._replica is None:
-            self._build(sampler, comm, self._rendezvous.store_of(assignment))
-        self._gradient.sampler = sampler
+        self._members = assignment.members
+        if self._order is None:
+            sampler = self._parts.sampler(assignment.members)
+            if self._replica is None:
+                self._build(sampler, comm, self._rendezvous.store_of(assignment))
+            self._gradient.sampler = sampler
         self._change_workers(assignment)
+        self._follow(self._order)
 
     def connect(self, assignment: Assignment) -> PeerComm | None:
         """Connect to the workers in `assignment`. Return the communicator, or None on failure.

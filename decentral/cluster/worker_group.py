@@ -225,6 +225,12 @@ class WorkerGroup:
         )
         return {"workers_lost": lost, "workers_waiting": waiting}
 
+    @property
+    def unrecovered(self) -> list[LostWorker]:
+        """The workers that have failed since the last rendezvous, and are not in `missed` yet."""
+        failed = self._failed or FailedWorkers(0.0)
+        return [LostWorker(worker, None, worker in failed.dead) for worker in failed.workers]
+
     def reserve(self, before_waiting: Callable[[], None] = lambda: None) -> None:
         """Reserve resources for all initial workers at once, waiting until they are free."""
         workers = range(self._expected)
@@ -247,14 +253,6 @@ class WorkerGroup:
         handle.is_replacement = self._restart_at.pop(worker, None) is not None
         self.workers[worker] = handle
         self._begin(handle)
-
-    def start_spare(self, worker: int) -> Any:
-        """Start an extra process for `worker` that reserves no resources and has no GPU.
-
-        Returns:
-            The Ray actor, which the caller must kill.
-        """
-        return self._processes.start_spare(worker, f"spare-{next(self._incarnations)}")
 
     def rename(self, names: Mapping[int, int]) -> None:
         """Renumber workers before their rendezvous; `names` maps old numbers to new numbers."""

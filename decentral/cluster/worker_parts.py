@@ -27,13 +27,13 @@ from decentral.optim.optimizers import factories, needs_whole_parameters
 from decentral.optim.parameter_groups import for_model
 from decentral.runs.timing import step_seconds
 from decentral.tasks import Sampler
+from decentral.tasks.data_order import DataOrder
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.early_replica import EarlyReplica
 from decentral.training.flat_model import FlatModel, copy_tensors
 from decentral.training.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.module_gradient import ModuleGradient
-from decentral.training.segment import Batches
 from decentral.training.synchronous import SynchronousReplica
 
 
@@ -91,9 +91,11 @@ class WorkerParts:
     def _sends_early(self) -> bool:
         return why_not_early(self.experiment.config, self.experiment.algorithm) is None
 
-    def sampler(self, members: Sequence[int] | None = None) -> Sampler:
-        """Build this process's sampler for a run with `members` (default: the initial workers)."""
-        return self.experiment.sampler([self.number], members, self.local_rank)
+    def sampler(
+        self, members: Sequence[int] | None = None, order: DataOrder | None = None
+    ) -> Sampler:
+        """Build this process's sampler. See `Experiment.sampler`."""
+        return self.experiment.sampler([self.number], members, self.local_rank, order)
 
     def gradient(self, sampler: Sampler, readers: int | None = None) -> ModuleGradient:
         """Build the gradient function; `readers` overrides the number of prefetch processes."""
@@ -155,16 +157,11 @@ class WorkerParts:
                 self.experiment, self.model, self.gradient(self.sampler(), readers=0)
             )
 
-    def dry_run(self, step: int, members: Sequence[int] | None, batches: Batches | None) -> None:
-        """Compute the gradient of `step` and discard it, for example to trigger compilation.
-
-        `members` (the workers that share the data) and `batches` (the micro-batches of each step)
-        determine the samples. None selects their values at the start of the run.
-        """
-        gradient = self.gradient(self.sampler(members))
-        gradient.batches = batches or gradient.batches
+    def dry_run(self) -> None:
+        """Compute the gradient of step 0 and discard it, for example to trigger compilation."""
+        gradient = self.gradient(self.sampler())
         with self.restoring_state():
-            gradient(step)
+            gradient(0)
 
     @contextmanager
     def restoring_state(self) -> Iterator[None]:

@@ -37,6 +37,7 @@ class Parts(NamedTuple):
     topology: Topology | None
     fingerprints: dict[str, Fingerprint]
     code: dict[str, str]
+    keeps_shards: bool = False
 
 
 def parts_of(experiment: Experiment) -> Parts:
@@ -46,7 +47,9 @@ def parts_of(experiment: Experiment) -> Parts:
     network = config.network.model_copy(update={"file": None})
     config = config.model_copy(update={"network": network})
     code = own_code.read(own_code.functions(config), as_imported=True)
-    parts = Parts(config, experiment.topology, experiment.fingerprints(), code)
+    parts = Parts(
+        config, experiment.topology, experiment.fingerprints(), code, experiment.keeps_shards
+    )
     experiment.unread_data.restore()  # the config may hold the Task itself
     if config.ray.readers:
         picklable_data(experiment)
@@ -190,7 +193,7 @@ def build_again(parts: Parts) -> Loaded:
     ]
     if layout := [name for name in other if not name.startswith((INITIAL, FROZEN))]:
         raise NodeError(OTHER_TASK.format(layout[0]))
-    return Loaded(experiment, other)
+    return Loaded(replace(experiment, keeps_shards=parts.keeps_shards), other)
 
 
 def _has_same_data(experiment: Experiment, expected: Fingerprint) -> bool:

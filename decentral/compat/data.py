@@ -194,7 +194,9 @@ def coordinator_state(content: State, latest: int) -> State:
         has_last_round, queue = content.pop("last_round", None), content.get("queue")
         if isinstance(queue, dict) and "calls" in queue:  # the queue of simulated sites
             content["queue"] = queue | {"has_last_round": has_last_round}
-        return content | {"format": latest, "before_average": unknown, "monitors": monitors}
+        content = content | {"format": 9, "before_average": unknown, "monitors": monitors}
+    if content["format"] == 9:  # 181c293, whose workers kept their shards when others left
+        content = content | {"format": latest, "order": None}
     return content
 
 

@@ -57,6 +57,7 @@ NUMBERS = ("step", "time_s", "workers")  # in every record; other columns may be
 TRAIN_LOSS, GAP, DISTANCE = "train_loss_of_mean", "optimality_gap", "distance_to_optimum"
 OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
 ROUNDS = "communication_rounds"
+PASSES = "passes"  # over the training data
 # The suffix of measurements that do not depend on where a record falls in the period.
 BEFORE_AVERAGE = "_before_average"
 CONSENSUS = "consensus_before_average"

@@ -12,7 +12,8 @@ A checkpoint is a folder, such as `step-00000400`, in the run directory or in an
 
 checksums.json is written last and marks a checkpoint as complete, so an incomplete checkpoint is
 never loaded. Workers continue training as soon as their state is copied, while the files are
-written in the background.
+written in the background. While a `checkpoint.path` does not answer, they train on, and the
+checkpoint is postponed.
 
 A resume skips a checkpoint only if a file is missing or has a wrong checksum. Any other error ends
 the resume, because going back would repeat steps, and later delete an intact checkpoint.
@@ -20,6 +21,7 @@ the resume, because going back would repeat steps, and later delete an intact ch
 
 import json
 import re
+import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -47,13 +49,16 @@ from decentral.runs import run_archive
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.lease import Lease
+from decentral.tasks.data_order import UNCHANGED
 from decentral.version import VERSION
 
 CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # compat/data.py convert the checkpoints of releases.
-FORMAT = 9
+FORMAT = 10
+PATIENCE_S = 1.0  # the longest time that training waits for a `checkpoint.path`
+POLL_S = 0.002
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 PART = re.compile(r"(workers?|shared)(-\d+)*\.pt|run\.zip|coordinator\.json")
@@ -110,6 +115,7 @@ class Checkpoints:
         storage: Where the checkpoints are stored.
         failure: The reason for the last failure, until a later checkpoint succeeds.
         last: The URL of the newest checkpoint that this object has completed or loaded.
+        is_overdue: Whether a checkpoint was postponed or has failed, and must follow when possible.
     """
 
     def __init__(self, storage: Storage, keep: int, directory: Path | None = None) -> None:
@@ -119,7 +125,10 @@ class Checkpoints:
         self.storage = storage
         self.failure: str | None = None
         self.last: str | None = None
+        self.is_overdue = False
         self._keep = keep
+        self._access: Future[None] | None = None  # checks the storage for the next checkpoint
+        self._cleanup: Future[None] | None = None  # removes the files of a failed checkpoint
         self._unfinished: _Unfinished | None = None
         self._is_shared = True  # whether all workers see the storage
 
@@ -174,6 +183,33 @@ class Checkpoints:
         """Whether a checkpoint has begun, and is not yet known to be complete."""
         return self._unfinished is not None
 
+    def is_ready(self, step: int, engine: Engine) -> bool:
+        """Return whether `begin` can save `step` without waiting for `checkpoint.path`.
+
+        This waits up to PATIENCE_S for the previous checkpoint and for the lease. If that is not
+        enough, the checkpoint becomes overdue, and further calls do not wait.
+        """
+        if self._lease is None:  # the records are written to the same storage
+            return True
+
+        def has_answered() -> bool:
+            self.finish(engine, wait=False)
+            if self._access is None and not self.is_writing:
+                self._access = background(self._check_access)
+            return self._access is not None and self._access.done()
+
+        if _wait_until(has_answered, 0.0 if self.is_overdue else PATIENCE_S):
+            assert self._access is not None
+            if not isinstance(error := self._access.exception(), StorageError):
+                return True
+            self._access = None
+            self._report_failure(_folder(step), error)
+        elif not self.is_overdue:
+            reason = "is still receiving the last one" if self.is_writing else "has not answered"
+            say_once(f"postponing a checkpoint, because {self.storage.url} {reason}")
+        self.is_overdue = True
+        return False
+
     def begin(self, coordinator: Coordinator, engine: Engine) -> None:
         """Start writing a checkpoint of the current step. Workers may continue once this returns.
 
@@ -193,8 +229,12 @@ class Checkpoints:
             "version": VERSION,
             "config": coordinator.config.model_dump(mode="json", exclude_none=True),
         }
+        access, self._access, self.is_overdue = self._access, None, False
         try:
-            self._verify_lease()
+            if access is None or isinstance(access.exception(), StorageError):
+                self._check_access()
+            else:
+                access.result()
         except StorageError as error:
             self._report_failure(folder, error)
             return
@@ -221,13 +261,37 @@ class Checkpoints:
                 self.last = self.storage.at(unfinished.folder)
         except (StorageError, WorkerError) as error:
             self._forget_unfinished()
+            # Repeat it only once, because a full disk would pause the workers again and again.
+            self.is_overdue |= self._lease is not None and self.failure is None
             self._report_failure(unfinished.folder, error)
-            with suppress(StorageError):  # make room for the next one
-                self._verify_lease()
-                self.storage.discard(unfinished.folder)
+            self._cleanup = background(partial(self._discard, unfinished.folder))
+            if wait or self._lease is None:
+                self._cleanup.result()
+
+    def finish_soon(self, engine: Engine) -> None:
+        """Finalize the pending checkpoint if that takes at most PATIENCE_S."""
+        _wait_until(lambda: self.finish(engine, wait=False) or not self.is_writing, PATIENCE_S)
+
+    def _discard(self, folder: str) -> None:
+        """Remove the files of a failed checkpoint, to make room for the next one."""
+        with suppress(StorageError):
+            self._verify_lease()
+            self.storage.discard(folder)
+
+    def _check_access(self) -> None:
+        """Verify the lease. After a failure, also verify that `checkpoint.path` accepts files."""
+        if self._cleanup is not None:
+            self._cleanup.result()
+        self._verify_lease()
+        if self.failure is not None and self.is_overdue:
+            try:
+                with self.storage.probe():
+                    pass
+            except UserError as error:
+                raise StorageError(error.message) from None
 
     def _report_failure(self, folder: str, error: Exception) -> None:
-        self.storage.pauses_s = SHORT_PAUSES_S  # or a long outage would stall the training
+        self.storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
         is_repeated = self.failure is not None and self.failure.endswith(f": {error}")
         self.failure = f"no checkpoint {folder}: {error}"
         if not is_repeated:
@@ -426,6 +490,14 @@ class Checkpoints:
         return Checkpoint(folder, files, content["config"], state, stored_format, run)
 
 
+def _wait_until(is_done: Callable[[], bool], timeout_s: float) -> bool:
+    """Poll `is_done` for up to `timeout_s`, and return its last result."""
+    deadline = time.monotonic() + timeout_s
+    while not (result := is_done()) and time.monotonic() < deadline:
+        time.sleep(POLL_S)
+    return result
+
+
 def _folder(step: int) -> str:
     """Return the folder name of the checkpoint at `step`, such as `step-00000400`."""
     return f"step-{step:08d}"
@@ -471,6 +543,7 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         "away": [],
         "clock": [],
         "links": [],
+        "order": template["order"] and template["order"] | {"members": []},
         "pace": template["pace"] and [],
         "before_average": {"consensus": [], "metrics": [], "has_metrics": True},
     }
@@ -485,9 +558,21 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         and all(_is_column(item) for item in state["unwritten"])
         and all(_same_structure(item, 0.0) for item in before_average["consensus"])
         and all(_same_structure(item, ["", 0, 0.0]) for item in before_average["metrics"])
+        and (state["order"] is None or _is_valid_order(state["order"], state["drawn"]))
         and len(members) > 0
         and members == sorted(set(members))
         and (queue is None or queue.knows_events(state["queue"], workers))
+    )
+
+
+def _is_valid_order(order: dict[str, Any], batches: int) -> bool:
+    """Return whether `order` can be the state of a `DataOrder` after that number of `batches`."""
+    first, split = order["first_change"], order["split"]
+    return (
+        all(type(worker) is int for worker in order["members"])
+        and UNCHANGED <= first <= order["since"] <= batches
+        and split > 0
+        and order["drawn"] >= max(0, first * split)
     )
 
 

@@ -16,6 +16,7 @@ from torch import nn
 
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.timeline import Timeline
+from decentral.config.epochs import steps_for_samples
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.config.user_code import user_traceback
 from decentral.errors import RunError, WorkerError
@@ -25,7 +26,14 @@ from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.messages import say, warn
 from decentral.network.wall_clock import REAL_TIME
-from decentral.records.run_directory import CONSENSUS, OF_TRAINING, ROUNDS, TRAIN_LOSS, Record
+from decentral.records.run_directory import (
+    CONSENSUS,
+    OF_TRAINING,
+    PASSES,
+    ROUNDS,
+    TRAIN_LOSS,
+    Record,
+)
 from decentral.records.time_split import Phase, TimeSplit
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.before_average import BeforeAverage
@@ -42,6 +50,7 @@ from decentral.training.segment import Report, Segment
 T = TypeVar("T")
 
 UNKNOWN_ROUNDS = -1
+MAX_SHORTFALL = 0.05  # the share of its `epochs` that a run may miss without a warning
 
 
 class Coordinator:
@@ -80,6 +89,7 @@ class Coordinator:
         self.not_finite: str | None = None
         self._experiment = experiment
         self._engine = engine
+        self._samples = sum(map(len, experiment.shards))
         self._clock = clock_of(experiment, step_seconds(experiment, engine))
         self._optimality = optimality_of(experiment)
         self._queue = queue_of(experiment, self._clock, engine)
@@ -117,16 +127,18 @@ class Coordinator:
             if self._planner.evaluates_workers(self.step):
                 self._evaluate_workers()
             with self.times.counting("recovery"):
-                self._membership.update(self.step)
+                self._membership.update(self.step, self._planner.next_batch)
             ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
-            self._segments.extend(self._planner.plan(self.step, self._engine.members, ahead))
+            planned = self._planner.plan(self.step, self._engine.members, ahead)
+            self._segments.extend(replace(each, order=self._membership.order) for each in planned)
             steps = self._segments[-1].stop - self.step
-            seconds = 0.0
+            seconds, known = 0.0, len(self.failures)
             while self._segments:
                 began = self._now()
                 segment, report = self._run_segment(self._segments.popleft())
                 seconds += self._now() - began
                 if not self._segments:
+                    self._count_detection(self.failures[known:], seconds - steps * self._step_s)
                     self._step_s = seconds / steps
                 record = self.unwritten = self._record(report) if segment.record else None
                 members = self._engine.members
@@ -159,6 +171,38 @@ class Coordinator:
     def failures(self) -> list[dict[str, Any]]:
         """The worker failures so far, each with its step, cause and recovery time."""
         return self._engine.failures
+
+    @property
+    def passes(self) -> float | None:
+        """The samples that all workers have drawn, divided by the number of training samples.
+
+        None if that is unknown: with a stream, with full batches, or if workers skip steps.
+        """
+        config, order = self.config, self._membership.order
+        skips = config.participation < 1 or config.pace != "equal"
+        if order is None or skips or config.task.sampling == "full" or not self._samples:
+            return None
+        return order.drawn_before(self._planner.next_batch) * config.task.batch_size / self._samples
+
+    @property
+    def missing_steps(self) -> int:
+        """The further steps that complete `epochs`, if changes of the workers left the run short.
+
+        It is 0 before the last step.
+        """
+        config, passes = self.config, self.passes
+        if self.step < config.steps or not (
+            config.epochs and passes and self._have_workers_changed
+        ):
+            return 0
+        if passes >= (1 - MAX_SHORTFALL) * config.epochs:
+            return 0
+        missing = round((config.epochs - passes) * self._samples)
+        return steps_for_samples(config, missing, len(self._engine.members)) or 0
+
+    @property
+    def _have_workers_changed(self) -> bool:
+        return self._membership.order is not None and self._membership.order.has_changed
 
     @property
     def stop_reason(self) -> str | None:
@@ -208,6 +252,15 @@ class Coordinator:
         for failure in self.failures[known:]:
             self.times.reassign(failure["recovery_s"], "recovery")
 
+    def _count_detection(self, failures: list[dict[str, Any]], delay_s: float) -> None:
+        """Count the time until `failures` were noticed as recovery.
+
+        `delay_s` is how much longer than usual the steps with these failures have taken.
+        """
+        if failures:
+            recovery_s = sum(failure["recovery_s"] for failure in failures)
+            self.times.reassign(max(0.0, delay_s - recovery_s), "recovery")
+
     def _apply_report(self, start: int, report: Report) -> None:
         """Update the step, loss, traffic and clock from a report on the steps since `start`."""
         if np.isfinite(report.not_finite_at).any():
@@ -215,6 +268,7 @@ class Coordinator:
             worker, step = self._engine.members[row], int(report.not_finite_at[row])
             self._note_not_finite(f"the loss of worker {worker} is not finite at step {step}")
         self.step = report.stop
+        self._membership.order = report.order or self._membership.order
         self._sent = self._sent_by_absent + report.bytes_sent
         steps = report.stop - start
         if advice := self._waiting.observe(steps, report, self._engine.machines):
@@ -267,6 +321,8 @@ class Coordinator:
         }
         if self._rounds != UNKNOWN_ROUNDS:
             record[ROUNDS] = self._rounds
+        if self._have_workers_changed and (passes := self.passes) is not None:
+            record[PASSES] = passes
         record |= self._monitors.columns(report, record)
         if self._queue is not None:
             record |= self._queue.metrics()

@@ -48,6 +48,11 @@ class Engine(Protocol):
     def stop_reason(self) -> str | None:
         """The failure because of which the run must end, after `defer_stops`; otherwise None."""
 
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether a failure may soon end the run, and leave no worker that can save."""
+        return False
+
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
 

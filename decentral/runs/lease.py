@@ -29,7 +29,7 @@ class Lease:
 
     def __init__(self, storage: Storage, run: str):
         self._storage = storage
-        self._is_claimed = False
+        self._is_claimed = self._is_released = False
         process = psutil.Process()
         self._owner = {"run": run, "token": uuid.uuid4().hex, "host": socket.gethostname()}
         self._owner |= {"process": [process.pid, process.create_time()]}
@@ -64,7 +64,7 @@ class Lease:
         another process has been here. If there are none, take the lease again.
         """
         owner = self._read()
-        if owner is None and not has_foreign_checkpoints():
+        if owner is None and not (has_foreign_checkpoints() or self._is_released):
             self._claim()
         elif owner != self._owner:
             raise TakenOver(
@@ -74,6 +74,7 @@ class Lease:
 
     def release(self) -> None:
         """Give up the lease, if this run still has it."""
+        self._is_released = True  # a background thread may still be verifying it
         try:
             if self._is_claimed and self._read() == self._owner:
                 self._storage.remove(FILE)

@@ -21,9 +21,10 @@ class Lifecycle:
     Args:
         config: The config of the run.
         step: The number of steps that the run has taken before.
-        is_resumable: Whether the user relies on checkpoints, so that a finished run saves one too.
+        is_resumable: The initial value of the attribute.
 
     Attributes:
+        is_resumable: Whether the user relies on checkpoints, so that a finished run saves one too.
         state: The current state.
         make_error: In the state FAILED, builds the error to raise once the run has saved.
     """
@@ -32,7 +33,7 @@ class Lifecycle:
         self.state = State.TRAINING
         self.make_error: Callable[[], BaseException] | None = None
         self._config = config
-        self._is_resumable = is_resumable
+        self.is_resumable = is_resumable
         self._saved_at: int | None = step
         self._savers = 0  # the number of workers that began to write that checkpoint
 
@@ -53,16 +54,20 @@ class Lifecycle:
         self.end(State.FAILED)
         self.make_error = self.make_error or make_error
 
-    def needs_checkpoint(self, step: int) -> bool:
-        """Return whether the run must save a checkpoint now, after `step` steps."""
+    def needs_checkpoint(self, step: int, is_urgent: bool = False) -> bool:
+        """Return whether the run must save a checkpoint now, after `step` steps.
+
+        `is_urgent` asks for a checkpoint between the periodic ones.
+        """
         if self.has_begun_checkpoint(step):
             return False
         if self.state is State.FAILED:
             return True
         if self.state is State.DONE or step == self._config.steps:
-            return self._is_resumable
+            return self.is_resumable
         every = self._config.checkpoint.every
-        return self.state is State.STOPPED or (every is not None and step % every == 0)
+        is_periodic = every is not None and step % every == 0
+        return self.state is State.STOPPED or is_urgent or is_periodic
 
     def has_begun_checkpoint(self, step: int) -> bool:
         return self._saved_at == step

@@ -9,6 +9,7 @@ from decentral.experiment import Experiment
 from decentral.messages import say
 from decentral.records.storage import StorageError
 from decentral.runs.engine import Engine
+from decentral.tasks.data_order import DataOrder
 
 
 class Membership:
@@ -20,6 +21,7 @@ class Membership:
         defers_stops: Whether a scripted failure that ends the run sets `stop_reason` instead of
             raising WorkerError, as a real failure does on Ray.
         stop_reason: That failure, or None.
+        order: Who reads which samples. None if the experiment `keeps_shards`.
     """
 
     def __init__(self, experiment: Experiment, engine: Engine, clock: Clock):
@@ -30,9 +32,19 @@ class Membership:
         self.stop_reason: str | None = None
         self._away: set[int] = set()  # workers that stay absent until config.faults adds them again
         self._members = engine.members  # the members that the clock was last updated with
+        workers = experiment.config.workers
+        self.order = None if experiment.keeps_shards else DataOrder((*range(workers),), workers)
 
-    def update(self, step: int) -> None:
-        """Apply the faults scripted for `step`, and admit replacement workers that are ready."""
+    def update(self, step: int, batch: int) -> None:
+        """Apply the faults scripted for `step`, and admit replacement workers that are ready.
+
+        `batch` is the index of the first batch of that step.
+        """
+        self._change_workers(step)
+        if self.order is not None:
+            self.order = self.order.changed(batch, self._engine.members)
+
+    def _change_workers(self, step: int) -> None:
         if self._engine.members != self._members:  # workers have failed
             self._sync_clock()
         self._apply_scripted_faults(step)
@@ -97,6 +109,7 @@ class Membership:
         return {
             "members": list(self._engine.members),
             "away": sorted(self._away),
+            "order": None if self.order is None else self.order.state(),
             **self._clock.state(),
         }
 
@@ -118,6 +131,7 @@ class Membership:
         if list(self._engine.members) != members:
             self._engine.renumber(members)
         load(sources)
+        self.order = state["order"] and DataOrder.from_state(state["order"])
         self._away = {worker for worker in state["away"] if worker < workers} - {*members}
         times = [state["clock"][sources.get(worker, worker)] for worker in range(before)]
         self._clock.restore(state | {"clock": times})

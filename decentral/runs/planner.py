@@ -58,6 +58,11 @@ class Planner:
             return self._norm_test.batches
         return self._config.gradient.accumulate
 
+    @property
+    def next_batch(self) -> int:
+        """The index of each worker's next batch."""
+        return self._drawn
+
     def evaluates(self, step: int) -> bool:
         """Return whether the averaged model is evaluated after `step` steps."""
         every = self._config.evaluation_interval

@@ -62,7 +62,7 @@ class Resumed(NamedTuple):
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
             experiment = replace(experiment, config=load(experiment.config, kept))
         self._announce_schedule(experiment)
-        return experiment
+        return replace(experiment, keeps_shards=self.checkpoint.state.get("order") is None)
 
     @property
     def keeps_evaluation(self) -> bool:

@@ -26,6 +26,7 @@ from decentral.runs.state_files import CHANGED, apply_state, start_writing
 from decentral.runs.timing import step_seconds
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
+from decentral.tasks.data_order import DataOrder
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.module_gradient import ModuleGradient
@@ -74,6 +75,7 @@ class Simulator(Engine):
         experiment, config = self.experiment, self.experiment.config
         n = len(self.members)
         sampler = experiment.sampler(list(self.members), self.members)
+        self._order: DataOrder | None = None  # of the sampler
         algorithm = experiment.algorithm
         groups = consecutive_groups(n, algorithm.schedule.groups)
         self._gradient = gradient = StackedGradient(
@@ -132,6 +134,9 @@ class Simulator(Engine):
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
         """Run the step range `segment` on all workers and return its report; ignore `ahead`."""
+        if (order := segment.order) is not None and order.has_changed and order != self._order:
+            self._order, members = order, self.members
+            self._gradient.sampler = self.experiment.sampler([*members], members, order=order)
         self._gradient.begin_segment()
         with self._using_threads(self._step_threads):
             return self.replica.run(segment.of_workers(self.members))

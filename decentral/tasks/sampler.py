@@ -1,7 +1,8 @@
 """Samples and reads the workers' batches.
 
-A batch depends only on (seed, worker, step), even if a Dataset draws random numbers: the generators
-of torch, NumPy and Python are seeded before each worker's samples are read.
+A batch depends only on (seed, worker, step), and on the changes of the workers (data_order.py).
+This holds even if a Dataset draws random numbers: the generators of torch, NumPy and Python are
+seeded before each worker's samples are read.
 """
 
 import atexit
@@ -222,6 +223,12 @@ class _Group:
         step_numbers = torch.arange(step, step + steps)[:, None, None]
         bits = hash64(self._key[:, None], step_numbers, torch.arange(batch))
         return self._samples.expand(steps, -1, -1).gather(2, uniform_index(bits, self._size))
+
+
+def shard_in_epoch(shard: Tensor, seed: int, worker: int, epoch: int) -> Tensor:
+    """Return `shard` in the order in which a `Sampler` reads it for `worker` in `epoch`."""
+    key = hash64(hash64(_STREAM, seed, worker), epoch)
+    return shard[shuffled(key[None], len(shard))[0]]
 
 
 def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> Batch:

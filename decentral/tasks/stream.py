@@ -74,12 +74,6 @@ class Stream(Dataset[Any]):
             samples += reading.take(positions)
         return samples
 
-    @staticmethod
-    def name(index: int) -> str:
-        """Describe the sample at `index` for an error message."""
-        worker, position = divmod(index, MAX_SAMPLES)
-        return f"number {position} of worker {worker}"
-
     def _endless(self, worker: int) -> Iterator[Sequence[Any]]:
         """Yield the samples of `worker`, epoch after epoch."""
         for epoch in itertools.count():

@@ -8,6 +8,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.network.comm import Averaging, Event
+from decentral.tasks.data_order import DataOrder
 
 TIMES = ("compute_s", "data_s", "wait_s", "busy_s")
 SUMS = (*TIMES, "target_loss", "targets")  # optional arrays that add up over steps
@@ -79,6 +80,11 @@ class Segment:
     pace: tuple[float, ...] | None = None  # of each worker: see pace.py
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
     before_average: bool = False  # measure the consensus distance for a later record, at no traffic
+    order: DataOrder | None = None  # who reads which samples; None lets each worker read its shards
+
+    def batches_of(self, step: int, accumulate: int) -> range:
+        """Return the indices of the batches of `step`; `accumulate` is the config's number."""
+        return (self.batches or Batches(accumulate)).of(step)
 
     def of_workers(self, workers: Sequence[int]) -> "Segment":
         """Return this segment with the per-worker field `pace` reduced to the given `workers`."""
@@ -116,6 +122,7 @@ class Report:
     targets: np.ndarray | None = None  # number in all steps, with `gradient.mean_over=targets`
     target_loss: np.ndarray | None = None  # sum of the losses of these targets
     gpu_bytes: int = 0  # the peak memory of the tensors on any one GPU so far
+    order: DataOrder | None = None  # after the last step, if workers have failed meanwhile
 
 
 def combine_reports(first: Report, second: Report) -> Report:

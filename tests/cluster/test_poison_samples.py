@@ -1,41 +1,59 @@
-"""When two failed workers have read the same samples, one other process finds out why."""
+"""A sample is blamed if workers die on it more often than chance explains."""
 
-from types import SimpleNamespace
+import random
 
 import pytest
 
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.config.reading import load
-from decentral.errors import WorkerError
 from decentral.experiment import build
+from decentral.messages import muted
+from decentral.tasks.data_order import DataOrder
+from decentral.training.segment import Averaging, Segment
 
-PLAN = [SimpleNamespace(start=40, stop=44, batches=None)]
+pytestmark = pytest.mark.slow
 
-
-def fail_twice(small, dies_at):
-    """A worker fails twice in the same steps. Returns the steps that each process has repeated."""
-    asked = []
-
-    def repeat(worker, steps, members, batches):
-        asked.append(steps)
-        return dies_at(steps)
-
-    own = {"algorithm": {"name": "local_sgd", "period": 4}, "topology": None}
-    config = small | own | {"task": {"name": "digits", "batch_size": 2}}
-    samples = PoisonSamples(build(load(config)), repeat)
-    for _ in range(2):
-        samples.check(1, 43, PLAN, [0, 1, 2])
-    return asked
+ORDER = DataOrder((0, 1, 2, 3), 4).changed(0, [0, 1, 2])
+POISON = 77
+METHODS = [{"name": "parallel_sgd"}, {"name": "gossip_sgd"}, {"name": "local_sgd", "period": 4}]
 
 
-def test_one_process_repeats_all_suspect_steps_after_a_harmless_one(small):
-    assert fail_twice(small, lambda steps: None) == [[39, 40, 41, 42, 43]]
+def experiment_of(small, method, batch_size):
+    own = {"algorithm": method, "task": {"name": "digits", "batch_size": batch_size}}
+    return build(load(small | own | ({} if "gossip" in method["name"] else {"topology": None})))
 
 
-def test_the_step_that_kills_it_is_named(small):
-    with pytest.raises(WorkerError, match="worker 1 died at step 42"):
-        fail_twice(small, lambda steps: 42)
+def die(samples, experiment, worker, step):
+    """Peers notice it in the next step, or with a period, at the average of every fourth step."""
+    start = step - step % 4
+    segments = [Segment(i, i + 4, Averaging.NOBODY, True, False) for i in (start, start + 4)]
+    missed = start + 3 if experiment.algorithm.schedule.period else step + 1
+    samples.note_death(worker, missed, segments, {start: ORDER})
 
 
-def test_a_process_that_dies_in_any_step_proves_nothing(small):
-    assert len(fail_twice(small, lambda steps: steps[0])) == 1
+@pytest.mark.parametrize("method", METHODS, ids=lambda method: method["name"])
+def test_a_sample_that_kills_each_of_its_readers_is_named(small, method):
+    experiment = experiment_of(small, method, batch_size=2)
+    samples, certain = PoisonSamples(experiment), []
+    sampler = experiment.sampler([0, 1, 2], ORDER.members, order=ORDER)
+    with muted() as receiver:
+        for step in range(4 * 240):  # four epochs
+            for worker, _ in (sampler.indices(step) == POISON).nonzero().tolist():
+                die(samples, experiment, worker, step)
+                certain.append(samples.is_certain)
+    assert certain[:2] == [False, False]
+    assert certain[-1]
+    assert f"training samples: {POISON}. Check" in receiver.warnings[-1]
+    assert str(samples.suspicion).endswith(f"training samples: {POISON}. Correct or remove them")
+
+
+@pytest.mark.parametrize("batch_size", [2, 32, 256])
+def test_deaths_at_random_steps_blame_no_sample(small, batch_size):
+    experiment, rng = experiment_of(small, METHODS[0], batch_size), random.Random(0)
+    samples, shared = PoisonSamples(experiment), 0
+    with muted() as receiver:
+        for step in sorted(rng.sample(range(5000), 40)):
+            die(samples, experiment, rng.randrange(3), step)
+            shared += samples.suspicion is not None
+    assert shared
+    assert (samples.is_certain, receiver.warnings) == (False, [])

@@ -26,7 +26,7 @@ from decentral.runs.checkpoints import Checkpoints
 from tests.helpers.command_line import call
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.running import running
-from tests.helpers.runs import crash
+from tests.helpers.runs import crash, summary_of
 
 pytestmark = pytest.mark.slow
 
@@ -408,7 +408,7 @@ POISON = Path(__file__).with_name("poison")
 
 class Samples(torch.utils.data.Dataset):
     def __len__(self):
-        return 60
+        return 600
 
     def __getitem__(self, index):
         if POISON.exists() and index == int(POISON.read_text()):
@@ -421,23 +421,34 @@ def task(workers, seed):
 """
 
 
-@pytest.mark.slow
-def test_a_sample_that_kills_its_process_is_named(cluster, quick, tmp_path, monkeypatch):
-    """It is named after the second death, so the other workers survive."""
-    (tmp_path / "deadly.py").write_text(DEADLY)
+@pytest.mark.parametrize(
+    ("workers", "ending"),
+    [
+        pytest.param(5, "Correct or remove them; stopped after", marks=pytest.mark.nightly),
+        (3, "Check whether reading them kills a process"),
+    ],
+)
+def test_a_sample_that_kills_its_process_is_named_and_the_work_is_saved(
+    cluster, quick, tmp_path, monkeypatch, workers, ending
+):
+    """Five workers stop after some deaths. Of three, the last one saves before it dies too."""
+    (tmp_path / f"deadly_{workers}.py").write_text(DEADLY)  # Python keeps an imported module
     monkeypatch.syspath_prepend(tmp_path)
-    config = {"algorithm": {"name": "gossip_sgd"}, "task": {"name": "deadly:task", "batch_size": 3}}
-    with running(quick, steps=500, record={"every": 10}, **config) as run:
-        # Not the first sample, by which a task is checked.
-        poison = int(run.experiment.sampler([1]).indices(6).max())
-        (tmp_path / "poison").write_text(str(poison))
-        with pytest.raises(WorkerError, match="another process that repeated this step died") as e:
-            run.end()
-        assert run.coordinator.failures[0]["lost"] == [1]
-        assert len(run.engine.members) >= 2
-    named = re.search(r"training samples: ([\d, ]+)\.", str(e.value))
+    quick |= {"workers": workers, "steps": 2000, "engine": "ray", "on_worker_failure": "shrink"}
+    task = {"name": f"deadly_{workers}:task", "batch_size": 3}
+    quick |= {"algorithm": {"name": "gossip_sgd"}, "task": task}
+
+    def poison(progress):  # after the task has been checked
+        (tmp_path / "poison").write_text("77")
+
+    with pytest.raises(WorkerError, match=ending) as error:
+        decentral.run(quick, record={"every": 5}, out=tmp_path / "run", callbacks=[poison])
+    named = re.search(r"training samples: ([\d, ]+)\.", str(error.value))
     assert named is not None
-    assert poison in map(int, named[1].split(", "))
+    assert "77" in named[1].split(", ")
+    (checkpoint,) = (tmp_path / "run").glob("checkpoints/*/checksums.json")
+    last = summary_of(tmp_path / "run")["failures"][-1]
+    assert int(checkpoint.parent.name.removeprefix("step-")) >= last["step"]
 
 
 @pytest.mark.slow

@@ -4,6 +4,7 @@ import io
 import json
 import random
 import socket
+import threading
 from types import SimpleNamespace
 
 import fsspec
@@ -15,6 +16,7 @@ import decentral
 from decentral import RunError, UserError
 from decentral.records import storage
 from decentral.records.storage import LONG_PAUSES_S, SHORT_PAUSES_S, Storage
+from decentral.runs import checkpoints
 from tests.helpers.runs import Diary, crash, same_model, small_config, stop_at
 
 pytestmark = pytest.mark.slow
@@ -85,6 +87,7 @@ def pauses(monkeypatch):
     fsspec.register_implementation("flaky", Flaky, clobber=True)
     Flaky.objects = {}
     repair()
+    monkeypatch.setattr(checkpoints, "PATIENCE_S", 3600.0)  # so that no checkpoint is postponed
     monkeypatch.setattr(storage, "time", SimpleNamespace(sleep=(slept := []).append))
     return slept
 
@@ -178,6 +181,41 @@ def test_a_lasting_outage_delays_only_the_first_checkpoint_for_long(tmp_path, pa
     result, _ = command(tmp_path)
     assert pauses == [*LONG_PAUSES_S, *SHORT_PAUSES_S]
     assert result.summary["checkpoint_error"].endswith("workers.pt: try later")
+
+
+@pytest.mark.parametrize("verbs", [["put"], ["put", "get", "list", "delete"]], ids=["put", "all"])
+@pytest.mark.parametrize("hangs", [True, False], ids=["hangs", "refuses"])
+def test_training_continues_in_an_outage_and_saves_after_it(tmp_path, monkeypatch, verbs, hangs):
+    """The outage ends only at step 22, so a run that waits for the bucket never gets there."""
+    monkeypatch.setattr(checkpoints, "PATIENCE_S", 0.01)
+    is_back, saved, others = threading.Event(), [], {*threading.enumerate()}
+
+    def outage(verb, path):
+        if verb in verbs and not is_back.is_set():
+            assert threading.current_thread() is not threading.main_thread(), "training waits"
+            if not hangs:
+                raise OSError("try later")
+            is_back.wait()
+
+    def act(progress):
+        if progress.step == 5:
+            Flaky.before = outage
+        if progress.step >= 22:
+            is_back.set()
+            for thread in {*threading.enumerate()} - others:  # as in a step of a larger model
+                thread.join()
+            saved[:] = [step for step in complete() if step >= 22]
+        if saved:
+            progress.stop()
+
+    keys = {"steps": 40, "checkpoint.every": 10, "record": {"every": 1}}
+    result = decentral.run(CONFIG, out=tmp_path / "run", callbacks=[act], **keys)
+    assert "training waits" not in str(result.summary.get("warnings"))
+    assert "checkpoint_error" not in result.summary
+    assert saved[0] < 30  # before the next periodic checkpoint
+    keys["steps"] = result.metrics.step.iloc[-1].item() + 5
+    resumed = decentral.run(CONFIG, out=tmp_path / "other/run", auto_resume=True, **keys)
+    assert same_model(resumed, decentral.run(CONFIG, **keys | {"checkpoint": {}}))
 
 
 def test_a_checkpoint_that_may_not_be_read_is_neither_skipped_nor_deleted(tmp_path, pauses):
