@@ -3,7 +3,7 @@
 Five workers train a model that takes 20 s to build, while one fault follows the other: see `Day`.
 The run must end, with every record once and right, and no healthy worker taken for failed. Exits
 with 1 if not. For each fault, it measures the longest time in which no worker took a step. Needs
-root and iproute2.
+root and iproute2, and for the faults `outage` and `crash` an S3 server: see tests/helpers/s3.py.
 
     python -m benchmarks.faults bad_days --command run --out benchmarks/results/faults/bad_days.json
 """
@@ -29,6 +29,7 @@ import typer
 from rich import box
 from rich.table import Table
 
+from benchmarks.buckets import sites
 from benchmarks.common import ranks
 from benchmarks.common.driver import (
     Report,
@@ -38,11 +39,15 @@ from benchmarks.common.driver import (
 from benchmarks.common.ranks import hosts
 from benchmarks.faults import bad_days_program as program
 from decentral.records import run_directory
+from tests.helpers import s3
 
 WORKERS, CPUS = 5, 2  # CPUS: of a host, which has room for so many workers
 KINDS = ("vanish", "cut", "bad_start", "kill", "bad_step", "rival")
 ONCE = ("stall", "stop", "hang")  # these take minutes
-STALL_S, BAD_S, PATIENCE_S = 120, 35, 900
+WITH_BUCKET = ("outage", "crash")  # only for `run`, which then saves its checkpoints to a bucket
+STALL_S, BAD_S, OUTAGE_S, PATIENCE_S = 120, 35, 180, 900
+CHECKPOINT_EVERY = 100
+LIST_CHECKPOINTS = f"import s3fs; print(*s3fs.S3FileSystem().glob('{sites.URL}/*/checksums.json'))"
 
 
 def run(
@@ -63,13 +68,21 @@ def run(
     kinds = [next(usual) for _ in range(faults - len(once))]
     for number, rare in enumerate(once, 1):
         kinds.insert(number * faults // (len(once) + 1), rare)
+    has_bucket = any(each in WITH_BUCKET for each in kinds)
+    if has_bucket and (reason := s3.why_not() if command == ["run"] else "add --command run"):
+        raise typer.BadParameter(f"outage and crash require a run with a bucket: {reason}")
+    steps = 240 * faults + kinds.count("outage") * round(OUTAGE_S / program.STEP_S)
 
     def one(name: str) -> dict[str, Any]:
         with (
             tempfile.TemporaryDirectory(prefix="bad") as folder,
             hosts.ray_hosts(3, cpus=CPUS) as (made, environment),
         ):
-            day = Day(name, Path(folder), made, environment, build_s, 240 * faults, seed)
+            bucket = {}
+            if has_bucket:  # the server ends with its host
+                server = sites.Part(made.names[0], {"TMPDIR": folder}, sites.serve)
+                bucket = server.pipe.recv()
+            day = Day(name, Path(folder), made, environment, bucket, build_s, steps, seed)
             return day.go(kinds)
 
     days = [one(name) for name in command or ["run", "launch"]]
@@ -80,7 +93,10 @@ def run(
 
 
 class Day:
-    """One run with its faults. Each method that is named in KINDS or ONCE is one."""
+    """One run with its faults. Each method that is named in KINDS, ONCE or WITH_BUCKET is one.
+
+    `bucket` has the environment variables of the bucket for checkpoints, if there is one.
+    """
 
     def __init__(
         self,
@@ -88,12 +104,14 @@ class Day:
         folder: Path,
         made: hosts.Hosts,
         environment: dict[str, str],
+        bucket: dict[str, str],
         build_s: float,
         steps: int,
         seed: int,
     ):
         self._command, self._folder, self._made = command, folder, made
         self._environment, self._build_s, self._steps = environment, build_s, steps
+        self._bucket = bucket
         self._rng = random.Random(seed)
         self._struck: set[int] = set()  # processes that may fail
         shutil.copy(program.__file__, folder / "program.py")
@@ -108,9 +126,9 @@ class Day:
                 self._wait_for(WORKERS - 1)
                 time.sleep(self._rng.uniform(1, 5))
                 began = time.time()
-                getattr(self, kind)()
+                found = getattr(self, kind)() or {}
                 self._wait_for(1)
-                faults.append({"kind": kind, "pause_s": self._pause_s(began)})
+                faults.append({"kind": kind, "pause_s": self._pause_s(began)} | found)
                 console.print(f"{self._command}: {len(faults)}, {faults[-1]}", markup=False)
             (self._folder / "over").touch()
             if code := self._driver.wait(PATIENCE_S):
@@ -118,10 +136,9 @@ class Day:
             wrong += wrong_records(self._folder / "run", self._steps) + self._false_alarms()
         except (TimeoutError, subprocess.TimeoutExpired) as error:
             wrong.append(str(error))
-        if wrong:
-            lines = (self._folder / "run.log").read_text().splitlines()
-            told = [line for line in lines if not line.startswith("step")]
-            console.print(*told[-200:], *wrong, sep="\n", markup=False, soft_wrap=True)
+        lines = (self._folder / "run.log").read_text().splitlines()
+        told = [line for line in lines if not line.startswith("step")]
+        console.print(*told[-200:], *wrong, sep="\n", markup=False, soft_wrap=True)
         return {"command": self._command, "faults": faults, "wrong": wrong}
 
     def kill(self) -> None:
@@ -160,7 +177,9 @@ class Day:
 
     def rival(self) -> None:
         """Another run asks for room while a worker is replaced, and is given up."""
-        other = self._start(*self._arguments(), "--out", f"rival{self._rng.random()}", log="rival")
+        own = ["checkpoint.path=null"] if self._bucket else []
+        out = f"rival{self._rng.random()}"
+        other = self._start(*self._arguments(), *own, "--out", out, log="rival")
         self.kill()
         time.sleep(BAD_S / 2)
         other.terminate()
@@ -177,6 +196,39 @@ class Day:
         self._driver.wait(PATIENCE_S)
         where = "ray.address=auto" if self._command == "run" else "--address=auto"
         self._driver = self._start("--resume", "run", where)
+
+    def outage(self) -> dict[str, float]:
+        """The bucket answers no request. A checkpoint must follow once it is back."""
+        (server,) = (each for each in self._made.processes(0) if each.name() == "weed")
+        server.suspend()
+        time.sleep(OUTAGE_S)
+        step, back = self._recorded_step(), time.time()
+        server.resume()
+        while self._saved_step() < step:
+            if time.time() > back + PATIENCE_S:
+                raise TimeoutError("no checkpoint has followed the outage")
+            time.sleep(2)
+        return {"checkpoint_after_s": time.time() - back}
+
+    def crash(self) -> dict[str, float]:
+        """The driver dies and loses its disk. The same command continues from the bucket."""
+        self._driver.kill()
+        self._driver.wait()
+        step, saved = self._recorded_step(), self._saved_step()
+        shutil.rmtree(self._folder / "run")
+        self._driver = self._start(*self._arguments(), "--out", "run", "--auto-resume")
+        self._wait_for(1)
+        if self._recorded_step() < saved:
+            raise TimeoutError(f"the run has not continued from step {saved}")
+        return {"repeated_steps": step - saved}
+
+    def _recorded_step(self) -> int:
+        return run_directory.read(self._folder / "run" / "metrics.jsonl")[-1]["step"]
+
+    def _saved_step(self) -> int:
+        """Return the step of the newest complete checkpoint in the bucket."""
+        done = self._made.run(0, sys.executable, "-c", LIST_CHECKPOINTS, environment=self._bucket)
+        return max(map(int, re.findall(r"step-(\d+)", done.stdout)), default=0)
 
     def _spoil(self, how: str) -> None:
         pid, host = self._victim(spares_head=True)
@@ -206,6 +258,9 @@ class Day:
             "topology": {"name": "complete"},
             "record": {"every": program.PERIOD},
         }
+        if self._bucket:
+            config["ray"] = {"address": "auto", "env": [*self._bucket]}
+            config["checkpoint"] = {"every": CHECKPOINT_EVERY, "path": sites.URL}
         (self._folder / "config.yaml").write_text(json.dumps(config))
         return ["config.yaml"]
 
@@ -215,7 +270,7 @@ class Day:
             return subprocess.Popen(
                 [*there, sys.executable, "-m", "decentral", self._command, *arguments],
                 cwd=self._folder,
-                env=os.environ | self._environment | {"PYTHONUNBUFFERED": "1"},
+                env=os.environ | self._environment | self._bucket | {"PYTHONUNBUFFERED": "1"},
                 stdout=file,
                 stderr=file,
             )

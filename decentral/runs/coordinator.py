@@ -190,19 +190,17 @@ class Coordinator:
 
         It is 0 before the last step.
         """
-        config, passes = self.config, self.passes
-        if self.step < config.steps or not (
-            config.epochs and passes and self._have_workers_changed
-        ):
+        config, order = self.config, self._membership.order
+        if self.step < config.steps or order is None or not order.has_changed:
             return 0
-        if passes >= (1 - MAX_SHORTFALL) * config.epochs:
+        epochs, passes = config.epochs, self.passes
+        if epochs is None or passes is None or passes >= (1 - MAX_SHORTFALL) * epochs:
             return 0
-        missing = round((config.epochs - passes) * self._samples)
+        whole = steps_for_samples(config, self._samples, order.split)
+        if whole is None or (config.steps_per_epoch or 0) < whole:
+            return 0  # the user has defined an epoch that is shorter than a pass
+        missing = round((epochs - passes) * self._samples)
         return steps_for_samples(config, missing, len(self._engine.members)) or 0
-
-    @property
-    def _have_workers_changed(self) -> bool:
-        return self._membership.order is not None and self._membership.order.has_changed
 
     @property
     def stop_reason(self) -> str | None:
@@ -321,7 +319,8 @@ class Coordinator:
         }
         if self._rounds != UNKNOWN_ROUNDS:
             record[ROUNDS] = self._rounds
-        if self._have_workers_changed and (passes := self.passes) is not None:
+        order = self._membership.order
+        if order is not None and order.has_changed and (passes := self.passes) is not None:
             record[PASSES] = passes
         record |= self._monitors.columns(report, record)
         if self._queue is not None:

@@ -132,6 +132,9 @@ class Membership:
             self._engine.renumber(members)
         load(sources)
         self.order = state["order"] and DataOrder.from_state(state["order"])
+        if self.order is not None and before != workers:
+            # The shards have changed, even if the same workers continue. `update` names them.
+            self.order = self.order.changed(state["drawn"], ())
         self._away = {worker for worker in state["away"] if worker < workers} - {*members}
         times = [state["clock"][sources.get(worker, worker)] for worker in range(before)]
         self._clock.restore(state | {"clock": times})

@@ -7,6 +7,7 @@ import shutil
 import signal
 import subprocess
 import sys
+from dataclasses import replace
 from datetime import timedelta
 from types import SimpleNamespace
 
@@ -20,6 +21,7 @@ from decentral.cluster import local_head, ray_cluster
 from decentral.config.reading import load
 from decentral.errors import WorkerError
 from decentral.network.timeout import AdaptiveTimeout
+from decentral.records.time_split import TimeSplit
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.preflight import prepare
@@ -139,6 +141,29 @@ def ahead(quick, seconds=1000.0, **changes):
     engine = Scripted()
     engine.ahead_s = seconds
     return Coordinator(prepare(config), engine), engine
+
+
+def test_the_time_until_a_failure_is_noticed_counts_as_recovery(quick, clock):
+    """A segment takes 4 s. One waits 11 s for a lost machine, and then 2 s for the rendezvous."""
+    failures = []
+
+    class Failing(Scripted):
+        @property
+        def failures(self):
+            return failures
+
+        def run(self, segment, ahead=()):
+            clock.sleep(4.0)
+            if segment.start == 8:
+                clock.sleep(13.0)
+                failures.append({"recovery_s": 2.0})
+            return replace(super().run(segment, ahead), busy_s=np.full(3, 3.0))
+
+    times = TimeSplit(clock.now)
+    times.switch("waiting")
+    config = load(quick | {"workers": 3, "record": {"every": 4}})
+    list(Coordinator(prepare(config), Failing(), times=times).run())
+    assert (times.seconds()["recovery"], times.seconds()["waiting"]) == (13.0, 6.0)
 
 
 def test_segments_are_announced_up_to_the_next_evaluation(quick):

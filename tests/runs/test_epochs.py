@@ -5,6 +5,7 @@ import random
 import shlex
 
 import pytest
+import ray
 import torch
 
 import decentral
@@ -166,10 +167,22 @@ def test_a_run_that_is_nearly_complete_does_not_warn():
     assert (summary["passes"], summary.get("warnings")) == (118 / SAMPLES, None)
 
 
+def test_an_epoch_that_the_user_has_shortened_is_not_completed():
+    result = decentral.run(CONFIG, epochs=2, steps_per_epoch=3, faults=[kill(1, 5)])
+    assert "passes over" not in str(result.summary["warnings"])
+
+
+@pytest.mark.nightly
+def test_a_resume_for_more_workers_than_start_reads_all_samples(cluster, tmp_path):
+    reads, options = Reads(), {"cpus_per_worker": ray.cluster_resources()["CPU"] // 3}
+    config = CONFIG | {"engine": "ray", "workers": 3, "steps": 30, "ray": options}
+    decentral.run(config, out=tmp_path, callbacks=[reads, *stop_at(4)])
+    decentral.resume(tmp_path, workers={"min": 2, "max": 8}, callbacks=[reads])
+    assert not any(map(misplaced, reads.counts))
+
+
 def test_an_elastic_run_is_sized_by_the_workers_that_start(cluster):
     """Three of eight workers fit, so their shards would differ in size."""
-    import ray
-
     cpus, reads = ray.cluster_resources()["CPU"] // 3, Reads()
     keys = {"engine": "ray", "workers": {"min": 2, "max": 8}, "ray": {"cpus_per_worker": cpus}}
     result = decentral.run(CONFIG | keys, epochs=2, callbacks=[reads])
@@ -182,9 +195,9 @@ def test_an_elastic_run_is_sized_by_the_workers_that_start(cluster):
 def test_both_engines_read_the_same_samples(cluster):
     faults = [kill(1, 3), {"kind": "join", "worker": 1, "step": 14}]
     config = CONFIG | {"workers": 3, "steps": 30, "faults": faults}
-    ray, sim = decentral.run(config, engine="ray"), decentral.run(config)
-    assert_same_records(ray.metrics, sim.metrics)
-    torch.testing.assert_close(ray.model.weight, sim.model.weight, rtol=1e-9, atol=0)
+    real, sim = decentral.run(config, engine="ray"), decentral.run(config)
+    assert_same_records(real.metrics, sim.metrics)
+    torch.testing.assert_close(real.model.weight, sim.model.weight, rtol=1e-9, atol=0)
 
 
 def test_after_a_real_failure_workers_read_what_the_simulator_reads(cluster):
