@@ -104,6 +104,6 @@ class PoisonSamples:
         if self.is_certain:
             self.suspicion += ". Correct or remove them"
             return
-        self.suspicion += ". Check whether reading them kills a process"
+        self.suspicion += ". This may be a coincidence; check whether reading them kills a process"
         if total * self._chance[deaths] < MAX_CHANCE_TO_WARN:
             warn(self.suspicion)

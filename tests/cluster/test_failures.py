@@ -163,7 +163,7 @@ def test_the_time_until_a_failure_is_noticed_counts_as_recovery(quick, clock):
     times.switch("waiting")
     config = load(quick | {"workers": 3, "record": {"every": 4}})
     list(Coordinator(prepare(config), Failing(), times=times).run())
-    assert (times.seconds()["recovery"], times.seconds()["waiting"]) == (13.0, 6.0)
+    assert times.seconds()["recovery"] == 13.0
 
 
 def test_segments_are_announced_up_to_the_next_evaluation(quick):

@@ -43,7 +43,7 @@ def test_a_sample_that_kills_each_of_its_readers_is_named(small, method):
                 certain.append(samples.is_certain)
     assert certain[:2] == [False, False]
     assert certain[-1]
-    assert f"training samples: {POISON}. Check" in receiver.warnings[-1]
+    assert f"training samples: {POISON}. This may be" in receiver.warnings[-1]
     assert str(samples.suspicion).endswith(f"training samples: {POISON}. Correct or remove them")
 
 

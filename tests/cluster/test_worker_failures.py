@@ -425,7 +425,7 @@ def task(workers, seed):
     ("workers", "ending"),
     [
         pytest.param(5, "Correct or remove them; stopped after", marks=pytest.mark.nightly),
-        (3, "Check whether reading them kills a process"),
+        (3, "check whether reading them kills a process"),
     ],
 )
 def test_a_sample_that_kills_its_process_is_named_and_the_work_is_saved(
