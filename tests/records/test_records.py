@@ -80,6 +80,7 @@ SUMMARY = [
     "evaluation_s",
     "versions",
     "machine",
+    "passes",
 ]
 OPTIMIZER = {
     "optimizer": {"name": "sgd", "lr": 0.1, "momentum": 0.9, "nesterov": True},
