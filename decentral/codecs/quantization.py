@@ -39,6 +39,7 @@ MAX_PADDING = 1 / 8  # of a row, beyond the padding that the smallest block size
 # numbers of quantized values in one step, and in a whole training.
 MIN_COMPILED_SIZE = 10**6
 MIN_COMPILED_TOTAL = 2 * 10**9
+NOT_COMPILED = "The codec runs more slowly, because torch.compile has failed"
 
 
 class Quantizer(NamedTuple):
@@ -146,8 +147,7 @@ def compile_codec(
                 codec.decode_mean(*[records.clone() for _ in range(2 if pairs else 1)])
     except Exception as error:  # the type depends on what is missing, and on torch's version
         warn(
-            "The codec runs more slowly, because torch.compile has failed. It requires"
-            " a C++ compiler, or Triton on a GPU. The error was: %s",
+            f"{NOT_COMPILED}. It requires a C++ compiler, or Triton on a GPU. The error was: %s",
             str(error).strip().partition("\n")[0],
         )
         return False

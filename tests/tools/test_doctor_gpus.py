@@ -14,7 +14,7 @@ from decentral.tools.doctor import gpu_task, gpus
 def test_the_command_passes_on_cpus_and_says_what_it_has_not_shown():
     command = sys.executable, "-m", "decentral", "doctor", "--gpus", "--timeout", "200"
     report = subprocess.check_output(command, text=True)
-    assert report.count("| passed |") == 7
+    assert report.count("| passed |") == 8
     assert "not shown: anything on a GPU; NCCL" in report
 
 
@@ -32,6 +32,25 @@ def test_a_check_that_hangs_fails_and_the_next_one_runs(cluster, monkeypatch):
     assert row.status == "failed"
     assert "not finished after 3 s" in row.details
     assert checks.run("Gossip-PGA", 200).status == "passed"
+
+
+def without_compiler(workers, seed, width: int):
+    if gpus.torch.distributed.is_initialized():  # only on workers
+        gpus.torch.compile = None
+    return gpu_task.task(workers, seed, width)
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+@pytest.mark.parametrize("can_compile", [True, False])
+def test_the_timed_codec_is_compiled_or_the_report_says_so(cluster, monkeypatch, can_compile):
+    monkeypatch.setitem(gpus.TIMED_SIZE, False, (512, 8))
+    if not can_compile:
+        monkeypatch.setitem(gpus.CONFIG["task"], "name", f"{__name__}:without_compiler")
+    checks = gpus.GpuChecks(RayConfig())
+    row = checks.run(gpus.QUANTIZED_CHECK, 600)
+    assert row.status == ("passed" if can_compile else "not shown")
+    assert row.details.endswith("was compiled" if can_compile else "has failed for the codec")
 
 
 def test_a_report_has_no_address_or_token(monkeypatch):

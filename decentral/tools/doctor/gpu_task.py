@@ -7,6 +7,7 @@ from itertools import count
 
 import torch
 from torch import Tensor, nn
+from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compress_hook
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
@@ -44,10 +45,15 @@ def task(workers: int, seed: int, width: int = 192, kill_at: int = 0) -> Task:
     return Task(model, cross_entropy, data, data, shards=[*torch.arange(len(x)).split(SAMPLES)])
 
 
-def ddp_step_seconds(process: ProcessActor, width: int, batch_size: int) -> float:
-    """Train the model with DDP on all processes of a worker, and return the seconds of a step."""
+def ddp_step_seconds(process: ProcessActor, width: int, batch_size: int, fp16: bool) -> float:
+    """Train the model with DDP on all processes of a worker, and return the seconds of a step.
+
+    With `fp16`, torch's hook sends the gradients in half precision.
+    """
     process.connect()
     model = DistributedDataParallel(mlp(width).to(process.device))
+    if fp16:
+        model.register_comm_hook(None, fp16_compress_hook)
     optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
     x = torch.randn(batch_size, INPUTS, device=process.device)
     ends = []

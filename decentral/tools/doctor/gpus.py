@@ -16,8 +16,10 @@ import torch
 from torch import Tensor, nn
 
 import decentral
+from decentral.callbacks import Progress
 from decentral.cluster.ray_processes import Needs
 from decentral.cluster.worker_group import WorkerGroup
+from decentral.codecs.quantization import NOT_COMPILED, is_worth_compiling
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.messages import muted
@@ -46,6 +48,10 @@ OPTIONS: dict[str, tuple[dict[str, Any], float]] = {
     "with overlap": ({"algorithm.overlap": True}, 1e-8),
     "with float16": ({"dtype": "float32", "gradient.autocast": "float16"}, 0.02),
 }
+# The codec is compiled only for a long run, which the check then stops early.
+QUANTIZED = {"algorithm": {"name": "parallel_sgd", "bits": 4}, "topology": None, "steps": 10**6}
+QUANTIZED_CHECK = "4-bit gradients beside the fp16 hook"
+COMPILE_S = 180  # added to the timeout of that check
 TWO_PROCESSES = {"ray.processes_per_worker": 2, "ray.fsdp": False}
 TWO_GPUS = TWO_PROCESSES | {"ray.gpus_per_worker": 2}
 ADDRESS = r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b"
@@ -81,6 +87,7 @@ class GpuChecks:
             "a machine as a worker": self._compare_machines,
             "a killed worker, then a resume": partial(self._kill_and_resume, {}),
             "a step beside DDP": self._time_step,
+            QUANTIZED_CHECK: self._time_quantized_step,
             "machines over NCCL": partial(self._over_nccl, partial(self._compare, tolerance=1e-8)),
             "a killed machine over NCCL": partial(self._over_nccl, self._kill_and_resume),
             "a step over NCCL beside gloo": partial(self._over_nccl, self._time_backends),
@@ -109,7 +116,7 @@ class GpuChecks:
         """Run one of `checks`. It fails if it raises an error, or takes more than `timeout_s`."""
         began = time.monotonic()
         try:
-            with deadline(timeout_s):
+            with deadline(timeout_s + (COMPILE_S if name == QUANTIZED_CHECK else 0)):
                 status, details = self.checks[name]()
         except Exception as error:
             hosts = [n[f"NodeManager{key}"] for n in self._nodes for key in ("Address", "Hostname")]
@@ -159,20 +166,41 @@ class GpuChecks:
             return "not shown", f"{details}; the resume needs a folder that all machines share"
         return "passed", details
 
-    def _step_seconds(self, keys: dict[str, Any]) -> float:
+    def _timed_run(self, keys: dict[str, Any], **options: Any) -> "decentral.Result":
+        """Train the larger model whose steps are timed."""
         width, batch_size = TIMED_SIZE[any(self._gpus)]
-        keys = keys | {"task.width": width, "task.batch_size": batch_size, "dtype": "float32"}
-        times = self._train(keys | {"steps": WARM_UP_STEPS + TIMED_STEPS}).metrics["time_s"]
-        return (times.iloc[-1] - times.iloc[0]) / TIMED_STEPS
+        size = {"task.width": width, "task.batch_size": batch_size, "dtype": "float32"}
+        return self._train(size | {"steps": WARM_UP_STEPS + TIMED_STEPS} | keys, **options)
 
     def _time_backends(self, keys: dict[str, Any]) -> Outcome:
-        nccl_s, gloo_s = (self._step_seconds(keys | {"ray.backend": b}) for b in ("nccl", "auto"))
+        runs = (self._timed_run(keys | {"ray.backend": name}) for name in ("nccl", "auto"))
+        nccl_s, gloo_s = map(_step_seconds, runs)
         details = f"{nccl_s * 1e3:.1f} ms with ray.backend=nccl, and {gloo_s * 1e3:.1f} ms without"
         return "passed", f"{details}, for {self._pairs} workers with two GPUs each"
 
     def _time_step(self) -> Outcome:
-        config, step_s = self._config, self._step_seconds({})
+        step_s, ddp_s = _step_seconds(self._timed_run({})), self._ddp_step_seconds(fp16=False)
         width, batch_size = TIMED_SIZE[any(self._gpus)]
+        details = f"{step_s * 1e3:.1f} ms, and {ddp_s * 1e3:.1f} ms with DDP"
+        return "passed", f"{details}, for an MLP of width {width} and a batch of {batch_size}"
+
+    def _time_quantized_step(self) -> Outcome:
+        def stop_when_timed(progress: Progress) -> None:
+            if progress.step >= WARM_UP_STEPS + TIMED_STEPS:
+                progress.stop()
+
+        result = self._timed_run(QUANTIZED, callbacks=[stop_when_timed])
+        step_s, ddp_s = _step_seconds(result), self._ddp_step_seconds(fp16=True)
+        details = f"{step_s * 1e3:.1f} ms, and {ddp_s * 1e3:.1f} ms with DDP and its fp16 hook"
+        if any(NOT_COMPILED in warning for warning in result.summary.get("warnings", ())):
+            return "not shown", f"{details}, but torch.compile has failed for the codec"
+        size = sum(parameter.numel() for parameter in result.model.parameters())
+        if not is_worth_compiling(size) or os.environ.get("TORCH_COMPILE_DISABLE") == "1":
+            return "passed", f"{details}; the codec was not compiled"
+        return "passed", f"{details}; the codec was compiled"
+
+    def _ddp_step_seconds(self, fp16: bool) -> float:
+        config = self._config
         needs = Needs(
             1,
             [config.workers],
@@ -184,11 +212,16 @@ class GpuChecks:
         )
         with muted(), closing(WorkerGroup(needs, 1, lambda _: None, stays=True)) as group:
             group.start(0)
-            (handle := group.workers[0]).call(ddp_step_seconds, width, batch_size)
+            (handle := group.workers[0]).call(ddp_step_seconds, *TIMED_SIZE[any(self._gpus)], fp16)
             while not handle.has_answered:
                 list(group.poll())
-        details = f"{step_s * 1e3:.1f} ms, and {handle.answers[0] * 1e3:.1f} ms with DDP"
-        return "passed", f"{details}, for an MLP of width {width} and a batch of {batch_size}"
+        return handle.answers[0]
+
+
+def _step_seconds(result: "decentral.Result") -> float:
+    """Return the mean seconds of a run's steps after its first record."""
+    first, last = result.metrics.iloc[0], result.metrics.iloc[-1]
+    return (last["time_s"] - first["time_s"]) / (last["step"] - first["step"])
 
 
 def _change(model: nn.Module) -> Tensor:
