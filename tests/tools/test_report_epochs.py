@@ -38,6 +38,13 @@ def test_runs_that_differ_only_in_the_length_of_an_epoch_stay_apart(small, tmp_p
     assert [group.label for group in results_in(tmp_path).groups] == ["steps 6", "steps 8"]
 
 
+@pytest.mark.parametrize(("workers", "is_shown"), [(2, False), (3, True)])
+def test_passes_are_a_result_only_if_they_are_the_users(small, tmp_path, workers, is_shown):
+    rows = [record(k, 1, passes=k / 2) | {"workers": workers} for k in (1, 2)]
+    write_run(tmp_path / "run", small, rows, workers=3)
+    assert ("passes" in [column.name for column in results_in(tmp_path).columns]) == is_shown
+
+
 def test_the_best_model_has_the_test_value_of_its_own_step(small, tmp_path):
     rows = [record(k, 1, validation_f1=f1, eval_f1=k / 10) for k, f1 in enumerate([4, 9, 5], 1)]
     folder = write_run(tmp_path / "run", small, rows, steps=9)

@@ -175,6 +175,9 @@ def read(path: Path) -> Run:
     derived |= _of_best_model(summary.get("best"), columns)
     if config.steps_per_epoch is not None and config.steps_per_epoch <= MAX_MAGNITUDE:
         columns.setdefault("epoch", columns["step"] / float(config.steps_per_epoch))
+    optional = derived.keys() - columns.keys()
+    if (columns["workers"] != config.workers).any() or summary.get("failures"):
+        optional |= {records.PASSES} & columns.keys()  # otherwise it is a user's column
     run = Run(
         path,
         config,
@@ -182,7 +185,7 @@ def read(path: Path) -> Run:
         status,
         labels,
         _code(path, config),
-        frozenset(derived.keys() - columns.keys()),
+        frozenset(optional),
         workers.per_worker_metrics(worker_rows[-1]) if worker_rows else {},
         data=data,
         warnings=warnings,
