@@ -3,7 +3,7 @@
 # steps of a factor of 2. The first run downloads the images.
 #   decentral compare compare/quantized
 # Expect: 21 runs; ten minutes on one core. DDP is worth about 1.7 machines, two bits 1.6, one bit
-# 1.4 and DiLoCo 1.7: see benchmarks/methods/README.md.
+# 1.5 and DiLoCo 1.7: see benchmarks/methods/README.md.
 #
 # With 8 workers whose data differ:
 #   decentral compare compare/quantized workers=8 steps=600 lr_schedule.warmup=60 \
