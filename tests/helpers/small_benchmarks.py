@@ -55,6 +55,7 @@ SMALL = {
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
+    "vocabulary": ["--steps", "32"],  # the second moments are averaged in the last step
     "worker_memory": ["--width", "64", "--case", "bits"],
     "unequal_data": ["--steps", "2", "--runs", "1"],
     "transients": [
@@ -189,6 +190,7 @@ DATA = {
     "unequal_data": write_images,
     "beside_ray_train": lambda folder: ["--cifar", write_images(folder)[1]],
     "ray_train_tuning": lambda folder: ["--cifar", write_images(folder)[1]],
+    "vocabulary": lambda folder: ["--books", write_books(folder)[1]],
     "whole_job": write_novels_and_encoder,
 }
 
