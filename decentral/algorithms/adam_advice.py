@@ -28,9 +28,8 @@ def short_second_moment(
     """
     if workers < 2 or not algorithm.rule.plain_average or algorithm.outer is not None:
         return None
-    for layer in model.modules():
-        is_large = isinstance(layer, nn.Embedding) and layer.num_embeddings >= MIN_VOCABULARY
-        if not (is_large and layer.weight.requires_grad):
+    for layer in (each for each in model.modules() if isinstance(each, nn.Embedding)):
+        if layer.num_embeddings < MIN_VOCABULARY or not layer.weight.requires_grad:
             continue
         beta2 = beta2_of(layer.weight)
         if beta2 is not None and beta2 < MIN_BETA2:
