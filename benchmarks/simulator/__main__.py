@@ -5,7 +5,7 @@ from benchmarks.simulator import gpu_rate, how_fast, simulator_rate
 from decentral.training.freed_memory import keep_freed_memory
 
 app = build_app(__doc__, [simulator_rate, gpu_rate, how_fast])
+app.callback()(keep_freed_memory)  # as the command `decentral` does
 
 if __name__ == "__main__":
-    keep_freed_memory()  # as the command `decentral` does
     app()
