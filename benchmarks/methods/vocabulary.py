@@ -57,7 +57,18 @@ ROWS = (
     Run(DDP, 8, 64, 800, 0.005),
     Run(PGA, 8, 64, 800, 0.01),
     Run("period 1", 8, 64, 800, 0.01),
+    Run(PGA, 8, 64, 800, 0.015, beta2=0.999, eps=3e-4),
     Run("shared moment", 8, 64, 800, 0.015, beta2=0.999),
+    Run(DDP, 8, 64, 800, 0.0015, beta2=0.999, embedding_lr=0.035),
+    Run(PGA, 8, 64, 800, 0.004, beta2=0.999, eps=3e-4, embedding_lr=0.08),
+    Run(PGA, 8, 64, 920, 0.004, beta2=0.999, eps=3e-4, embedding_lr=0.08),
+    Run(DDP, 8, 512, 300, 0.01),
+    Run(PGA, 8, 512, 300, 0.01),
+    Run(PGA, 8, 512, 300, 0.03, beta2=0.999, eps=3e-4),
+    Run("shared moment", 8, 512, 300, 0.03, beta2=0.999),
+    Run(DDP, 8, 512, 300, 0.002, beta2=0.999, embedding_lr=0.06),
+    Run(PGA, 8, 512, 300, 0.005, beta2=0.999, eps=3e-4, embedding_lr=0.12),
+    Run(PGA, 8, 512, 345, 0.005, beta2=0.999, eps=3e-4, embedding_lr=0.12),
 )
 
 
@@ -72,6 +83,7 @@ class SharedMoment(AdaptThenCombine):
     def step(self, replica: Replica) -> None:
         super().step(replica)
         if (replica.step + 1) % self.every == 0:
+            # A step rule has no public access to the optimizer's state.
             for state in replica._local_optimizer.optimizer.state.values():
                 replica.mean_(state["exp_avg_sq"])
 

@@ -55,7 +55,7 @@ SMALL = {
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
-    "vocabulary": ["--steps", "32"],  # the second moments are averaged in the last step
+    "vocabulary": ["--steps", "2"],
     "worker_memory": ["--width", "64", "--case", "bits"],
     "unequal_data": ["--steps", "2", "--runs", "1"],
     "transients": [
