@@ -1,8 +1,8 @@
 """Warns of settings of Adam that suit DDP, but cost loss if each worker takes its own steps.
 
-A worker sees a rare token once in many steps. If its second moment is short, it has forgotten that
-token by then, so it damps the one large gradient and magnifies the many small ones of the other
-sign. benchmarks/methods/vocabulary.py measures the cost. `run` and `wrap` both give this warning.
+A worker sees a rare token once in many steps. With a low beta2, Adam probably damps that one large
+gradient, and magnifies the many small gradients of the opposite sign in between.
+benchmarks/methods/vocabulary.py measures the cost. `run` and `wrap` both give this warning.
 """
 
 from collections.abc import Callable
@@ -21,7 +21,7 @@ def short_second_moment(
     """Return a warning if workers train a large embedding locally with a low beta2, or None.
 
     Args:
-        algorithm: The method. One with an outer optimizer gets no warning, as none was measured.
+        algorithm: The method. Methods with an outer optimizer are unmeasured, and get no warning.
         workers: The number of workers.
         model: The model.
         beta2_of: Returns beta2 for a parameter that Adam or AdamW trains, and otherwise None.
