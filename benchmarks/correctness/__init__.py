@@ -1,1 +1,1 @@
-"""Do the methods, the simulated clock and the planner give correct results?"""
+"""Does the simulated clock predict real times?"""

@@ -1,23 +1,14 @@
 """What happens when processes are killed while a small Llama trains with DiLoCo?
 
-    python -m benchmarks.faults.lost_workers kills --out benchmarks/results/faults/lost_workers.json
-    python -m benchmarks.faults.lost_workers compare --seconds 100 \
-        --out benchmarks/results/faults/lost_workers_compared.json
+    python -m benchmarks.faults.lost_workers --out benchmarks/results/faults/lost_workers.json
 
-`kills` trains three workers of two processes with `decentral.launch`, and kills 20 times: single
+The script trains three workers of two processes with `decentral.launch`, and kills 20 times: single
 processes, two at once, in exchanges and in checkpoints. It measures how long the others pause. With
 --hosts, each worker is on a host of its own, with 200 Mbit/s (needs root).
-
-`compare` gives four systems the same model, machine and kills, and counts the useful steps: those
-that were not lost or repeated. The programs are in lost_workers_programs/. Install torchft and
-Ray Train first. OpenTelemetry is pinned because torchft 0.2.0 fails to import with version 1.46.
-
-    pip install torchft 'opentelemetry-sdk<1.40' 'ray[train]'
 """
 
 import os
 import random
-import shutil
 import signal
 import statistics
 import subprocess
@@ -28,13 +19,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from itertools import pairwise
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple
 
 import psutil
 import typer
-from rich import box
-from rich.console import Console
-from rich.table import Table
 
 from benchmarks.common import machine
 from benchmarks.common.ranks import hosts
@@ -43,16 +31,8 @@ from tests.helpers.offline_ray import offline_environment
 PROGRAMS = Path(__file__).parent / "lost_workers_programs"
 WORKERS, PERIOD, SAVE_EVERY = 3, 20, 100
 LOSS_AT = 2000  # the step at which losses with and without kills are compared, at most
-TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--max-restarts=1000"]
-LIGHTHOUSE = """
-import time
-from torchft.coordination import LighthouseServer
-server = LighthouseServer(bind="127.0.0.1:29510", min_replicas=1, join_timeout_ms=1000)
-time.sleep(1e6)
-"""
 MOMENTS = ("any", "any", "two at once", "exchange", "checkpoint")
 
-app = typer.Typer(add_completion=False, pretty_exceptions_enable=False, help=__doc__)
 Out = Annotated[Path | None, typer.Option(help="Write the figures there, as JSON.")]
 
 
@@ -140,9 +120,9 @@ def wait_for_all(notes: Notes, processes: int, timeout_s: float = 120) -> None:
 
 @contextmanager
 def running(
-    commands: Sequence[Sequence[str]], folder: Path, more: Mapping[str, str], prefix: Sequence[str]
+    command: Sequence[str], folder: Path, more: Mapping[str, str], prefix: Sequence[str]
 ) -> Iterator[subprocess.Popen[bytes]]:
-    """Run programs, of which the last one matters, and end all their processes."""
+    """Run a program, and end all its processes when the context exits."""
     environment = os.environ | {
         **offline_environment(folder),
         "LOST_WORKERS": str(folder),
@@ -150,30 +130,25 @@ def running(
         "PYTHONPATH": f"{PROGRAMS}:{PROGRAMS.parents[2]}:{os.environ.get('PYTHONPATH', '')}",
     }
     with open(folder / "output.txt", "wb") as output:
-        started = []
-        for number, command in enumerate(commands):
-            own = {**environment, **more, "WORKER": str(number - 1)}  # the first may be a server
-            started.append(
-                subprocess.Popen([*prefix, *command], env=own, stdout=output, stderr=output)
-            )
+        program = subprocess.Popen(
+            [*prefix, *command], env={**environment, **more}, stdout=output, stderr=output
+        )
         try:
-            yield started[-1]
+            yield program
         except BaseException:
             said = (folder / "output.txt").read_text().splitlines()
             print(*(line for line in said if "raylet" not in line), sep="\n", file=sys.stderr)
             raise
         finally:
-            for program in started:
-                with suppress(psutil.Error):
-                    own = psutil.Process(program.pid)
-                    for process in [*own.children(recursive=True), own]:
-                        with suppress(psutil.Error):
-                            process.kill()
-                program.wait()
+            with suppress(psutil.Error):
+                own = psutil.Process(program.pid)
+                for process in [*own.children(recursive=True), own]:
+                    with suppress(psutil.Error):
+                        process.kill()
+            program.wait()
 
 
-@app.command()
-def kills(
+def main(
     count: Annotated[int, typer.Option(help="Of kills.")] = 20,
     on_hosts: Annotated[bool, typer.Option("--hosts", help="Each worker on its own host.")] = False,
     out: Out = None,
@@ -188,7 +163,7 @@ def kills(
             more |= environment | {"RAY_ADDRESS": f"{made.addresses[0]}:{hosts.RAY_PORT}"}
             prefix = ["ip", "netns", "exec", made.names[0]]
         command = [sys.executable, str(PROGRAMS / "with_launch.py")]
-        with running([command], folder, more, prefix) as program:
+        with running(command, folder, more, prefix) as program:
             done = []
             for number in range(count):
                 wait_for_all(notes, processes=2)
@@ -208,7 +183,7 @@ def kills(
         undisturbed.mkdir()
         at = min(last, LOSS_AT)
         more["LOST_WORKERS_STEPS"] = str(at)
-        with running([command], undisturbed, more, prefix) as program:
+        with running(command, undisturbed, more, prefix) as program:
             program.wait()
         losses = [loss(Notes(place).all(), at) for place in (folder, undisturbed)]
     numbers = [step.number for of in steps.values() for step in of]
@@ -253,91 +228,5 @@ def pause(steps: Mapping[tuple[int, int, int], Sequence[Step]], of: Kill, until:
     return longest
 
 
-def useful(steps: Mapping[tuple[int, int, int], Sequence[Step]], killed: set[int]) -> int:
-    """Steps of workers that are in the final model, each counted once."""
-    counted = set()
-    for (worker, _, pid), own in steps.items():
-        # What a worker did since the last average is lost with it.
-        last = own[-1].step + 1 if own else 0
-        kept = last // PERIOD * PERIOD if pid in killed else last
-        counted |= {(worker, step.step) for step in own if step.step < kept}
-    return len(counted)
-
-
-def systems() -> dict[str, tuple[str, list[list[str]], dict[str, str]]]:
-    """Program, commands and environment of each."""
-    python = sys.executable
-    launch = "with_launch.py", [[python, str(PROGRAMS / "with_launch.py")]]
-    return {
-        "decentral launch": (*launch, {}),
-        "decentral launch, no checkpoints": (*launch, {"LOST_WORKERS_WITHOUT_CHECKPOINTS": "1"}),
-        "torchft": (
-            "with_torchft.py",
-            [
-                [python, "-c", LIGHTHOUSE],
-                *([*TORCHRUN, str(PROGRAMS / "with_torchft.py")] for _ in range(WORKERS)),
-            ],
-            {"TORCHFT_LIGHTHOUSE": "http://127.0.0.1:29510"},
-        ),
-        "torchrun": (
-            "with_torchrun.py",
-            [[*TORCHRUN, f"--nproc-per-node={WORKERS}", str(PROGRAMS / "with_torchrun.py")]],
-            {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"},
-        ),
-        "Ray Train": ("with_ray_train.py", [[python, str(PROGRAMS / "with_ray_train.py")]], {}),
-    }
-
-
-def lines(program: str) -> int:
-    """Lines that a user writes, without empty ones and the notes of this benchmark."""
-    text = (PROGRAMS / program).read_text().splitlines()
-    return sum(bool(line.strip()) and "note(" not in line for line in text)
-
-
-@app.command()
-def compare(
-    seconds: Annotated[float, typer.Option(help="To train each system.")] = 120.0,
-    every: Annotated[float, typer.Option(help="Seconds between kills; 0: none.")] = 20.0,
-    only: Annotated[list[str] | None, typer.Option(help="Some of the systems.")] = None,
-    out: Out = None,
-) -> None:
-    """How many useful steps do four systems take with the same kills?"""
-    load, rows = os.getloadavg()[0], []
-    for name, (program, commands, more) in systems().items():
-        if only and name not in only:
-            continue
-        folder = Path(tempfile.mkdtemp())
-        notes, draws, killed = Notes(folder), random.Random(0), set[int]()
-        with running(commands, folder, more, []):
-            wait_for_all(notes, processes=1)
-            began = time.time()
-            for number in range(1, int(seconds // every) if every else 1):
-                time.sleep(max(0, began + number * every - time.time()))
-                worker = draws.randrange(WORKERS)
-                pid = notes.living().get((worker, 0))
-                if pid is not None:  # else it is down already
-                    killed.add(pid)
-                    os.kill(pid, signal.SIGKILL)
-            time.sleep(max(0, began + seconds - time.time()))
-            steps = notes.all()
-        before = {key: [s for s in own if s.time < began] for key, own in steps.items()}
-        per_minute = 60 * (useful(steps, killed) - useful(before, set())) / seconds
-        rows.append(
-            {"system": name, "useful": per_minute, "kills": len(killed), "lines": lines(program)}
-        )
-        print(rows[-1], flush=True)
-        shutil.rmtree(folder, ignore_errors=True)
-    table = Table(title="With a kill every 20 s" if every else "Without kills", box=box.SIMPLE)
-    for column in ("system", "useful steps a minute", "kills", "lines of the program"):
-        table.add_column(column)
-    for row in rows:
-        table.add_row(row["system"], f"{row['useful']:.0f}", str(row["kills"]), str(row["lines"]))
-    Console().print(table)
-    if out is not None:
-        settings = {"seconds": seconds, "every": every}
-        result: dict[str, Any] = {"benchmark": "lost_workers_compared", "settings": settings}
-        machine.write(result | {"systems": rows, "machine": machine.describe(load)}, out)
-
-
 if __name__ == "__main__":
-    app()
+    typer.run(main)

@@ -1,4 +1,4 @@
-"""Finds the best learning rate of a config, for slow_link.py, map_runs.py and masked_lm.py."""
+"""Finds the best learning rate of a config, for slow_link.py and map_runs.py."""
 
 import json
 import math

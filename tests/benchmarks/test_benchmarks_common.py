@@ -26,7 +26,7 @@ def test_every_benchmark_has_a_small_size_and_a_committed_result():
     assert all((ROOT / f"configs/compare/{name}.yaml").exists() for name in SWEEPS)
     for name, path in SCRIPTS.items():
         assert RESULTS[name].parent.name == path.parent.name, name
-        start = "app()" if name in {*SUBCOMMANDS, "lost_workers"} else "typer.run(main)"
+        start = "app()" if name in SUBCOMMANDS else "typer.run(main)"
         program = path.with_name("__main__.py") if name in SUBCOMMANDS else path
         text = program.read_text(encoding="utf-8")
         assert text.endswith(f'\n\nif __name__ == "__main__":\n    {start}\n'), name

@@ -31,25 +31,20 @@ SCRIPTS = {
     if path.parent.name != "common" and path.stem not in HELPERS
 }
 # The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
-SUBCOMMANDS = {"bad_days", "gpu_rate", "how_fast", "simulator_rate"}
+SUBCOMMANDS = {"bad_days", "gpu_rate", "simulator_rate"}
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
-    "overhead": ["--hidden", "8", "--rounds", "3"],
-    "peers": ["--workers", "2", "--hidden", "8", "--rounds", "1"],
     "papers": ["--only", "deep_digits", "--steps", "6", "--seeds", "1", "--processes", "1"],
-    "how_fast": ["--workers", "2", "--models", "mlp", "--seconds", "0"],
     # The first 14 runs have all methods.
     "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
-    "masked_lm": ["--steps", "3", "--seeds", "1"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
     "race_map": ["--every", "9"],
     "plan_on_map": ["--every", "9"],
-    "published_diloco": ["--width", "8"],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
     "outer_settings": ["--steps", "10", "--runs", "12"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
@@ -57,7 +52,6 @@ SMALL = {
     "slow_link": ["--race", "mlp", "--budget", "20"],
     "vocabulary": ["--steps", "2"],
     "worker_memory": ["--width", "64", "--case", "bits"],
-    "unequal_data": ["--steps", "2", "--runs", "1"],
     "transients": [
         *("--trials", "3", "--steps", "40", "--stage", "20", "--samples", "20", "--law", "own"),
         *("--workers", "4", "--workers", "6"),
@@ -78,7 +72,6 @@ NEEDS_HOSTS = {
         *("--grace", "0.2", "--width", "8"),
     ],
     "race_on_hosts": ["--step-ms", "2"],
-    "hook_cost": ["--width", "12", "--rounds", "1"],
     "two_machines": [
         *("--method", "DDP", "--pairs", "1"),
         *("--rate", "5", "--width", "32", "--steps", "20"),
@@ -105,7 +98,6 @@ MORE_RESULTS = {
     "exchange_1ms",
     "language_models_larger",
     "language_models_million",
-    "lost_workers_compared",
     "lost_workers_hosts",
     "ray_train_tuning_transformer",
 }
@@ -180,14 +172,12 @@ def write_novels_and_encoder(folder):
 DATA = {
     "language_models": write_books,
     "lora": write_pretrained,
-    "masked_lm": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "outer_settings": write_text_and_books,
     "sites_lora": write_pretrained,
     "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "race_on_hosts": lambda folder: ["--cifar", write_images(folder)[1]],
     "map_runs": lambda folder: ["--cifar", write_images(folder)[1]],
     "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
-    "unequal_data": write_images,
     "beside_ray_train": lambda folder: ["--cifar", write_images(folder)[1]],
     "ray_train_tuning": lambda folder: ["--cifar", write_images(folder)[1]],
     "vocabulary": lambda folder: ["--books", write_books(folder)[1]],

@@ -1,4 +1,4 @@
-"""What all programs of this comparison share: the model, the data, and a note of each step."""
+"""The model and the data of with_launch.py, and a note of each step."""
 
 import os
 import time

@@ -24,12 +24,11 @@ def train(worker, steps, folder):
 
 
 if __name__ == "__main__":
-    saves = "LOST_WORKERS_WITHOUT_CHECKPOINTS" not in os.environ
     decentral.launch(
         partial(train, steps=STEPS, folder=FOLDER),
         workers=3,
         processes_per_worker=int(os.environ.get("LOST_WORKERS_PROCESSES", 1)),
-        out=f"{FOLDER}/run" if saves else None,
-        save_every=SAVE_EVERY if saves else None,
+        out=f"{FOLDER}/run",
+        save_every=SAVE_EVERY,
         address=os.environ.get("RAY_ADDRESS"),
     )
