@@ -239,7 +239,11 @@ class Replica:
             self.overlap.begin(self.models(self.averaging is not Averaging.GROUP), self.averaging)
 
     def models(self, encodes: bool = False) -> Models:
-        """Return what a `ModelAverage` works on. If it `encodes`, the anchors must be equal."""
+        """Return the parameters, with the anchor and the other state that an average needs.
+
+        Set `encodes` if the average quantizes differences from the anchor. The workers' anchors are
+        then made equal first.
+        """
         x, weights = self.x, None
         if encodes and self.quantizes and self.comm.n > 1 and x.numel():
             self.common_anchor()
