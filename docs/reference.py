@@ -118,6 +118,16 @@ PUBLIC: dict[str, dict[str, str]] = {
     },
 }
 
+# Names whose arguments the reference describes. Other pages explain those of the other names.
+WITH_ARGUMENTS = ("decentral.Task", "decentral.wrap")
+# The members that most step rules need. The other public members of these classes are listed
+# without a description.
+COMMON = {
+    "decentral.training.replica.Replica": """
+        x state step lr gradient descend local_step average mix_ mean_ comm key shared_key""",
+    "decentral.training.rule.Rule": "requires equation source sends keeps plain_sgd uses_lr",
+}
+
 
 def config_keys() -> str:
     """A table of keys for each section of a run's config, from the schema."""
@@ -323,29 +333,52 @@ def public_names(names: Mapping[str, str]) -> str:
         signature = _signature(found) if is_called and found is not Config else ""
         sections += [f"### {path}", f"`{name}{signature}`: {summary}" if signature else summary]
         is_brief = name not in ("Bucket", "Comparison", "RuleState")  # no page adds to these
-        sections += ["\n".join(_member_row(found, member, is_brief) for member in members.split())]
+        common = COMMON.get(path, members).split()
+        sections += ["\n".join(_member_row(found, member, is_brief) for member in common)]
+        if rare := [member for member in members.split() if member not in common]:
+            labels = ", ".join(f"`{_member_label(found, member)}`" for member in rare)
+            sections += [f"For special cases, see `help({name})`: {labels}."]
+        if path in WITH_ARGUMENTS:
+            sections += [_argument_rows(found)]
     return "\n\n".join(filter(None, sections))
 
 
-def _member_row(owner: type, name: str, is_brief: bool) -> str:
-    """A method with its signature, or an attribute with its default, and the description."""
-    member, attributes = getattr(owner, name, None), _attribute_texts(owner)
-    is_code = inspect.isfunction(member) or isinstance(member, property)
-    if not (is_code or name in attributes or f"self.{name} = " in inspect.getsource(owner)):
-        raise ValueError(f"{owner.__name__}.{name} is public, but is missing")
-    text = member.__doc__ if is_code else None  # not a docstring that torch's class has
-    text = attributes.get(name, text)
+def _argument_rows(function: Callable[..., Any]) -> str:
+    """A row for each argument, with the first sentence of its description in the docstring."""
+    texts = _entries(function, "Args")
+    names = inspect.signature(function).parameters
+    return "\n".join(f"- `{name}`: {_summary(texts[name], is_brief=True)}" for name in names)
+
+
+def _member_label(owner: type, name: str) -> str:
+    """A method with its signature, or an attribute with its default."""
+    member = getattr(owner, name, None)
     if inspect.isfunction(member):
-        name += _signature(member)
-    elif isinstance(member, int | float):
-        name += f"={member}"
-    return f"- `{name}`: {_summary(text, is_brief)}" if text else f"- `{name}`"
+        return name + _signature(member)
+    is_attribute = name in _attribute_texts(owner) or f"self.{name} = " in inspect.getsource(owner)
+    if not (is_attribute or isinstance(member, property)):
+        raise ValueError(f"{owner.__name__}.{name} is public, but is missing")
+    return f"{name}={member}" if isinstance(member, int | float) else name
+
+
+def _member_row(owner: type, name: str, is_brief: bool) -> str:
+    """A member's label and description."""
+    label, member = _member_label(owner, name), getattr(owner, name, None)
+    is_code = inspect.isfunction(member) or isinstance(member, property)
+    text = member.__doc__ if is_code else None  # not a docstring that torch's class has
+    text = _attribute_texts(owner).get(name, text)
+    return f"- `{label}`: {_summary(text, is_brief)}" if text else f"- `{label}`"
+
+
+def _entries(owner: Callable[..., Any], title: str) -> dict[str, str]:
+    """The descriptions in a section of a docstring, such as `Args`, by name."""
+    section = (inspect.getdoc(owner) or "").partition(f"{title}:\n")[2].partition("\n\n")[0]
+    return dict(re.findall(r"^    \**(\w+): (.*(?:\n {5,}.*)*)", section, flags=re.MULTILINE))
 
 
 def _attribute_texts(owner: type) -> dict[str, str]:
     """The descriptions in the section `Attributes` of a class, and those below its assignments."""
-    section = (inspect.getdoc(owner) or "").partition("Attributes:\n")[2].partition("\n\n")[0]
-    texts = dict(re.findall(r"^    (\w+): (.*(?:\n {5,}.*)*)", section, flags=re.MULTILINE))
+    texts = _entries(owner, "Attributes")
     (definition,) = ast.parse(inspect.getsource(owner)).body
     assert isinstance(definition, ast.ClassDef)
     for statement, following in itertools.pairwise(definition.body):
