@@ -126,6 +126,7 @@ COMMON = {
     "decentral.training.replica.Replica": """
         x state step lr gradient descend local_step average mix_ mean_ comm key shared_key""",
     "decentral.training.rule.Rule": "requires equation source sends keeps plain_sgd uses_lr",
+    "decentral.algorithms.RuleState": "remembers model_copies",
 }
 
 
@@ -337,7 +338,8 @@ def public_names(names: Mapping[str, str]) -> str:
         sections += ["\n".join(_member_row(found, member, is_brief) for member in common)]
         if rare := [member for member in members.split() if member not in common]:
             labels = ", ".join(f"`{_member_label(found, member)}`" for member in rare)
-            sections += [f"For special cases, see `help({name})`: {labels}."]
+            file = found.__module__.replace(".", "/") + ".py"
+            sections += [f"Members for special cases, which `{file}` describes: {labels}."]
         if path in WITH_ARGUMENTS:
             sections += [_argument_rows(found)]
     return "\n\n".join(filter(None, sections))

@@ -1,7 +1,7 @@
 # The main claim of Gossip-PGA (Chen et al. 2021, arXiv 2105.09080): periodic global averages shorten
 # the transient stage of gossip, and it is shorter than that of Local SGD. The task is the paper's
 # logistic regression on a ring, with non-iid data and H = 16, changed so that a few seeds resolve
-# the stages. docs/paper.md lists the changes; logistic.yaml has the original setting.
+# the stages. benchmarks/methods/README.md lists the changes from logistic.yaml, the original.
 #   decentral compare paper/transient
 # Expect: stages of about 720 steps for Gossip-PGA and 1,440 for Local SGD, after which both equal
 # Parallel SGD. Gossip SGD is still behind at the end. 80 runs, five minutes on two cores.
