@@ -338,8 +338,7 @@ def public_names(names: Mapping[str, str]) -> str:
         sections += ["\n".join(_member_row(found, member, is_brief) for member in common)]
         if rare := [member for member in members.split() if member not in common]:
             labels = ", ".join(f"`{_member_label(found, member)}`" for member in rare)
-            file = found.__module__.replace(".", "/") + ".py"
-            sections += [f"Members for special cases, which `{file}` describes: {labels}."]
+            sections += [f"Members for special cases, which the source describes: {labels}."]
         if path in WITH_ARGUMENTS:
             sections += [_argument_rows(found)]
     return "\n\n".join(filter(None, sections))
