@@ -10,13 +10,8 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from decentral.algorithms import PRESETS
-from decentral.algorithms.adam_advice import short_second_moment
-from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.callbacks import Callback, check_callbacks
-from decentral.clock.options import unused_all_reduce
 from decentral.compat import programs
-from decentral.config.epochs import steps_for_samples
 from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load
 from decentral.config.schema import Config
@@ -24,18 +19,15 @@ from decentral.errors import UserError, first_line
 from decentral.evaluation.directions import direction_warnings
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
-from decentral.messages import receiver, say, sent_to, warn
+from decentral.messages import say, sent_to, warn
 from decentral.network.wall_clock import REAL_TIME
-from decentral.optim.optimizers import adam_beta2, needs_whole_parameters, optimizer_warnings
-from decentral.optim.parameter_groups import describe_split
-from decentral.optim.schedule_preview import preview
 from decentral.records import run_directory
 from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
 from decentral.records.signals import Interruptible
 from decentral.records.summary import summary_of
 from decentral.records.time_split import TimeSplit
-from decentral.runs import task_file
+from decentral.runs.advice import announce
 from decentral.runs.best_model import BestModel
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -44,6 +36,7 @@ from decentral.runs.output import Output
 from decentral.runs.preflight import tried, with_evaluation
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
 from decentral.runs.threads import exclusive_generators
+from decentral.runs.waiting_advice import advisers
 from decentral.simulator.engine import Simulator
 from decentral.simulator.stacked_pass import quiet_fallbacks
 from decentral.tasks import length
@@ -235,73 +228,6 @@ def _turn(config: Config) -> AbstractContextManager[None]:
     return exclusive_generators() if config.engine == "sim" else nullcontext()
 
 
-def _announce(experiment: Experiment) -> None:
-    """Tell the user what to know about the task and the settings before training."""
-    config = experiment.config
-    if experiment.task.description is not None:
-        say(experiment.task.description)
-    for warning in (*experiment.task.warnings, *optimizer_warnings(config.optimizer)):
-        warn(warning)
-    if experiment.was_compiled and not config.ray.compile:
-        warn(
-            "the model is compiled, but a run trains the plain model; to compile it on"
-            " the workers of a cluster, set ray.compile=true"
-        )
-    loss = model_and_loss(experiment.task.model)[1]
-    if loss is not None and config.optimizer.train_loss_module is None:
-        count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
-        warn(
-            f"the loss has {count:,} parameters, which are trained with the model; set"
-            " optimizer.train_loss_module to true, or to false if they are a fixed network"
-        )
-    for line in describe_split(config.optimizer, experiment.task.model):
-        say(line)
-    has_replicas = config.engine == "ray" and config.ray.processes_per_worker > 1
-    if has_replicas and (names := needs_whole_parameters(config.optimizer).values()):
-        say(
-            f"{' and '.join(names)} needs whole parameters, so each process of a worker holds the"
-            " optimizer's whole state, and a further copy of the parameters and of their gradient"
-        )
-    if config.steps_per_epoch is not None:
-        say(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")
-        samples = sum(map(len, experiment.shards))
-        needed = steps_for_samples(config, samples)
-        with_fewest = steps_for_samples(config, samples, config.min_workers)
-        if needed and with_fewest and not needed <= config.steps_per_epoch <= with_fewest:
-            warn(
-                f"steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
-                f" takes {needed} steps"
-            )
-    if experiment.make_scheduler is not None:
-        preview(config, experiment.make_scheduler, experiment.make_optimizer)
-    steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
-    if steps not in (None, config.steps):
-        warn(
-            f"{config.algorithm.name} turns from fast learning to a slow average over"
-            f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
-        )
-    if warning := discarded_steps(experiment.algorithm):
-        warn(warning)
-    algorithm, beta2 = experiment.algorithm, adam_beta2(config.optimizer)
-    model = experiment.task.model
-    if warning := short_second_moment(algorithm, config.workers, model, lambda _: beta2):
-        warn(warning)
-    if experiment.estimates_consensus and (algorithm.bits is not None or algorithm.overlap):
-        say("with bits or overlap, the consensus distance is an estimate")
-    if warning := unused_all_reduce(config, experiment.algorithm):
-        warn(warning)
-    if experiment.topology is not None and not experiment.algorithm.needs_topology:
-        say(
-            f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
-            " for the simulated clock"
-        )
-    if config.participation < 1 and config.engine == "ray":
-        say(
-            "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
-            " sim_time_s count only the drawn workers and a server"
-        )
-
-
 def _execute(
     config: Config,
     out: Path | None,
@@ -311,7 +237,7 @@ def _execute(
     auto_resume: bool = False,
 ) -> Result:
     """Validate the run, start its engine, train, and write the results to `out`, if given."""
-    times, resumes = TimeSplit(REAL_TIME.now), resumed is not None
+    times = TimeSplit(REAL_TIME.now)
     check_callbacks(callbacks)
     with exclusive_generators():
         experiment = build(config, starting=_starting_workers)
@@ -320,14 +246,7 @@ def _execute(
         if (result := _stored_result(experiment, resumed)) is not None:
             return result
     config = experiment.config
-    _announce(experiment)
-    advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
-    if advice and resumes:  # a resumed run cannot change these keys, so warn only in the summary
-        receiver().warnings.append(f"{advice.reason}; set {advice.keys}")
-    elif advice:
-        warn(f"{advice.reason}; set {advice.keys}")
-    if (resumes or config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
-        warn(f"cannot verify that every process has the same data: {gaps}")
+    announce(experiment, resumes=resumed is not None)
     output = Output(config, out, None if resumed is None else resumed.checkpoint.step, auto_resume)
     output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
     with (
@@ -339,7 +258,8 @@ def _execute(
         experiment = engine.experiment
         for warning in (*experiment.evaluation.warnings, *direction_warnings(experiment)):
             warn(warning)
-        coordinator = Coordinator(experiment, engine, programs.evaluate_of(watcher), times)
+        on_evaluation = programs.evaluate_of(watcher)
+        coordinator = Coordinator(experiment, engine, on_evaluation, times, advisers(engine))
         status = "failed"
         try:
             output.start(experiment, coordinator, engine)

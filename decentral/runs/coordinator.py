@@ -6,10 +6,10 @@ simulated clock, and builds the record. `Membership` handles workers that fail o
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import asdict, replace
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 from torch import nn
@@ -42,12 +42,9 @@ from decentral.runs.membership import Membership
 from decentral.runs.monitors import Monitors
 from decentral.runs.planner import MeanLoss, Planner
 from decentral.runs.simulated_time import clock_of, queue_of, step_seconds
-from decentral.runs.waiting_advice import LoadingAdvice, WaitingAdvice
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
-
-T = TypeVar("T")
 
 UNKNOWN_ROUNDS = -1
 MAX_SHORTFALL = 0.05  # the share of its `epochs` that a run may miss without a warning
@@ -61,6 +58,7 @@ class Coordinator:
         engine: The engine that holds the workers.
         on_evaluation: Called before each evaluation.
         times: The run's wall-clock time, by part.
+        observers: Called with the number of steps and the report of each segment.
 
     Attributes:
         step: Number of finished steps.
@@ -77,6 +75,7 @@ class Coordinator:
         engine: Engine,
         on_evaluation: Callable[[], None] = lambda: None,
         times: TimeSplit | None = None,
+        observers: Sequence[Callable[[int, Report], None]] = (),
     ):
         self.config: Config = experiment.config
         self.times = times or TimeSplit(REAL_TIME.now)
@@ -98,8 +97,7 @@ class Coordinator:
         if experiment.config.pace == "by_speed":
             self._set_pace(pace_of(self._clock.usual_s))
         self._membership = Membership(experiment, engine, self._clock)
-        self._waiting = WaitingAdvice(experiment)
-        self._loading = LoadingAdvice(experiment)
+        self._observers = observers
         self._segments: deque[Segment] = deque()  # planned, but not yet reported
         self._step_s = math.inf  # seconds per step, measured over the last batch of segments
         self._loss = MeanLoss()  # since the last record
@@ -269,10 +267,8 @@ class Coordinator:
         self._membership.order = report.order or self._membership.order
         self._sent = self._sent_by_absent + report.bytes_sent
         steps = report.stop - start
-        if advice := self._waiting.observe(steps, report, self._engine.machines):
-            say(advice)
-        if advice := self._loading.observe(steps, report):
-            say(advice)
+        for observe in self._observers:
+            observe(steps, report)
         loss = mean_of_finite(report.loss)
         self._loss.add(loss, steps)
         self._planner.count(steps, loss)

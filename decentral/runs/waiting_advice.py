@@ -1,10 +1,10 @@
 """Tells the user once that the workers of a run wait too long, and which keys would help.
 
-The coordinator passes each report to both classes. Only workers on a cluster measure their time.
+runner.py lets `advisers` observe each report. Only workers on a cluster measure their time.
 """
 
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from decentral.algorithms.early_sending import why_not_early
@@ -13,7 +13,9 @@ from decentral.clock.backward import backward_share
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.experiment import Experiment
+from decentral.messages import say
 from decentral.network.comm import all_reduce_bytes
+from decentral.runs.engine import Engine
 from decentral.tasks.data import in_memory
 from decentral.training.segment import Report
 from decentral.validation import config_errors, method_errors, refuse, task_errors, weighting_errors
@@ -26,13 +28,19 @@ BITS, FEWER_BITS = 4, 2
 QUANTIZED_GRADIENTS = {"algorithm": "parallel_sgd", "algorithm.bits": BITS}
 
 
+def advisers(engine: Engine) -> list[Callable[[int, Report], None]]:
+    """Return the observers for the `Coordinator` of `engine` that give the advice."""
+    return [WaitingAdvice(engine).observe, LoadingAdvice(engine.experiment).observe]
+
+
 class WaitingAdvice:
     """Adds up the time that workers wait, from the end of the warm-up on."""
 
-    def __init__(self, experiment: Experiment):
-        self._experiment = experiment
+    def __init__(self, engine: Engine):
+        self._engine = engine
+        self._experiment = engine.experiment
         # An asynchronous worker computes while it waits.
-        self._is_done = experiment.algorithm.rule.asynchronous
+        self._is_done = engine.experiment.algorithm.rule.asynchronous
         self._warm_up_steps = 0
         self._has_exchanged = False  # the first exchange opens connections and compiles the codec
         self._steps = 0
@@ -40,24 +48,18 @@ class WaitingAdvice:
         self._busy_s: dict[int, float] = {}
         self._first_bytes = self._bytes = 0  # total traffic after the warm-up, and now
 
-    def observe(self, steps: int, report: Report, machines: Mapping[int, str]) -> str | None:
-        """Count a report, and return the advice if it is due.
-
-        Args:
-            steps: The number of steps that the report covers.
-            report: The report of all workers.
-            machines: The machine of each worker, in the order of the report.
-        """
-        wait_s, busy_s = report.wait_s, report.busy_s
+    def observe(self, steps: int, report: Report) -> None:
+        """Count the `report` of all workers on `steps` steps, and give the advice if it is due."""
+        wait_s, busy_s, machines = report.wait_s, report.busy_s, self._engine.machines
         if self._is_done or wait_s is None or busy_s is None or len(wait_s) != len(machines):
-            return None
+            return
         if len({*machines.values()}) < 2:  # there is no network, and workers may wait for a core
-            return None
+            return
         if self._warm_up_steps < WARM_UP_STEPS or not self._has_exchanged:
             self._warm_up_steps += steps
             self._has_exchanged |= any(event.kind != "compute" for event in report.events)
             self._first_bytes = report.bytes_sent
-            return None
+            return
         self._steps += steps
         self._bytes = report.bytes_sent
         self._total_s += (wait_s + busy_s).mean()
@@ -67,7 +69,8 @@ class WaitingAdvice:
             self._busy_s[worker] = self._busy_s.get(worker, 0.0) + seconds
         is_measured = self._steps >= MIN_STEPS and self._total_s >= MIN_SECONDS
         self._is_done = is_measured and self._waiting_s > MAX_WAITING_SHARE * self._total_s
-        return self._message(machines) if self._is_done else None
+        if self._is_done:
+            say(self._message(machines))
 
     def _message(self, machines: Mapping[int, str]) -> str:
         waiting = f"workers wait for {self._waiting_s / self._total_s:.0%} of the training time"
@@ -115,23 +118,24 @@ class LoadingAdvice:
         self._steps = 0
         self._data_s = self._total_s = 0.0
 
-    def observe(self, steps: int, report: Report) -> str | None:
-        """Count the `report` of all workers on `steps` steps. Return the advice if it is due."""
+    def observe(self, steps: int, report: Report) -> None:
+        """Count the `report` of all workers on `steps` steps, and give the advice if it is due."""
         if self._is_done or report.data_s is None or report.wait_s is None or report.busy_s is None:
-            return None
+            return
         if self._steps >= WARM_UP_STEPS:
             self._data_s += report.data_s.mean()
             self._total_s += (report.wait_s + report.busy_s).mean()
         self._steps += steps
         if self._total_s < MIN_SECONDS or self._data_s <= MAX_WAITING_SHARE * self._total_s:
-            return None
+            return
         self._is_done = True
         message = f"loading data takes {self._data_s / self._total_s:.0%} of the training time"
         readers = self._experiment.config.ray.readers
         for more in max(4, 2 * readers), 1:  # a stream has at most one reader
             if more > readers and _with_keys(self._experiment, {"ray.readers": more}):
-                return f"{message}. To load batches ahead on spare cores, set ray.readers={more}"
-        return message
+                message += f". To load batches ahead on spare cores, set ray.readers={more}"
+                break
+        say(message)
 
 
 def _remedies(

@@ -57,7 +57,7 @@ def messages(share=lambda step: 0.3, nodes="abcd", keys=None):
 
     experiment, said = with_evaluation(build(load(CONFIG, keys))), {}
     with closing(Timed(experiment)) as engine:
-        coordinator = Coordinator(experiment, engine)
+        coordinator = Coordinator(experiment, engine, observers=waiting_advice.advisers(engine))
         with sent_to(lambda line: said.update({coordinator.step: line})):
             list(coordinator.run())
     return said
