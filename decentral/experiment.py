@@ -25,13 +25,12 @@ from decentral.algorithms.through_bucket import through_bucket
 from decentral.clock.options import clock_options
 from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.schema import Config
-from decentral.errors import UserError
 from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
 from decentral.optim.lr_schedules import MakeScheduler, lr_schedule
-from decentral.optim.optimizers import MakeOptimizer, factories, needs_shapes
+from decentral.optim.optimizers import MakeOptimizer, factories
 from decentral.optim.output_layers import output_layer_warnings
 from decentral.optim.parameter_groups import for_model
 from decentral.tasks import (
@@ -68,16 +67,13 @@ from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.training.weighting import Participation, Weighting
 from decentral.validation import (
     check_learning_rates,
-    check_may_skip,
+    check_method,
+    check_optimizers,
     config_errors,
-    counts_in_groups,
     engine_errors,
-    method_errors,
     refuse,
     simulated_site_errors,
-    site_errors,
     task_errors,
-    weighting_errors,
 )
 
 if TYPE_CHECKING:
@@ -449,6 +445,25 @@ def split_task(config: Config) -> tuple[Task, list[Tensor], Tensor | None]:
     return task, *split_data(task, config.task, config.workers, config.seed)
 
 
+def _task_to_train(task: Task, shard: Tensor, config: Config) -> Task:
+    """Return `task` with an uncompiled model, which includes the loss's trained parameters."""
+    if is_compiled(task.model):
+        task, tensors = copy.copy(task), [*task.model.parameters(), *task.model.buffers()]
+        # A copy also loses the effect of `Module.compile`.
+        task.model = unwrap_(copy_module(original(task.model), tensors))
+    if config.optimizer.train_loss_module is False:
+        return task
+    return with_trained_loss(task, shard, config)
+
+
+def _scheduler_of(config: Config) -> MakeScheduler | None:
+    """Return the function that creates the run's learning-rate schedule, or None without one."""
+    if (schedule := config.lr_schedule) is None:
+        return None
+    steps, lrs = config.steps, config.optimizer.lrs
+    return lr_schedule(schedule.name, schedule.options, steps, config.steps_per_epoch, lrs)
+
+
 def build(
     config: Config,
     topology: Topology | None = None,
@@ -472,11 +487,9 @@ def build(
     refuse(engine_errors(config))
     algorithm = choose_algorithm(config)
     if check:
-        refuse(method_errors(config, algorithm))
-        refuse(weighting_errors(config, algorithm))
+        check_method(config, algorithm)
     if config.over is not None:
-        refuse(site_errors(config, algorithm, {"topology": config.topology}))
-        refuse(simulated_site_errors(config))
+        refuse(simulated_site_errors(config, algorithm))
         algorithm = through_bucket(algorithm)
     topology = topology or choose_topology(config, algorithm)
     faults = Faults(config.faults, config.seed, config.workers)
@@ -485,52 +498,29 @@ def build(
     if lacks_epoch(config):
         split = split_task(config)
         config = with_samples(config, sum(map(len, split[1])), starting and starting(config))
-    make_scheduler = None
-    if config.lr_schedule is not None:
-        schedule = config.lr_schedule
-        make_scheduler = lr_schedule(
-            schedule.name,
-            schedule.options,
-            config.steps,
-            config.steps_per_epoch,
-            config.optimizer.lrs,
-        )
+    make_scheduler = _scheduler_of(config)
     # A user's schedule may depend on the parameter groups, and so on the model.
     has_own_schedule = config.lr_schedule is not None and ":" in config.lr_schedule.name
     clock = {}
     if check:
         refuse(config_errors(config, algorithm, topology))
-        shared = [] if needs_shapes(config.optimizer) else optimizers  # by all simulated workers
-        for make in shared:
-            if config.participation < 1:
-                check_may_skip(make, "workers that may be idle", from_first_step=True)
-            elif config.gradient.autocast == "float16":
-                check_may_skip(make, "workers that may overflow in float16", from_first_step=True)
-            elif config.pace == "by_speed":
-                check_may_skip(make, "workers of unequal pace", from_first_step=False)
-        if algorithm.rule.asynchronous and any(map(counts_in_groups, shared)):
-            message = "asynchronous workers need an optimizer that keeps its counters in `state`"
-            raise UserError(f"{message}; use another, such as adamw", "optimizer.name")
+        check_optimizers(config, algorithm, optimizers)
         clock = clock_options(config, topology, algorithm)
         if make_scheduler is not None and not has_own_schedule:
             check_learning_rates(make_scheduler, optimizers[0], config.steps, algorithm)
 
     task, shards, validation = split or split_task(config)
-    unread_data = task.data_snapshot()
-    if was_compiled := is_compiled(task.model):
-        task, tensors = copy.copy(task), [*task.model.parameters(), *task.model.buffers()]
-        # A copy also loses the effect of `Module.compile`.
-        task.model = unwrap_(copy_module(original(task.model), tensors))
-    if config.optimizer.train_loss_module is not False:
-        task = with_trained_loss(task, shards[0], config)
+    unread_data, was_compiled = task.data_snapshot(), is_compiled(task.model)
+    task = _task_to_train(task, shards[0], config)
     if check:
         refuse(task_errors(config, task))
     make_optimizer = for_model(optimizers, config.optimizer, task.model)
-    if check and make_scheduler is not None and has_own_schedule:
-        check_learning_rates(make_scheduler, make_optimizer, config.steps, algorithm)
-    if check and (found := output_layer_warnings(task, shards[0], config)):
-        task = copy.copy(task)
-        task.warnings = [*task.warnings, *found]
+    if check:
+        if make_scheduler is not None and has_own_schedule:
+            check_learning_rates(make_scheduler, make_optimizer, config.steps, algorithm)
+        if found := output_layer_warnings(task, shards[0], config):
+            task = copy.copy(task)
+            task.warnings = [*task.warnings, *found]
 
     matchings = None
     if isinstance(algorithm.rule, AsynchronousRule) and config.over is None:

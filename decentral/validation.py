@@ -9,7 +9,7 @@ in algorithms/selection.py, because they are checked again when workers leave.
 """
 
 import itertools
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -31,7 +31,7 @@ from decentral.config.faults import (
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.optim.lr_schedules import MakeScheduler, check_schedule
-from decentral.optim.optimizers import MakeOptimizer, excluded, needs_whole_parameters
+from decentral.optim.optimizers import MakeOptimizer, excluded, needs_shapes, needs_whole_parameters
 from decentral.tasks import Stream, Task
 from decentral.tasks.task import WithLoss
 from decentral.topology import Topology
@@ -44,6 +44,12 @@ def refuse(errors: Iterator[str]) -> None:
     for error in errors:
         key, _, message = error.partition(": ")
         raise UserError(message, key)
+
+
+def check_method(config: Config, algorithm: Algorithm) -> None:
+    """Raise UserError if the method of a run rejects one of the run's options."""
+    refuse(method_errors(config, algorithm))
+    refuse(weighting_errors(config, algorithm))
 
 
 def engine_errors(config: Config) -> Iterator[str]:
@@ -649,9 +655,10 @@ def site_errors(
         yield "pace: sites do not wait for each other, so slow ones skip no steps; remove it"
 
 
-def simulated_site_errors(config: Config) -> Iterator[str]:
-    """Yield an error if a config with a bucket (`over`) has the wrong engine or quorum."""
+def simulated_site_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
+    """Yield the `site_errors` of a config with a bucket (`over`), and a wrong engine or quorum."""
     assert config.over is not None
+    yield from site_errors(config, algorithm, {"topology": config.topology})
     if config.engine != "sim":
         yield (
             "over: only the simulator supports this key; set engine=sim, or use"
@@ -693,9 +700,24 @@ def check_learning_rates(
             )
 
 
-def check_may_skip(
-    make_optimizer: Callable[[list[Any]], torch.optim.Optimizer], who: str, from_first_step: bool
+def check_optimizers(
+    config: Config, algorithm: Algorithm, optimizers: Sequence[MakeOptimizer]
 ) -> None:
+    """Raise UserError if workers take unequal numbers of steps, and an optimizer cannot do that."""
+    shared = [] if needs_shapes(config.optimizer) else optimizers  # by all simulated workers
+    for make in shared:
+        if config.participation < 1:
+            _check_may_skip(make, "workers that may be idle", from_first_step=True)
+        elif config.gradient.autocast == "float16":
+            _check_may_skip(make, "workers that may overflow in float16", from_first_step=True)
+        elif config.pace == "by_speed":
+            _check_may_skip(make, "workers of unequal pace", from_first_step=False)
+    if algorithm.rule.asynchronous and any(_try_step(make)[1] for make in shared):
+        message = "asynchronous workers need an optimizer that keeps its counters in `state`"
+        raise UserError(f"{message}; use another, such as adamw", "optimizer.name")
+
+
+def _check_may_skip(make_optimizer: MakeOptimizer, who: str, from_first_step: bool) -> None:
     """Verify that the optimizer supports workers that skip steps.
 
     Args:
@@ -708,24 +730,22 @@ def check_may_skip(
             that skips steps could not reconstruct. With `from_first_step`, also if other state does
             not start at 0.
     """
-    x = torch.zeros(1)
-    x.grad = torch.zeros(1)
-    optimizer = make_optimizer([{"params": [x], "shape": (1, 1)}])  # Muon needs a shape
-    optimizer.step()
+    optimizer, counts_in_groups = _try_step(make_optimizer)
     entries = [item for state in optimizer.state.values() for item in state.items()]
     other = [name for name, value in entries if torch.is_tensor(value) and not value.dim()]
     other += [f"the number {name}" for name, value in entries if not torch.is_tensor(value)]
     if from_first_step:
         other += [name for name, value in entries if torch.is_tensor(value) and value.any()]
-    if set(other) - {"step"} or counts_in_groups(make_optimizer):
+    if set(other) - {"step"} or counts_in_groups:
         raise UserError(f"{who} need another optimizer, such as adamw", "optimizer.name")
 
 
-def counts_in_groups(make_optimizer: Callable[[list[Any]], torch.optim.Optimizer]) -> bool:
-    """Return whether a step changes the optimizer's options, which simulated workers share."""
+def _try_step(make_optimizer: MakeOptimizer) -> tuple[torch.optim.Optimizer, bool]:
+    """Return an optimizer after a step, and whether that changed the options that workers share."""
     x = torch.zeros(1)
     x.grad = torch.zeros(1)
-    optimizer = make_optimizer([{"params": [x], "shape": (1, 1)}])
+    group: Any = {"params": [x], "shape": (1, 1)}  # Muon needs a shape
+    optimizer = make_optimizer([group])
     before = repr(optimizer.state_dict()["param_groups"])
     optimizer.step()
-    return repr(optimizer.state_dict()["param_groups"]) != before
+    return optimizer, repr(optimizer.state_dict()["param_groups"]) != before

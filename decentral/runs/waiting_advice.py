@@ -18,7 +18,12 @@ from decentral.network.comm import all_reduce_bytes
 from decentral.runs.engine import Engine
 from decentral.tasks.data import in_memory
 from decentral.training.segment import Report
-from decentral.validation import config_errors, method_errors, refuse, task_errors, weighting_errors
+from decentral.validation import (
+    check_method,
+    config_errors,
+    refuse,
+    task_errors,
+)
 
 MAX_WAITING_SHARE = 0.2
 WARM_UP_STEPS = 10
@@ -187,8 +192,7 @@ def _with_keys(experiment: Experiment, keys: Mapping[str, Any]) -> Config | None
     try:
         config = load(experiment.config, keys)
         algorithm = choose_algorithm(config)
-        refuse(method_errors(config, algorithm))
-        refuse(weighting_errors(config, algorithm))
+        check_method(config, algorithm)
         refuse(config_errors(config, algorithm, choose_topology(config, algorithm)))
         refuse(task_errors(config, experiment.task))
     except Exception:  # a custom method or topology may raise anything; advice must not end a run
