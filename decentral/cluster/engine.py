@@ -18,9 +18,8 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from itertools import chain
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import ray
@@ -56,6 +55,12 @@ from decentral.runs.shared_tensors import Digests, in_common
 from decentral.states import pickled_as_arrays
 from decentral.tasks.data_order import DataOrder
 from decentral.training.segment import Report, Segment, joined, of_worker
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVarTuple, Unpack
+
+    Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
 
 OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first worker has answered
 # An evaluation, or a pause in a transfer, may take this multiple of ray.timeout_s.
@@ -95,7 +100,8 @@ class RayEngine(Engine):
         self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
         try:
             workers = workers_to_start(config)
-            self._parts = ray.put(Shipped(parts_of(experiment)))
+            # The type is Any, because Ray replaces a reference by its value in a call.
+            self._parts: Any = ray.put(Shipped(parts_of(experiment)))
             self._worker_group = WorkerGroup(
                 _needs_of(experiment), workers, self._begin, self._stop_message, stays, clock
             )
@@ -163,13 +169,13 @@ class RayEngine(Engine):
 
     def bytes_sent(self) -> int:
         """Return the total bytes that all workers have sent, including failed workers."""
-        by_worker = self._call_members("bytes_sent")
+        by_worker = self._call_members(ClusterWorker.bytes_sent)
         self._sent |= {worker: sum(sent) for worker, sent in by_worker.items()}
         return self._sent_before + sum(self._sent.values())
 
     def step_seconds(self) -> np.ndarray:
         """Measure each worker's seconds per local step, [n]. Absent workers get the mean."""
-        by_worker = self._call_members("step_seconds")
+        by_worker = self._call_members(ClusterWorker.step_seconds)
         seconds = {worker: max(times) for worker, times in by_worker.items()}
         mean = float(np.mean([*seconds.values()]))  # stands in for workers that have not joined
         return np.array([seconds.get(i, mean) for i in range(self.experiment.config.workers)])
@@ -200,7 +206,7 @@ class RayEngine(Engine):
         group, poison = self._worker_group, self._poison_samples
         members, machines, known = self.members, self.machines, len(self.failures)
         try:
-            answers = self._call_members("run", segments, limit_s=self._limit_s(steps))
+            answers = self._call_members(ClusterWorker.run, segments, limit_s=self._limit_s(steps))
         except WorkerError as error:
             if NO_WORKERS_LEFT not in str(error):
                 raise
@@ -316,10 +322,12 @@ class RayEngine(Engine):
         """Return per-worker lists of local model metrics, without averaging the models."""
         return self._evaluation.evaluate_workers()
 
-    def _call_evaluation(self, method: str, *arguments: Any) -> dict[int, list[Any]]:
+    def _call_evaluation(
+        self, method: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
+    ) -> dict[int, list[T]]:
         """Call an evaluation method on all members, with a longer timeout for sending a model."""
         long_s = LONG_CALL_FACTOR * self.experiment.config.ray.timeout_s
-        overdue_s = long_s if method == "model_for_driver" else self._evaluation_s
+        overdue_s = long_s if method is ClusterWorker.model_for_driver else self._evaluation_s
         return self._call_members(method, *arguments, overdue_s=overdue_s)
 
     def diagnose(self, step: int) -> dict[str, float]:
@@ -347,15 +355,18 @@ class RayEngine(Engine):
     def save(self, storage: Storage, folder: str) -> None:
         """Make each worker start writing its state to `folder` in the background."""
         # Copying a large state takes longer on some disks.
-        call = partial(self._call_members, overdue_s=self.experiment.config.ray.timeout_s)
+        overdue_s = self.experiment.config.ray.timeout_s
 
         def find_shared(only: list[Digests] | None) -> list[Digests]:
-            return [*map(in_common, zip(*call("digests", only).values(), strict=True))]
+            digests = self._call_members(ClusterWorker.digests, only, overdue_s=overdue_s)
+            return [*map(in_common, zip(*digests.values(), strict=True))]
 
         candidates = find_shared(None)  # compares samples, so that few tensors are hashed whole
         shared = find_shared(candidates) if any(candidates) else candidates
         self._saving = self.members
-        call("save", storage, folder, shared, self._saving)
+        self._call_members(
+            ClusterWorker.save, storage, folder, shared, self._saving, overdue_s=overdue_s
+        )
 
     def saved(self, wait: bool) -> list[Written] | None:
         """Return the files that the last `save` wrote, or None while writing is in progress.
@@ -383,7 +394,7 @@ class RayEngine(Engine):
         `files` holds the expected size and hash of each file. Raise StorageError if reading fails.
         """
         self._evaluation.forget_mean()
-        self._call_members("load", storage, folder, files, sources)
+        self._call_members(ClusterWorker.load, storage, folder, files, sources)
         self._transferred(self.members, wait=True)
 
     def _transferred(self, workers: Sequence[int], wait: bool) -> list[Written] | None:
@@ -396,7 +407,7 @@ class RayEngine(Engine):
         before, since = None, self._clock.now()
         while True:
             present = sorted({*workers} & {*self.machines})
-            states = [*chain(*self._ask(present, call_worker, "transferred").values())]
+            states = [*chain(*self._ask(present, on_worker, ClusterWorker.transferred).values())]
             if not (progress := [state for state in states if isinstance(state, int)]):
                 break
             if not wait:
@@ -408,9 +419,11 @@ class RayEngine(Engine):
             time.sleep(TRANSFER_POLL_S)
         if errors := [state for state in states if isinstance(state, StorageError)]:
             raise errors[0]
-        return [*chain(*states)]
+        return [file for state in states if isinstance(state, list) for file in state]
 
-    def ask(self, function: Callable[..., Any], *arguments: Any) -> list[Any]:
+    def ask(
+        self, function: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
+    ) -> list[T]:
         """Run `function(worker, *arguments)` on every `ClusterWorker` concurrently.
 
         Returns:
@@ -498,13 +511,18 @@ class RayEngine(Engine):
         handles = [workers[worker] for worker in members]
         while True:
             server.awaited = {handle.worker for handle in handles}
-            self._ask(server.awaited, call_worker, "rendezvous")
+            self._ask(server.awaited, on_worker, ClusterWorker.rendezvous)
             handles = [handle for handle in handles if workers.get(handle.worker) is handle]
             if not server.is_requested and all(handle.has_state for handle in handles):
                 return
 
-    def _call_members(self, method: str, *arguments: Any, **limits: float) -> dict[int, list[Any]]:
-        """Call the named `ClusterWorker` method on all training workers, and wait for them.
+    def _call_members(
+        self,
+        method: "Callable[[ClusterWorker, Unpack[Ts]], T]",
+        *arguments: "Unpack[Ts]",
+        **limits: float,
+    ) -> dict[int, list[T]]:
+        """Call a method of `ClusterWorker` on all training workers, and wait for them.
 
         `limits` holds timeouts for `_ask`. The result maps each surviving worker to the return
         values of its processes.
@@ -513,16 +531,16 @@ class RayEngine(Engine):
             raise self._error
         if self._worker_group.server.is_requested:
             self._rendezvous(self.members)
-        return self._ask(self.members, call_worker, method, *arguments, **limits)
+        return self._ask(self.members, on_worker, method, *arguments, **limits)
 
     def _ask(
         self,
         workers: Iterable[int],
-        function: Callable[..., Any],
-        *arguments: Any,
+        function: "Callable[[ProcessActor, Unpack[Ts]], T]",
+        *arguments: "Unpack[Ts]",
         limit_s: float | None = None,
         overdue_s: float = OVERDUE_S,
-    ) -> dict[int, list[Any]]:
+    ) -> dict[int, list[T]]:
         """Run `function(process, *arguments)` on `workers`, and return the results by worker.
 
         Each result is a list with one value per process. `limit_s` is the timeout for the first
@@ -586,12 +604,11 @@ def _needs_of(experiment: Experiment) -> Needs:
 # Functions that run in a worker's process.
 
 
-def call_worker(process: ProcessActor, method: str, *arguments: Any) -> Any:
-    """Call the named method of this process's `ClusterWorker`."""
-    return getattr(process.state, method)(*arguments)
-
-
-def on_worker(process: ProcessActor, function: Callable[..., Any], *arguments: Any) -> Any:
+def on_worker(
+    process: ProcessActor,
+    function: "Callable[[ClusterWorker, Unpack[Ts]], T]",
+    *arguments: "Unpack[Ts]",
+) -> T:
     """Call `function` with this process's `ClusterWorker` as the first argument."""
     return function(process.state, *arguments)
 

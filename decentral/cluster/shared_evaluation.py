@@ -8,14 +8,21 @@ buffers, attributes and data, so only workers that equal the first one in these 
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
-from typing import Any
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from torch import Tensor
 
+from decentral.cluster.worker import ClusterWorker
 from decentral.errors import EvaluationError
 from decentral.evaluation.averaged_model import columns_of
 from decentral.experiment import Experiment
 from decentral.messages import say_once
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVarTuple, Unpack
+
+    Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
 
 MAX_ATTEMPTS = 3  # if each attempt kills a worker, the evaluation itself is probably the cause
 UNUSED_COUNTER = "num_batches_tracked"  # BatchNorm does not read it in evaluation mode
@@ -23,21 +30,24 @@ UNUSED_COUNTER = "num_batches_tracked"  # BatchNorm does not read it in evaluati
 Answers = dict[int, list[Any]]  # by worker, with one value per process
 
 
+class Call(Protocol):
+    """Calls a method of `ClusterWorker` on all members, and returns the survivors' answers."""
+
+    def __call__(
+        self, method: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
+    ) -> dict[int, list[T]]: ...
+
+
 class SharedEvaluation:
     """Evaluates and fetches the averaged model.
 
     Args:
         experiment: The experiment to run.
-        call: Calls a method of `ClusterWorker` on all members, and returns the survivors' answers.
+        call: Calls the workers.
         members: Returns the sorted numbers of the current workers.
     """
 
-    def __init__(
-        self,
-        experiment: Experiment,
-        call: Callable[..., Answers],
-        members: Callable[[], Sequence[int]],
-    ):
+    def __init__(self, experiment: Experiment, call: Call, members: Callable[[], Sequence[int]]):
         self._experiment = experiment
         self._call = call
         self._members = members
@@ -76,7 +86,7 @@ class SharedEvaluation:
 
     def _evaluate(self, evaluators: Sequence[int], processes: int) -> Answers:
         """Call `ClusterWorker.evaluate`. Raise EvaluationError if the user's code fails."""
-        answers = self._call("evaluate", evaluators, processes, next(self._counters))
+        answers = self._call(ClusterWorker.evaluate, evaluators, processes, next(self._counters))
         for worker, results in answers.items():
             for error in (each for each in results if isinstance(each, EvaluationError)):
                 raise EvaluationError(f"worker {worker}: {error}")
@@ -84,13 +94,18 @@ class SharedEvaluation:
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""
-        return self._from_one("diagnose", (), step)
+        return self._from_one(ClusterWorker.diagnose, (), step)
 
     def average_model(self, nearby: Sequence[int] = ()) -> dict[str, Tensor]:
         """Return the averaged model's state_dict, from one of the `nearby` workers if possible."""
-        return self._from_one("model_for_driver", nearby)
+        return self._from_one(ClusterWorker.model_for_driver, nearby)
 
-    def _from_one(self, method: str, preferred: Sequence[int], *arguments: Any) -> Any:
+    def _from_one(
+        self,
+        method: "Callable[[ClusterWorker, int, Unpack[Ts]], Any]",
+        preferred: Sequence[int],
+        *arguments: "Unpack[Ts]",
+    ) -> Any:
         """Return the result of `method` on the first worker, or on an equal `preferred` one."""
         while True:
             equal = [worker for worker, names in self._differences().items() if not names]
@@ -101,7 +116,7 @@ class SharedEvaluation:
     def _differences(self) -> dict[int, list[str]]:
         """Average if needed, and return in what each worker differs from the first worker."""
         while self._states is None or any(None in each for each in self._states.values()):
-            self._states = self._call("average")
+            self._states = self._call(ClusterWorker.average)
         states = {worker: self._states[worker] for worker in self._members()}
         first = states[min(states)]
         return {worker: _differing(first, state) for worker, state in states.items()}

@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import count
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from decentral.cluster.actor import Failure
+from decentral.cluster.actor import Failure, ProcessActor
 from decentral.cluster.ray_cluster import CHECK_S
 from decentral.cluster.ray_processes import ROOM_S, Needs, ProcessDied, RayProcesses
 from decentral.config.schema import Config
@@ -21,6 +21,12 @@ from decentral.elastic.rendezvous_server import Participant, RendezvousResult, R
 from decentral.errors import StepError, WorkerError
 from decentral.messages import receiver, say, warn
 from decentral.network.wall_clock import REAL_TIME, WallClock
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVarTuple, Unpack  # typing has them from Python 3.11
+
+    Ts = TypeVarTuple("Ts")  # the arguments of a remote call
+T = TypeVar("T")
 
 POLL_S = 0.02  # polling interval for answers and messages
 GRACE_S = 3.0  # delay before an error is handled: another process of the worker may have died
@@ -82,7 +88,9 @@ class WorkerHandle(Participant):
     is_spread: bool = False
     joined_at: float | None = None
 
-    def call(self, function: Callable[..., Any], *arguments: Any) -> None:
+    def call(
+        self, function: "Callable[[ProcessActor, Unpack[Ts]], Any]", *arguments: "Unpack[Ts]"
+    ) -> None:
         """Start `function(process, *arguments)` on each process, without waiting for it."""
         self.answers = {}
         self.is_idle = False
@@ -265,12 +273,12 @@ class WorkerGroup:
     def ask(
         self,
         workers: Iterable[int],
-        function: Callable[..., Any],
-        *arguments: Any,
+        function: "Callable[[ProcessActor, Unpack[Ts]], T]",
+        *arguments: "Unpack[Ts]",
         limit_s: float,
         overdue_s: float,
         patience: float,
-    ) -> dict[int, list[Any]]:
+    ) -> dict[int, list[T]]:
         """Call `function(process, *arguments)` on all processes of `workers`, and wait for them.
 
         Workers that fail or hang are dropped. `_WaitState` describes how a hang is detected.

@@ -39,7 +39,8 @@ class Driver:
                 expected = workers_to_start(config)
             saves = config.checkpoint.every is not None
             remedy = "continue from the last checkpoint with resume" if saves else ""
-            shipped = ray.put(Shipped((self._function, self._request, ProcessSettings.current())))
+            sent = Shipped((self._function, self._request, ProcessSettings.current()))
+            shipped: Any = ray.put(sent)  # in a call, Ray replaces the reference by its value
 
             def begin(handle: WorkerHandle) -> None:
                 handle.is_last = True

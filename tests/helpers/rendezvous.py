@@ -108,5 +108,5 @@ class OneProcess:
 
     def _call(self, method, *arguments):
         answers = [None] * len(self.members)
-        dist.all_gather_object(answers, [getattr(self._worker, method)(*arguments)])
+        dist.all_gather_object(answers, [method(self._worker, *arguments)])
         return dict(enumerate(answers))
