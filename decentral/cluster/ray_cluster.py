@@ -17,8 +17,8 @@ from ray.exceptions import RayError
 from decentral.cluster.capacity import unit_workers, warn_about_memory, workers_to_start
 from decentral.cluster.fork_server import WORKER
 from decentral.config.schema import Config, RayConfig
-from decentral.errors import UserError, WorkerError
-from decentral.messages import muted, say
+from decentral.errors import UserError, WorkerError, set_existing
+from decentral.messages import muted, say, warn_once
 from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.signals import delayed_signals, handling
@@ -27,6 +27,7 @@ from decentral.resources import allowed_cores
 CHECK_S = 2.0  # interval between health checks of the head
 HEAD_TIMEOUT_S = 30.0  # how long the head of a joined cluster may be silent: it may be restarting
 MIN_FAILED_CHECKS = 3  # consecutive failed checks before the head counts as gone
+FAILURE_HANDLER = "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"  # Ray 2.40 does not have this setting yet
 REMEDY = "start the cluster again, and continue from the last checkpoint with --resume"
 
 
@@ -111,22 +112,27 @@ def _keeping_signal_handlers() -> Iterator[None]:
     """Keep Ray from replacing this process's SIGTERM handler when it connects in this context.
 
     Ray's own handlers would exit or abort the process. Signals are also delayed while Ray connects,
-    because Ray crashes if it is interrupted then. This uses private names of Ray only if they
-    exist; in any case, the handler is restored at the end.
+    because Ray crashes if it is interrupted then. If Ray lacks a private name, this only warns:
+    joining a cluster must still work, and the handler is restored at the end.
     """
     with ExitStack() as changes:
 
         def replace(module: str, name: str, change: Callable[[Any], Any]) -> None:
             part = sys.modules.get(f"ray._private.{module}")
             if hasattr(part, name):
-                changes.callback(setattr, part, name, getattr(part, name))
-                setattr(part, name, change(getattr(part, name)))
+                changes.callback(set_existing, part, **{name: getattr(part, name)})
+                set_existing(part, **{name: change(getattr(part, name))})
+            elif name != FAILURE_HANDLER:
+                warn_once(
+                    f"Ray {ray.__version__} has no {module}.{name}, so a signal may crash this"
+                    " process while Ray connects; upgrade decentral"
+                )
 
         replace("worker", "connect", delayed_signals())
         if callable(handler := signal.getsignal(signal.SIGTERM)):
             changes.enter_context(handling([signal.SIGTERM], handler))
             replace("utils", "set_sigterm_handler", lambda _: lambda handler: None)
-            replace("ray_constants", "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", lambda _: True)
+            replace("ray_constants", FAILURE_HANDLER, lambda _: True)
         yield
 
 

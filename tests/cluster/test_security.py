@@ -37,6 +37,7 @@ from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.errors import RunError
 from decentral.experiment import build
+from decentral.messages import sent_to
 from decentral.network.tcp.sockets import interface_of
 from decentral.records.signals import handling
 from tests.helpers.offline_ray import offline_environment
@@ -189,11 +190,13 @@ def test_a_process_without_the_token_cannot_join_a_run(no_token, quick):
 
 
 @pytest.mark.slow
-def test_no_cluster_starts_if_ray_has_renamed_the_setting_that_keeps_it_local(monkeypatch):
-    monkeypatch.delattr("ray._private.ray_constants.ENABLE_RAY_CLUSTER")
+@pytest.mark.parametrize("name", ["ray_constants.ENABLE_RAY_CLUSTER", "node.Node.start_api_server"])
+def test_no_cluster_starts_if_ray_has_renamed_the_setting_that_keeps_it_local(monkeypatch, name):
+    """Ray's API server would query the metadata addresses of clouds."""
+    monkeypatch.delattr(f"ray._private.{name}")
     monkeypatch.setattr(ray, "shutdown", lambda: None)  # other tests may share a cluster
     monkeypatch.setattr(ray, "init", lambda **_: pytest.fail("Ray was started"))
-    with pytest.raises(RunError, match="requires the attribute ENABLE_RAY_CLUSTER"):
+    with pytest.raises(RunError, match=f"requires the attribute {name.split('.')[-1]}"):
         local_head.start_cluster(1, "unused", None)
 
 
@@ -206,8 +209,33 @@ def test_joining_a_cluster_needs_no_private_name_of_ray(monkeypatch):
     monkeypatch.setattr(ray, "is_initialized", lambda: False)
     monkeypatch.setattr(ray, "shutdown", lambda: None)
     monkeypatch.setattr(ray, "init", lambda **_: signal.signal(signal.SIGTERM, signal.SIG_IGN))
-    with handling([signal.SIGTERM], print), fresh(RayConfig(address="auto"), 1, check=False):
+    with (
+        sent_to(print) as told,
+        handling([signal.SIGTERM], print),
+        fresh(RayConfig(address="auto"), 1, check=False),
+    ):
         assert signal.getsignal(signal.SIGTERM) is print
+    assert "has no worker.connect, so a signal may crash" in told.warnings[0]
+
+
+@pytest.mark.slow
+def test_ray_installs_no_signal_handler_while_it_connects(monkeypatch):
+    def init(**_):
+        ray._private.utils.set_sigterm_handler(signal.SIG_IGN)
+        assert signal.getsignal(signal.SIGTERM) is print
+        assert ray._private.ray_constants.RAY_DISABLE_FAILURE_SIGNAL_HANDLER
+
+    original = ray._private.utils.set_sigterm_handler
+    monkeypatch.setattr(ray, "is_initialized", lambda: False)
+    monkeypatch.setattr(ray, "shutdown", lambda: None)
+    monkeypatch.setattr(ray, "init", init)
+    with (
+        sent_to(print) as told,
+        handling([signal.SIGTERM], print),
+        connect(RayConfig(address="auto"), 1, check=False),
+    ):
+        assert ray._private.utils.set_sigterm_handler is original
+    assert not told.warnings
 
 
 NOBODY = 65534  # the account that has nothing
