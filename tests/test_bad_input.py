@@ -64,6 +64,7 @@ algorithm='{name: qsr, base_period: 4, alpha: 0.2}' lr_schedule.name=cosine_warm
     lr_schedule.T_0=3 => lr_schedule: qsr needs a learning rate that does not rise after its warm-up
 
 topology.name=rign => did you mean 'ring'?
+topology='{name: ring, n: 8}' => topology.n: is not an option, because a topology has one node for
 topology.degree=3 => ring takes no option 'degree'
 topology.name=hypercube workers=6 => hypercube needs a power of two, but n is 6; use
 topology.name=exponential topology.weights=metropolis => weights: uniform
@@ -207,6 +208,7 @@ rign -n 4 => did you mean 'ring'?
 ring => topology ring needs a number of workers; set workers
 no.gml => there is no topology file no.gml
 ring -n 4 --period 0 => Invalid value for
+ring n=8 => n: is the number of workers, not an option; write -n 8
 ring -n 4 rows=2 => ring takes no option
 """,
     "compare small.yaml": r"""

@@ -83,6 +83,12 @@ def choose_topology(config: Config | Choices, algorithm: Algorithm) -> Topology 
     chosen = config.topology
     if chosen is None:
         return None
+    if "n" in chosen.options:
+        raise UserError(
+            "is not an option, because a topology has one node for each worker; got"
+            f" {chosen.options['n']}. Remove it, and set the number of workers instead",
+            "topology.n",
+        )
     topology = topologies.build(
         config.workers, chosen.name, chosen.file, chosen.weights, **chosen.options
     )

@@ -21,6 +21,7 @@ from decentral.commands.shared import (
     print_to_stderr,
     to_stdout,
 )
+from decentral.errors import UserError
 from decentral.messages import muted
 from decentral.records.progress import print_line
 
@@ -70,7 +71,9 @@ def topology(
     source, *options = words
     is_file = source not in topologies.GENERATORS and ("." in source or "/" in source)
     name, file = (None, source) if is_file else (source, None)
-    graph = topologies.build(workers, name, file, weights, **parse_overrides(options))
+    if "n" in (given := parse_overrides(options)):
+        raise UserError(f"is the number of workers, not an option; write -n {given['n']}", "n")
+    graph = topologies.build(workers, name, file, weights, **given)
     facts = topologies.describe(graph, period, parameters, latency_ms, bandwidth_gbps)
     print_result(as_json, facts, facts_table(facts), methods_table(facts))
     if plot is not None:
