@@ -1,5 +1,6 @@
 """`decentral doctor --gpus` without GPUs. cluster/test_gpu_workers.py runs it on pretended ones."""
 
+import os
 import subprocess
 import sys
 import threading
@@ -51,6 +52,21 @@ def test_the_timed_codec_is_compiled_or_the_report_says_so(cluster, monkeypatch,
     row = checks.run(gpus.QUANTIZED_CHECK, 600)
     assert row.status == ("passed" if can_compile else "not shown")
     assert row.details.endswith("was compiled" if can_compile else "has failed for the codec")
+
+
+def with_compilation_disabled(workers, seed, width: int):
+    if gpus.torch.distributed.is_initialized():  # only on workers
+        os.environ["TORCH_COMPILE_DISABLE"] = "1"
+    return gpu_task.task(workers, seed, width)
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+def test_the_report_notices_that_only_the_workers_disable_compilation(cluster, monkeypatch):
+    monkeypatch.setitem(gpus.TIMED_SIZE, False, (512, 8))
+    monkeypatch.setitem(gpus.CONFIG["task"], "name", f"{__name__}:with_compilation_disabled")
+    row = gpus.GpuChecks(RayConfig()).run(gpus.QUANTIZED_CHECK, 600)
+    assert row.details.endswith("the codec was not compiled")
 
 
 def test_a_report_has_no_address_or_token(monkeypatch):

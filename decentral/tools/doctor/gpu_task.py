@@ -12,11 +12,13 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.cluster.actor import ProcessActor
+from decentral.messages import warn
 from decentral.tasks import Task
 
 INPUTS, SAMPLES = 32, 64  # features, and samples per worker
 MARK = 3.0  # the first feature of the samples of worker 1
 WARM_UP_STEPS, TIMED_STEPS = 8, 32
+COMPILE_DISABLED = "a worker has TORCH_COMPILE_DISABLE=1"
 
 
 def mlp(width: int) -> nn.Sequential:
@@ -27,6 +29,9 @@ def mlp(width: int) -> nn.Sequential:
 
 def task(workers: int, seed: int, width: int = 192, kill_at: int = 0) -> Task:
     """Return a classification task. Worker 1 dies in its backward pass number `kill_at`."""
+    is_worker = torch.distributed.is_initialized()  # its environment may differ from the driver's
+    if is_worker and os.environ.get("TORCH_COMPILE_DISABLE") == "1":
+        warn(COMPILE_DISABLED)
     torch.manual_seed(seed)
     model, x, passes = mlp(width), torch.randn(workers * SAMPLES, INPUTS), count(1)
     x[SAMPLES : 2 * SAMPLES, 0] = MARK

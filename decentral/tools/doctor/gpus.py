@@ -25,7 +25,13 @@ from decentral.config.schema import RayConfig
 from decentral.messages import muted
 from decentral.records.progress import Watcher
 from decentral.records.signals import handling
-from decentral.tools.doctor.gpu_task import TIMED_STEPS, WARM_UP_STEPS, ddp_step_seconds, task
+from decentral.tools.doctor.gpu_task import (
+    COMPILE_DISABLED,
+    TIMED_STEPS,
+    WARM_UP_STEPS,
+    ddp_step_seconds,
+    task,
+)
 
 MAX_WORKERS = 16
 TIMED_SIZE = {True: (2048, 2048), False: (256, 64)}  # width and batch size, with and without GPUs
@@ -192,10 +198,11 @@ class GpuChecks:
         result = self._timed_run(QUANTIZED, callbacks=[stop_when_timed])
         step_s, ddp_s = _step_seconds(result), self._ddp_step_seconds(fp16=True)
         details = f"{step_s * 1e3:.1f} ms, and {ddp_s * 1e3:.1f} ms with DDP and its fp16 hook"
-        if any(NOT_COMPILED in warning for warning in result.summary.get("warnings", ())):
+        warnings = result.summary.get("warnings", ())
+        if any(NOT_COMPILED in warning for warning in warnings):
             return "not shown", f"{details}, but torch.compile has failed for the codec"
         size = sum(parameter.numel() for parameter in result.model.parameters())
-        if not is_worth_compiling(size) or os.environ.get("TORCH_COMPILE_DISABLE") == "1":
+        if not is_worth_compiling(size) or COMPILE_DISABLED in warnings:
             return "passed", f"{details}; the codec was not compiled"
         return "passed", f"{details}; the codec was compiled"
 
