@@ -67,11 +67,8 @@ def live_addresses() -> set[str]:
     return {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
 
 
-def check_resources(
-    config: RayConfig, workers: int, nodes: Sequence[Resources] | None = None
-) -> None:
-    """Raise UserError if `workers` workers do not fit on `nodes` (default: the cluster's nodes)."""
-    nodes = _nodes() if nodes is None else nodes
+def check_resources(config: RayConfig, workers: int, nodes: Sequence[Resources]) -> None:
+    """Raise UserError if `workers` workers do not fit on `nodes`."""
     workers = unit_workers(config, workers)
     needs = needs_of_worker(config)
     for name, each in needs.items():
@@ -107,15 +104,15 @@ def warn_about_memory(config: RayConfig, workers: int, model_bytes: int) -> None
         )
 
 
-def workers_to_start(config: Config, nodes: Sequence[Resources] | None = None) -> int:
-    """Return the number of workers to start on `nodes` (default: the cluster's nodes).
+def workers_to_start(config: Config) -> int:
+    """Return the number of workers to start on the cluster.
 
     This is `config.workers`. If `config.min_workers` is set, it is reduced to the number that fit.
 
     Raises:
         UserError: If the cluster is too small.
     """
-    nodes = _nodes() if nodes is None else nodes
+    nodes = _nodes()
     check_resources(config.ray, config.min_workers or config.workers, nodes)
     if config.min_workers is None:
         return config.workers

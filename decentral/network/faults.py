@@ -43,7 +43,6 @@ class Faults:
     """Evaluates the fault script of a run with the workers 0 .. workers-1."""
 
     def __init__(self, script: Sequence[Fault], seed: int, workers: int):
-        self.script = tuple(script)
         self._seed = seed
         self._workers = workers
         self._cuts = [fault for fault in script if isinstance(fault, CutFault)]

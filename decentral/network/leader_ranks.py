@@ -26,9 +26,8 @@ class LeaderRanks:
 
     Attributes:
         count: Number of leader ranks: a worker's first processes, which talk to other workers.
-        ranks: The global ranks of this worker's processes.
         worker: The index of this worker.
-        group: The process group of `ranks`.
+        group: The process group of this worker's processes, whose global ranks are `ranks`.
         error: The error of an exchange on this process, which `agree` raises on all processes.
     """
 
@@ -36,7 +35,6 @@ class LeaderRanks:
         self, count: int, ranks: Sequence[int], worker: int, group: dist.ProcessGroup | None
     ):
         self.count = count
-        self.ranks = ranks
         self.worker = worker
         self.group = group
         self.process = ranks.index(dist.get_rank())

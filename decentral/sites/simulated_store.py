@@ -21,7 +21,6 @@ class SimulatedStore:
     Attributes:
         now: The simulated time of this site, in seconds.
         requests: The number of requests of each kind.
-        bytes_read: The total bytes downloaded.
     """
 
     url = "the simulated bucket"
@@ -31,14 +30,12 @@ class SimulatedStore:
         self.link_s = link_s
         self.now = 0.0
         self.requests = Counter[str]()
-        self.bytes_read = 0
 
     def get(self, name: str, max_bytes: int) -> bytes | None:
         """Return the whole file `name`, or None if it is absent. `max_bytes` is ignored."""
         folder, _, file = name.rpartition("/")
         content = self.folders.get(folder, {}).get(file)
         self._count("get", len(content or b""))
-        self.bytes_read += len(content or b"")
         return content
 
     def create(self, name: str, content: bytes) -> bool:

@@ -37,7 +37,7 @@ MAX_LEGEND_SHARE = 1 / 3  # of the height of a figure whose size the user has no
 MAX_TITLE_CHARS = 42  # per line of the vertical axis
 MARKERS = "osD^vP"  # one for each dash pattern
 MARKED_HANDLE = 5.0  # length of a legend's line, in font sizes, that shows dashes beside a marker
-EDGE, LINK = "#8a92a0", "#9aa3b2"
+LINK = "#9aa3b2"
 WITHOUT_DATE = {"pdf": {"CreationDate": None}, "svg": {"Date": None}}  # for reproducible files
 
 Kind = Literal["line", "steps", "points", "dots", "names"]
