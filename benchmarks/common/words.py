@@ -14,7 +14,7 @@ CONTEXT = 32
 HELD_OUT = 1024  # passages in the validation set, and in the test set
 
 
-def word_passages(books: Path) -> dict[str, tuple[Tensor, Tensor]]:
+def word_passages(books: Path, vocabulary: int = VOCABULARY) -> dict[str, tuple[Tensor, Tensor]]:
     """Return the inputs and targets, int64 [N, CONTEXT], of `train`, `validation` and `test`.
 
     `books` has a JSON object with a `text` on each line, of which every eighth is used. A token is
@@ -24,7 +24,7 @@ def word_passages(books: Path) -> dict[str, tuple[Tensor, Tensor]]:
     with books.open(encoding="utf-8") as lines:
         texts = [json.loads(line)["text"].lower() for line in islice(lines, 0, None, 8)]
     words = [word for text in texts for word in re.findall(r"[a-z]+|[.,;!?]", text)]
-    frequent = Counter(words).most_common(VOCABULARY - 1)
+    frequent = Counter(words).most_common(vocabulary - 1)
     index = {word: rank + 1 for rank, (word, _) in enumerate(frequent)}
     rows = torch.tensor([index.get(word, 0) for word in words]).unfold(0, CONTEXT + 1, CONTEXT)
     rows = rows[torch.randperm(len(rows), generator=torch.Generator().manual_seed(0))]

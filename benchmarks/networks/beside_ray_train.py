@@ -19,7 +19,6 @@ from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
-import torch
 import typer
 
 from benchmarks.common import machine, ranks
@@ -27,21 +26,28 @@ from benchmarks.common.driver import Out, console
 from benchmarks.common.ranks import hosts
 from benchmarks.networks.ray_train_tuning import (
     DDP,
+    FP16,
     METHODS,
     Books,
     Cifar,
     choose_job,
     shortest_run,
 )
-from benchmarks.networks.whole_job_programs import jobs, on_ray
-from decentral.config.reading import load
-from decentral.experiment import build
+from benchmarks.networks.whole_job_programs import ddp, jobs, on_ray
 from decentral.training.gradient_buckets import bucket_bytes
 
-FP16 = "DDP, fp16 hook"
 ROWS = {
     "resnet": [DDP, FP16, "gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"],
-    "transformer": [FP16, "gossip_pga, 4 bits", "local_sgd, 4 bits", "parallel_sgd, 4 bits"],
+    "transformer": [
+        "DDP, one machine",
+        FP16,
+        f"{FP16}, 2 batches",
+        "DDP, PowerSGD rank 8",
+        "gossip_pga, 4 bits",
+        "gossip_pga, 4 bits, overlap",
+        "local_sgd, 4 bits",
+        "parallel_sgd, 4 bits",
+    ],
 }
 STEP_S = 0.4
 RESULTS = Path(__file__).parents[1] / "results/networks"
@@ -53,26 +59,31 @@ def model_bytes(job: str) -> int:
 
 
 def time_job(
-    on_head: Callable[..., Any], job: str, folder: str, method: str, tuned: dict[str, Any]
+    on_head: Callable[..., Any],
+    job: str,
+    folder: str,
+    name: str,
+    tuned: dict[str, Any],
+    bucket_mb: float | None,
 ) -> dict[str, Any]:
     """Run the command of one row, and return its test loss and its times."""
-    lr, steps, ddp = tuned["lr"], tuned["steps"], None
-    config = jobs.config(job, METHODS[tuned["method"]], lr, steps, folder=folder, step_s=STEP_S)
-    if tuned["method"] == DDP:
+    method, lr, steps, options = METHODS[name], tuned["lr"], tuned["steps"], None
+    config = jobs.config(job, method, lr, steps, folder=folder, step_s=STEP_S)
+    if method.algorithm is None:
         # DDP gets the batches and the buckets of the other rows. Its default bucket would hold
         # most of this small model, which it could then not send during the backward pass.
-        sampler = build(load(config)).sampler([*range(jobs.HOSTS)])
-        torch.save(torch.stack([*map(sampler.indices, range(steps))]), f"{folder}/batches.pt")
-        ddp = {"bucket_mb": bucket_bytes(model_bytes(job)) / 2**20, "fp16": method == FP16}
+        ddp.save_batches(config)
+        bucket_mb = bucket_mb or bucket_bytes(model_bytes(job)) / 2**20
+        options = {"bucket_mb": bucket_mb, "fp16": method.fp16, "powersgd": method.powersgd}
     out = tempfile.mkdtemp(dir=folder)
-    argument = json.dumps({"config": config, "out": out, "ddp": ddp})
+    argument = json.dumps({"config": config, "out": out, "options": options})
     called = time.time()
     on_head(sys.executable, "-m", on_ray.__name__, argument)
     seconds = time.time() - called
     result = json.loads(Path(out, "result.json").read_text())
     parts = {"start": result["began"] - called, "training": result["training_s"]}
     parts["end"] = seconds - sum(parts.values())
-    row = {"method": method, "lr": lr, "steps": steps, "loss": result["loss"]}
+    row = {"method": name, "lr": lr, "steps": steps, "loss": result["loss"]}
     return row | {"seconds": seconds, "parts_s": parts}
 
 
@@ -99,6 +110,7 @@ def main(
     books: Books = None,
     method: Annotated[list[str] | None, typer.Option(help="Can be repeated.")] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="Replaces the tuned lengths.")] = None,
+    bucket_mb: Annotated[float | None, typer.Option(help="Replaces DDP's bucket size.")] = None,
     tuning: Annotated[
         Path | None, typer.Option(help="A result of ray_train_tuning; by default the stored one.")
     ] = None,
@@ -114,7 +126,7 @@ def main(
         raise typer.BadParameter(f"--method must be one of {known}; got {sorted(unknown)}")
     ranks.check_hosts()
     mbit = round(8e-6 * model_bytes(job) / (jobs.JOBS[job].sending * STEP_S), 1)
-    settings = {"job": job, "step_s": STEP_S, "mbit": mbit, "steps": steps}
+    settings = {"job": job, "step_s": STEP_S, "mbit": mbit, "steps": steps, "bucket_mb": bucket_mb}
     done = machine.FinishedRuns("beside_ray_train", settings, out)
     with (
         tempfile.TemporaryDirectory() as folder,
@@ -122,13 +134,13 @@ def main(
     ):
         jobs.JOBS[job].prepare(file, Path(folder))
         made.set_rate(mbit)
-        on_head = partial(made.run, 0, timeout_s=900, environment=environment)
+        on_head = partial(made.run, 0, timeout_s=1800, environment=environment)
         for name in method or ROWS[job]:
             if all(run["method"] != name for run in done.runs):
                 console.print(f"running {name}")
                 tuned = shortest_run(tried["runs"], DDP if name == FP16 else name)
                 tuned = tuned | {"steps": steps or tuned["steps"]}
-                done.add(time_job(on_head, job, folder, name, tuned))
+                done.add(time_job(on_head, job, folder, name, tuned, bucket_mb))
     print_table(done.runs)
 
 

@@ -16,22 +16,35 @@ from pathlib import Path
 from statistics import fmean
 from typing import Annotated, Any, NamedTuple
 
+import torch.distributed as dist
 import typer
 
 import decentral
 from benchmarks.common import machine
 from benchmarks.common.driver import Out, console
 from benchmarks.networks.whole_job import best_rate
-from benchmarks.networks.whole_job_programs import jobs
+from benchmarks.networks.whole_job_programs import ddp, jobs
+from benchmarks.networks.whole_job_programs.jobs import Method
 
-DDP = "DDP"
+DDP, FP16 = "DDP", "DDP, fp16 hook"
+PGA = {"name": "gossip_pga", "period": 8}
 METHODS = {
-    DDP: {"name": "parallel_sgd"},
-    "gossip_pga": {"name": "gossip_pga", "period": 8},
-    "gossip_pga, 4 bits": {"name": "gossip_pga", "period": 8, "bits": 4},
-    "local_sgd": {"name": "local_sgd", "period": 8},
-    "local_sgd, 4 bits": {"name": "local_sgd", "period": 4, "bits": 4},
-    "parallel_sgd, 4 bits": {"name": "parallel_sgd", "bits": 4},
+    DDP: Method(),
+    "DDP, one machine": Method(hosts=1),
+    FP16: Method(fp16=True),
+    **{f"{FP16}, {count} batches": Method(fp16=True, accumulate=count) for count in (2, 4)},
+    **{f"DDP, PowerSGD rank {rank}": Method(powersgd=rank) for rank in (2, 4, 8, 16)},
+    "gossip_pga": Method(PGA),
+    "gossip_pga, 4 bits": Method(PGA | {"bits": 4}),
+    "gossip_pga, 4 bits, period 4": Method(PGA | {"bits": 4, "period": 4}),
+    "gossip_pga, 4 bits, period 32": Method(PGA | {"bits": 4, "period": 32}),
+    "gossip_pga, 4 bits, overlap": Method(PGA | {"bits": 4, "overlap": True}),
+    "gossip_pga, 2 bits": Method(PGA | {"bits": 2}),
+    "local_sgd": Method({"name": "local_sgd", "period": 8}),
+    "local_sgd, 4 bits": Method({"name": "local_sgd", "period": 4, "bits": 4}),
+    "local_sgd, 4 bits, period 8": Method({"name": "local_sgd", "period": 8, "bits": 4}),
+    "parallel_sgd, 4 bits": Method({"name": "parallel_sgd", "bits": 4}),
+    "parallel_sgd, 2 bits": Method({"name": "parallel_sgd", "bits": 2}),
 }
 # Tuning needs only the held-out loss of the averaged model.
 RECORD = {"worker_test_samples": 1, "train_samples": 1, "batch_size": 250}
@@ -48,13 +61,17 @@ class Search(NamedTuple):
         steps: The length of DDP's run.
         first_rate: The learning rate at which DDP's search begins.
         lengths: The lengths to choose from, relative to `steps`.
-        methods: For each method, the length at which its search begins.
+        methods: For each method, the length at which its rate is tuned and its search begins.
+        rate_of: For methods whose rate is not tuned, the earlier method whose rate they take.
+        variants: For methods that run only once, the method whose rate and first length they take.
     """
 
     steps: int
     first_rate: float
     lengths: tuple[float, ...]
     methods: dict[str, float]
+    rate_of: dict[str, str]
+    variants: dict[str, str]
 
 
 SEARCHES = {
@@ -65,16 +82,33 @@ SEARCHES = {
         methods=dict.fromkeys(
             (DDP, "gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"), 1
         ),
+        rate_of={},
+        variants={},
     ),
     "transformer": Search(
-        steps=200,
-        first_rate=0.006,
-        lengths=(1, 1.05, 1.1, 1.2, 1.3, 1.4, 1.5, 1.6, 1.7, 1.8, 1.9, 2),
+        steps=600,
+        first_rate=0.0045,
+        lengths=tuple(twentieths / 20 for twentieths in range(5, 81)),
         methods={
             DDP: 1,
-            "gossip_pga, 4 bits": 1.2,
+            "DDP, one machine": 3.5,
+            f"{FP16}, 2 batches": 0.6,
+            "DDP, PowerSGD rank 8": 1.15,
+            "DDP, PowerSGD rank 16": 1.05,
+            "gossip_pga, 4 bits": 1.25,
+            "gossip_pga, 4 bits, overlap": 1.45,
             "local_sgd, 4 bits": 1.3,
             "parallel_sgd, 4 bits": 1,
+        },
+        rate_of={
+            "DDP, PowerSGD rank 16": "DDP, PowerSGD rank 8",
+            "gossip_pga, 4 bits, overlap": "gossip_pga, 4 bits",
+            "local_sgd, 4 bits": "gossip_pga, 4 bits",
+            "parallel_sgd, 4 bits": DDP,
+        },
+        variants={
+            "gossip_pga, 4 bits, period 4": "gossip_pga, 4 bits",
+            "gossip_pga, 4 bits, period 32": "gossip_pga, 4 bits",
         },
     ),
 }
@@ -97,6 +131,21 @@ def shortest_run(runs: list[dict[str, Any]], method: str) -> dict[str, Any]:
     return min(own, key=lambda run: (max(run["loss"], target), run["steps"], run["loss"]))
 
 
+def held_out_loss(job: str, folder: str, method: Method, steps: int, lr: float, seed: int) -> float:
+    """Train in this process, and return the held-out loss."""
+    config = jobs.config(job, method, lr, steps, folder=folder, step_s=0.0) | {"seed": seed}
+    if not method.powersgd:
+        config |= {"record": RECORD, "network": {"compute_ms": 1}}
+        return decentral.run(config).summary["final"]["eval_loss"]
+    # PowerSGD is linear in the gradients, so one process with the whole batch takes the same steps.
+    ddp.save_batches(config)
+    dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    try:
+        return ddp.train(config, bucket_mb=25, powersgd=method.powersgd, fp16=False)[1]["loss"]
+    finally:
+        dist.destroy_process_group()
+
+
 def mean_loss(
     done: machine.FinishedRuns, job: str, folder: str, method: str, steps: int, lr: float
 ) -> float:
@@ -105,10 +154,8 @@ def mean_loss(
     for run in done.runs:
         if key.items() <= run.items():
             return run["loss"]
-    config = jobs.config(job, METHODS[method], key["lr"], steps, folder=folder, step_s=0.0)
-    config |= {"record": RECORD, "network": {"compute_ms": 1}}
     losses = [
-        decentral.run(config | {"seed": seed}).summary["final"]["eval_loss"]
+        held_out_loss(job, folder, METHODS[method], steps, key["lr"], seed)
         for seed in range(done.settings["seeds"])
     ]
     loss = round(fmean(losses), 3)  # as in the file
@@ -117,12 +164,18 @@ def mean_loss(
 
 
 def tune(loss: Callable[[str, int, float], float], search: Search) -> None:
-    """Find each method's best rate at DDP's length, then its shortest run that has DDP's loss."""
-    ddp_lr = best_rate(partial(loss, DDP, search.steps), search.first_rate)
-    target = loss(DDP, search.steps, ddp_lr)
+    """Find each method's best rate, and then its shortest run that has DDP's loss."""
+    rates = {DDP: best_rate(partial(loss, DDP, search.steps), search.first_rate)}
+    target = loss(DDP, search.steps, rates[DDP])
     for method, first in search.methods.items():
-        lr = best_rate(partial(loss, method, search.steps), ddp_lr)
-        is_too_long = loss(method, round(first * search.steps), lr) <= target
+        steps = round(first * search.steps)
+        if method in search.rate_of:
+            lr = rates[search.rate_of[method]]
+        else:
+            lr = rates[method] = best_rate(partial(loss, method, steps), rates[DDP])
+        for variant in (each for each, of in search.variants.items() if of == method):
+            loss(variant, steps, lr)
+        is_too_long = loss(method, steps, lr) <= target
         index = search.lengths.index(first)
         for length in search.lengths[index :: -1 if is_too_long else 1]:
             if (loss(method, round(length * search.steps), lr) <= target) != is_too_long:
