@@ -208,7 +208,8 @@ rign -n 4 => did you mean 'ring'?
 ring => topology ring needs a number of workers; set workers
 no.gml => there is no topology file no.gml
 ring -n 4 --period 0 => Invalid value for
-ring n=8 => n: is the number of workers, not an option; write -n 8
+ring n=8 => n: is not an option of a topology; write -n 8
+ring -n 4 weights=push => write --weights push
 ring -n 4 rows=2 => ring takes no option
 """,
     "compare small.yaml": r"""

@@ -94,14 +94,14 @@ def print_table(runs: list[dict[str, Any]]) -> None:
     """
     rows = {run["method"]: run for run in runs}
     fp16, ddp = rows.get(FP16), rows.get(DDP, rows.get(FP16))
-    print("| method | steps | test loss | training | speed-up | start | end | total |")
-    print("|---" * 8 + "|")
+    print("| method | rate | steps | test loss | ms per step | seconds | speed-up |")
+    print("|---" * 7 + "|")
     for method, run in rows.items():
         misses = ddp and round(run["loss"], 3) > round(ddp["loss"], 3)
-        start, training, end = (run["parts_s"][part] for part in ("start", "training", "end"))
-        cells = [method, run["steps"], f"{run['loss']:.3f}{' (missed)' if misses else ''}"]
-        cells += [round(training), f"{fp16['parts_s']['training'] / training:.2f}" if fp16 else ""]
-        cells += map(round, (start, end, run["seconds"]))
+        seconds, steps = run["parts_s"]["training"], run["steps"]
+        cells = [method, run["lr"], steps, f"{run['loss']:.3f}{' (missed)' if misses else ''}"]
+        cells += [round(1000 * seconds / steps), round(seconds)]
+        cells += [f"{fp16['parts_s']['training'] / seconds:.2f}" if fp16 else ""]
         print("|", " | ".join(map(str, cells)), "|")
 
 

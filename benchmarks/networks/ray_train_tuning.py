@@ -1,8 +1,8 @@
-"""Tunes the rate and the length of each run of beside_ray_train.py in the simulator.
+"""Tunes the rate and the length of each run of beside_ray_train.py, in one process.
 
     python -m benchmarks.networks.ray_train_tuning --cifar cifar10.npz \
         --out benchmarks/results/networks/ray_train_tuning.json
-    python -m benchmarks.networks.ray_train_tuning --books books.jsonl \
+    python -m benchmarks.networks.ray_train_tuning --books books.jsonl --seeds 1 \
         --out benchmarks/results/networks/ray_train_tuning_transformer.json
 
 The data option selects the job: the ResNet or the transformer.
@@ -33,18 +33,15 @@ METHODS = {
     "DDP, one machine": Method(hosts=1),
     FP16: Method(fp16=True),
     **{f"{FP16}, {count} batches": Method(fp16=True, accumulate=count) for count in (2, 4)},
-    **{f"DDP, PowerSGD rank {rank}": Method(powersgd=rank) for rank in (2, 4, 8, 16)},
+    **{f"DDP, PowerSGD rank {rank}": Method(powersgd=rank) for rank in (4, 8, 16)},
     "gossip_pga": Method(PGA),
     "gossip_pga, 4 bits": Method(PGA | {"bits": 4}),
     "gossip_pga, 4 bits, period 4": Method(PGA | {"bits": 4, "period": 4}),
     "gossip_pga, 4 bits, period 32": Method(PGA | {"bits": 4, "period": 32}),
     "gossip_pga, 4 bits, overlap": Method(PGA | {"bits": 4, "overlap": True}),
-    "gossip_pga, 2 bits": Method(PGA | {"bits": 2}),
     "local_sgd": Method({"name": "local_sgd", "period": 8}),
     "local_sgd, 4 bits": Method({"name": "local_sgd", "period": 4, "bits": 4}),
-    "local_sgd, 4 bits, period 8": Method({"name": "local_sgd", "period": 8, "bits": 4}),
     "parallel_sgd, 4 bits": Method({"name": "parallel_sgd", "bits": 4}),
-    "parallel_sgd, 2 bits": Method({"name": "parallel_sgd", "bits": 2}),
 }
 # Tuning needs only the held-out loss of the averaged model.
 RECORD = {"worker_test_samples": 1, "train_samples": 1, "batch_size": 250}
@@ -88,7 +85,7 @@ SEARCHES = {
     "transformer": Search(
         steps=600,
         first_rate=0.0045,
-        lengths=tuple(twentieths / 20 for twentieths in range(5, 81)),
+        lengths=tuple(percent / 100 for percent in (*range(25, 200, 5), *range(200, 401, 10))),
         methods={
             DDP: 1,
             "DDP, one machine": 3.5,
@@ -96,7 +93,7 @@ SEARCHES = {
             "DDP, PowerSGD rank 8": 1.15,
             "DDP, PowerSGD rank 16": 1.05,
             "gossip_pga, 4 bits": 1.25,
-            "gossip_pga, 4 bits, overlap": 1.45,
+            "gossip_pga, 4 bits, overlap": 1.35,
             "local_sgd, 4 bits": 1.3,
             "parallel_sgd, 4 bits": 1,
         },
@@ -107,6 +104,7 @@ SEARCHES = {
             "parallel_sgd, 4 bits": DDP,
         },
         variants={
+            "DDP, PowerSGD rank 4": "DDP, PowerSGD rank 8",
             "gossip_pga, 4 bits, period 4": "gossip_pga, 4 bits",
             "gossip_pga, 4 bits, period 32": "gossip_pga, 4 bits",
         },

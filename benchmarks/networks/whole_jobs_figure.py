@@ -28,21 +28,19 @@ def read_runs(benchmark: str) -> dict[str, Any]:
 
 
 def draw_times(panel: Axes, runs: dict[str, Any]) -> None:
-    """Draw each row's training to the right of zero, and its start to the left."""
+    """Draw each row's training time, in grey for torch and in blue for decentral."""
     names = [
         NAMES.get(name, name) + "".join(rest) for name, *rest in (m.partition(",") for m in runs)
     ]
-    times = [run["parts_s"] for run in runs.values()]
-    panel.barh(names, [-each["start"] for each in times], color="#bbbbbb", label="start")
-    bars = panel.barh(
-        names, [each["training"] for each in times], color="#0077bb", label="training"
-    )
+    colours = ["#999999" if name.startswith("DDP") else "#0077bb" for name in names]
+    bars = panel.barh(names, [run["parts_s"]["training"] for run in runs.values()], color=colours)
     reference = runs[FP16]["parts_s"]["training"]
     labels = [
         f" {reference / run['parts_s']['training']:.2f}x, loss {run['loss']:.3f}"
         for run in runs.values()
     ]
     panel.bar_label(bars, labels, fontsize=9)
+    panel.margins(x=0.4)
     panel.invert_yaxis()
 
 
@@ -58,22 +56,18 @@ def draw_curves(panel: Axes, runs: dict[str, Any]) -> None:
 
 
 def main() -> None:
-    figure = Figure(figsize=(11, 4), layout="constrained")
+    figure = Figure(figsize=(11, 4.8), layout="constrained")
     results = {job: read_runs(job) for job in JOBS}
     panels = figure.subplot_mosaic(
         [[job, "curves"] for job in JOBS],
         height_ratios=[*map(len, results.values())],
         width_ratios=(5, 4),
     )
-    times = [run["parts_s"] for runs in results.values() for run in runs.values()]
-    start, training = (max(each[part] for each in times) for part in ("start", "training"))
     for job, title in JOBS.items():
         draw_times(panels[job], results[job])
-        panels[job].set_xlim(-1.05 * start, 1.5 * training)
         panels[job].set_title(title, fontsize=10, loc="left")
     lowest = panels[[*JOBS][-1]]
-    lowest.set_xlabel("seconds since the first step; speed-up of the training over the fp16 hook")
-    lowest.legend(frameon=False, fontsize=9, loc="lower right")
+    lowest.set_xlabel("seconds of training, and the speed-up over the fp16 hook")
     draw_curves(panels["curves"], read_runs("whole_job"))
     for panel in figure.axes:
         panel.spines[["top", "right"]].set_visible(False)

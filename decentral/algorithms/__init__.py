@@ -136,7 +136,7 @@ def describe() -> list[dict[str, str]]:
         state_tensors = len((algorithm.outer or algorithm.rule).remembers)
         sends = [algorithm.rule.sends] if algorithm.needs_topology or not averages else []
         if algorithm.schedule.groups is not None:
-            sends.append("all-reduce of D within each group at an average of the groups")
+            sends.append("all-reduce of D within a group")
         if averages:
             floats = algorithm.rule.sends.removesuffix(" to each neighbour")
             sends.append(f"all-reduce of {floats} at a global average")

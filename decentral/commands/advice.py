@@ -71,8 +71,10 @@ def topology(
     source, *options = words
     is_file = source not in topologies.GENERATORS and ("." in source or "/" in source)
     name, file = (None, source) if is_file else (source, None)
-    if "n" in (given := parse_overrides(options)):
-        raise UserError(f"is the number of workers, not an option; write -n {given['n']}", "n")
+    given = parse_overrides(options)
+    for key, flag in {"n": "-n ", "weights": "--weights ", "name": "", "file": ""}.items():
+        if key in given:
+            raise UserError(f"is not an option of a topology; write {flag}{given[key]}", key)
     graph = topologies.build(workers, name, file, weights, **given)
     facts = topologies.describe(graph, period, parameters, latency_ms, bandwidth_gbps)
     print_result(as_json, facts, facts_table(facts), methods_table(facts))

@@ -25,7 +25,7 @@ def test_the_table_says_what_a_method_is(name):
 def test_the_table_says_that_groups_average_too():
     (row,) = [row for row in describe() if row["name"] == "hierarchical_sgd"]
     assert row["sends"].split("; ") == [
-        "all-reduce of D within each group at an average of the groups",
+        "all-reduce of D within a group",
         "all-reduce of D at a global average",
     ]
 

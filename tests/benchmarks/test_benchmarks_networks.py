@@ -1,6 +1,7 @@
 """The benchmarks of benchmarks/networks/, in a small size."""
 
 import json
+from pathlib import Path
 
 import pytest
 import torch
@@ -12,15 +13,15 @@ from benchmarks.networks.whole_job_programs import jobs
 from tests.helpers import hosts
 from tests.helpers.small_benchmarks import check_fields, names_in, run_here, write_books
 
-pytestmark = pytest.mark.nightly
 
-
+@pytest.mark.nightly
 @pytest.mark.timeout(900)  # two_machines tunes its learning rates in about 25 runs of torchrun
 @pytest.mark.parametrize("name", names_in("networks"))
 def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
     check_fields(name, outputs)
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(900)
 def test_ray_train_trains_the_transformer_as_the_simulator_does(outputs, tmp_path):
     if reason := hosts.why_not():
@@ -36,16 +37,27 @@ def test_ray_train_trains_the_transformer_as_the_simulator_does(outputs, tmp_pat
     assert real["loss"] == pytest.approx(simulated.summary["final"]["eval_loss"], abs=1e-3)
 
 
-def test_the_transformer_is_trained_tuned_and_tested_on_different_novels(tmp_path):
-    file, job = tmp_path / "books.jsonl", jobs.JOBS["transformer"]
-    file.write_text("".join(json.dumps({"text": 99 * letter}) + "\n" for letter in "abcdefghijkl"))
+def test_the_transformer_is_trained_tuned_and_tested_on_different_passages(tmp_path):
+    file, job = Path(write_books(tmp_path)[1]), jobs.JOBS["transformer"]
 
-    def letters(prepare):
+    def passages(prepare):
         prepare(file, tmp_path)
-        return [bytes(x.unique().tolist()) for x, _ in torch.load(tmp_path / "data.pt")]
+        return [{*map(tuple, x.tolist())} for x, _ in torch.load(tmp_path / "data.pt")]
 
-    assert letters(job.prepare) == [b"cdefghij", b"ak"]
-    assert letters(job.prepare_tuning) == [b"cdefghij", b"bl"]
+    (train, test), (same, validation) = passages(job.prepare), passages(job.prepare_tuning)
+    assert train == same
+    assert len(train | test | validation) == len(train) + len(test) + len(validation)
+
+
+@pytest.mark.filterwarnings("ignore:`broadcast_buffers`")  # torch 2.9 lacks its replacement
+def test_powersgd_is_tuned_with_the_batches_and_the_recipe_of_ddp(tmp_path):
+    jobs.JOBS["transformer"].prepare(Path(write_books(tmp_path)[1]), tmp_path)
+
+    def loss(powersgd):  # PowerSGD's first steps are exact
+        method = jobs.Method(hosts=2, accumulate=2, powersgd=powersgd)
+        return ray_train_tuning.held_out_loss("transformer", str(tmp_path), method, 6, 0.003, 1)
+
+    assert loss(8) == pytest.approx(loss(None), abs=1e-4)  # float32
 
 
 @pytest.mark.parametrize("first", [1, 1.1, 1.2, 1.4])
@@ -57,7 +69,7 @@ def test_tuning_finds_the_shortest_length_from_any_first_one(first):
         runs.append({"method": method, "steps": steps, "loss": value})
         return value
 
-    search = ray_train_tuning.Search(100, 1, (1, 1.1, 1.2, 1.3, 1.4), {"other": first})
+    search = ray_train_tuning.Search(100, 1, (1, 1.1, 1.2, 1.3, 1.4), {"other": first}, {}, {})
     ray_train_tuning.tune(loss, search)
     assert ray_train_tuning.shortest_run(runs, "other")["steps"] == 120
 
@@ -66,7 +78,7 @@ def test_the_speed_up_is_that_of_the_training_over_the_fp16_hook(capsys):
     def row(method, loss, start, training):
         parts = {"start": start, "training": training, "end": 1}
         times = {"seconds": sum(parts.values()), "parts_s": parts}
-        return {"method": method, "steps": 9, "loss": loss, **times}
+        return {"method": method, "lr": 0.1, "steps": 8, "loss": loss, **times}
 
     beside_ray_train.print_table([row(beside_ray_train.FP16, 2, 70, 30), row("other", 2.1, 5, 20)])
-    assert "| other | 9 | 2.100 (missed) | 20 | 1.50 | 5 | 1 | 26 |" in capsys.readouterr().out
+    assert "| other | 0.1 | 8 | 2.100 (missed) | 2500 | 20 | 1.50 |" in capsys.readouterr().out
