@@ -56,15 +56,15 @@ class Search(NamedTuple):
 
     Attributes:
         steps: The length of DDP's run.
-        first_rate: The learning rate at which DDP's search begins.
+        first_rates: The learning rates at which searches begin. Others begin at DDP's best.
         lengths: The lengths to choose from, relative to `steps`.
-        methods: For each method, the length at which its rate is tuned and its search begins.
+        methods: For each method but DDP, the length at which its rate is tuned and its search begins.
         rate_of: For methods whose rate is not tuned, the earlier method whose rate they take.
         variants: For methods that run only once, the method whose rate and first length they take.
     """
 
     steps: int
-    first_rate: float
+    first_rates: dict[str, float]
     lengths: tuple[float, ...]
     methods: dict[str, float]
     rate_of: dict[str, str]
@@ -74,20 +74,24 @@ class Search(NamedTuple):
 SEARCHES = {
     "resnet": Search(
         steps=120,
-        first_rate=0.1,
+        first_rates={DDP: 0.1},
         lengths=(1, 1.1, 1.2, 1.4, 1.6, 2),
         methods=dict.fromkeys(
-            (DDP, "gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"), 1
+            ("gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"), 1
         ),
         rate_of={},
         variants={},
     ),
     "transformer": Search(
         steps=600,
-        first_rate=0.0045,
+        first_rates={
+            DDP: 0.0045,
+            "DDP, one machine": 0.002,
+            "DDP, PowerSGD rank 8": 0.0045,
+            "gossip_pga, 4 bits": 0.0045,
+        },
         lengths=tuple(percent / 100 for percent in (*range(25, 200, 5), *range(200, 401, 10))),
         methods={
-            DDP: 1,
             "DDP, one machine": 3.5,
             f"{FP16}, 2 batches": 0.6,
             "DDP, PowerSGD rank 8": 1.15,
@@ -163,14 +167,15 @@ def mean_loss(
 
 def tune(loss: Callable[[str, int, float], float], search: Search) -> None:
     """Find each method's best rate, and then its shortest run that has DDP's loss."""
-    rates = {DDP: best_rate(partial(loss, DDP, search.steps), search.first_rate)}
+    rates = {DDP: best_rate(partial(loss, DDP, search.steps), search.first_rates[DDP])}
     target = loss(DDP, search.steps, rates[DDP])
     for method, first in search.methods.items():
         steps = round(first * search.steps)
         if method in search.rate_of:
             lr = rates[search.rate_of[method]]
         else:
-            lr = rates[method] = best_rate(partial(loss, method, steps), rates[DDP])
+            first_rate = search.first_rates.get(method, rates[DDP])
+            lr = rates[method] = best_rate(partial(loss, method, steps), first_rate)
         for variant in (each for each, of in search.variants.items() if of == method):
             loss(variant, steps, lr)
         is_too_long = loss(method, steps, lr) <= target
@@ -195,7 +200,7 @@ def main(
     with tempfile.TemporaryDirectory() as folder:
         jobs.JOBS[job].prepare_tuning(file, Path(folder))
         tune(partial(mean_loss, done, job, folder), search)
-    for method in search.methods:
+    for method in (DDP, *search.methods):
         run = shortest_run(done.runs, method)
         console.print(f"{method}: loss {run['loss']} after {run['steps']} steps at {run['lr']}")
 

@@ -69,7 +69,8 @@ def test_tuning_finds_the_shortest_length_from_any_first_one(first):
         runs.append({"method": method, "steps": steps, "loss": value})
         return value
 
-    search = ray_train_tuning.Search(100, 1, (1, 1.1, 1.2, 1.3, 1.4), {"other": first}, {}, {})
+    lengths = (1, 1.1, 1.2, 1.3, 1.4)
+    search = ray_train_tuning.Search(100, {DDP: 1}, lengths, {"other": first}, {}, {})
     ray_train_tuning.tune(loss, search)
     assert ray_train_tuning.shortest_run(runs, "other")["steps"] == 120
 
