@@ -36,7 +36,8 @@ def test_the_folders_that_it_lists_exist():
 def test_its_headline_has_the_measured_times():
     file = ROOT / "benchmarks/results/networks/beside_ray_train_transformer.json"
     runs = {run["method"]: run for run in json.loads(file.read_text())["runs"]}
-    rows = [runs[name] for name in ("parallel_sgd, 4 bits", "DDP, fp16 hook", "gossip_pga, 4 bits")]
+    names = "parallel_sgd, 4 bits", "DDP, fp16 hook", "gossip_pga, 4 bits", "DDP, PowerSGD rank 8"
+    rows = [runs[name] for name in names]
     shown = [int(seconds) for seconds in re.findall(r"(\d+) s\b", README.read_text())]
     assert shown == [round(row["parts_s"]["training"]) for row in rows]
     assert max(row["loss"] for row in rows) == runs["DDP, fp16 hook"]["loss"]
