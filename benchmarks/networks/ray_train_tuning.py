@@ -58,7 +58,7 @@ class Search(NamedTuple):
         steps: The length of DDP's run.
         first_rates: The learning rates at which searches begin. Others begin at DDP's best.
         lengths: The lengths to choose from, relative to `steps`.
-        methods: For each method but DDP, the length at which its rate is tuned and its search begins.
+        methods: For each method but DDP, the length at which its rate is tuned, and tried first.
         rate_of: For methods whose rate is not tuned, the earlier method whose rate they take.
         variants: For methods that run only once, the method whose rate and first length they take.
     """
