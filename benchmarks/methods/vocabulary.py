@@ -4,7 +4,7 @@
         --out benchmarks/results/methods/vocabulary.json
 
 language_models.py describes the file. Runs that are already in the result are not repeated. The
-stored result also has the runs with which ROWS was tuned, by the first seed's validation loss.
+stored result also has the runs with which the rows were tuned, by the first seed's validation loss.
 """
 
 from functools import cache
@@ -53,25 +53,30 @@ class Run(NamedTuple):
     seed: int = 0
 
 
+TUNED_PGA = (
+    Run(PGA, 8, 64, 800, 0.002, beta2=0.999, eps=3e-4, embedding_lr=0.08),
+    Run(PGA, 8, 512, 300, 0.0025, beta2=0.999, embedding_lr=0.12),
+    Run(PGA, 4, 64, 800, 0.002, beta2=0.999, eps=3e-4, embedding_lr=0.08),
+    Run(PGA, 4, 512, 300, 0.002, beta2=0.999, embedding_lr=0.1),
+)
 ROWS = (
-    Run(DDP, 8, 64, 800, 0.005),
-    Run(PGA, 8, 64, 800, 0.01),
+    *(Run(DDP, workers, 64, 800, 0.005) for workers in (8, 4)),
+    *(Run(DDP, workers, 512, 300, 0.01) for workers in (8, 4)),
+    *(Run(PGA, workers, 64, 800, 0.01) for workers in (8, 4)),
+    *(Run(PGA, workers, 512, 300, 0.01) for workers in (8, 4)),
+    Run(DDP, 8, 64, 800, 0.0008, beta2=0.999, embedding_lr=0.035),
+    Run(DDP, 8, 512, 300, 0.002, beta2=0.999, embedding_lr=0.06),
+    Run(DDP, 4, 64, 800, 0.001, beta2=0.999, embedding_lr=0.05),
+    Run(DDP, 4, 512, 300, 0.001, beta2=0.999, embedding_lr=0.06),
+    *TUNED_PGA,
+)
+ROWS_OF_ONE_SEED = (
     Run("period 1", 8, 64, 800, 0.01),
     Run(PGA, 8, 64, 800, 0.015, beta2=0.999, eps=3e-4),
-    Run(DDP, 8, 64, 800, 0.0008, beta2=0.999, embedding_lr=0.035),
-    Run(PGA, 8, 64, 800, 0.002, beta2=0.999, eps=3e-4, embedding_lr=0.08),
-    Run("shared moment", 8, 64, 800, 0.002, beta2=0.999, embedding_lr=0.08),
-    Run(DDP, 8, 512, 300, 0.01),
-    Run(PGA, 8, 512, 300, 0.01),
     Run(PGA, 8, 512, 300, 0.03, beta2=0.999, eps=3e-4),
-    Run(DDP, 8, 512, 300, 0.002, beta2=0.999, embedding_lr=0.06),
-    Run(PGA, 8, 512, 300, 0.0025, beta2=0.999, embedding_lr=0.12),
-    Run(DDP, 4, 64, 800, 0.005),
-    Run(PGA, 4, 64, 800, 0.01),
-    Run(DDP, 4, 64, 800, 0.001, beta2=0.999, embedding_lr=0.05),
-    Run(PGA, 4, 64, 800, 0.002, beta2=0.999, eps=3e-4, embedding_lr=0.08),
-    Run(DDP, 4, 512, 300, 0.001, beta2=0.999, embedding_lr=0.06),
-    Run(PGA, 4, 512, 300, 0.002, beta2=0.999, embedding_lr=0.1),
+    Run("shared moment", 8, 64, 800, 0.002, beta2=0.999, embedding_lr=0.08),
+    *(run._replace(steps=round(1.15 * run.steps)) for run in TUNED_PGA),
+    TUNED_PGA[0]._replace(steps=1200),
 )
 
 
@@ -152,11 +157,11 @@ def simulate(run: Run, books: Path) -> dict[str, Any]:
 
 def main(
     books: Annotated[Path, typer.Option(help="A JSON file with a book on each line.")],
-    seeds: Annotated[int, typer.Option(min=1)] = 1,
+    seeds: Annotated[int, typer.Option(min=1)] = 3,
     steps: Annotated[int | None, typer.Option(min=1, help="Replaces each run's steps.")] = None,
     out: Out = None,
 ) -> None:
-    """Simulate each of ROWS, and print its mean test loss, in all and for each band of words."""
+    """Simulate each row, and print its mean test loss, in all and for each band of words."""
     done = machine.FinishedRuns("vocabulary", {"steps": steps}, out)
 
     def result_of(run: Run) -> dict[str, Any]:
@@ -165,9 +170,10 @@ def main(
             done.add(run._asdict() | simulate(run, books))
         return next(each for each in done.runs if keys <= each.items())
 
-    for row in ROWS:
+    for row in (*ROWS, *ROWS_OF_ONE_SEED):
+        count = seeds if row in ROWS else 1
         row = row._replace(steps=steps or row.steps)
-        results = [result_of(row._replace(seed=seed)) for seed in range(seeds)]
+        results = [result_of(row._replace(seed=seed)) for seed in range(count)]
         bands = map(fmean, zip(*(each["bands"] for each in results), strict=True))
         loss = fmean(each["test"] for each in results)
         print(row, f"{loss:.3f}", *(f"{band:.2f}" for band in bands))

@@ -50,7 +50,7 @@ SMALL = {
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
-    "vocabulary": ["--steps", "2"],
+    "vocabulary": ["--steps", "2", "--seeds", "1"],
     "worker_memory": ["--width", "64", "--case", "bits"],
     "transients": [
         *("--trials", "3", "--steps", "40", "--stage", "20", "--samples", "20", "--law", "own"),
