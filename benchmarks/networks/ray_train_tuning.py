@@ -51,66 +51,65 @@ Books = Annotated[
 ]
 
 
+class MethodSearch(NamedTuple):
+    """How one method is tuned.
+
+    Attributes:
+        length: The length at which its rate is tuned, and which is tried first. DDP's is 1.
+        first_rate: The learning rate at which the search begins. Defaults to DDP's best.
+        rate_of: An earlier method whose rate it takes, instead of tuning its own.
+        variants: Methods that run only once, with the rate and `length` of this one.
+    """
+
+    length: float = 1
+    first_rate: float | None = None
+    rate_of: str | None = None
+    variants: tuple[str, ...] = ()
+
+
 class Search(NamedTuple):
     """What is tuned for a job.
 
     Attributes:
         steps: The length of DDP's run.
-        first_rates: The learning rates at which searches begin. Others begin at DDP's best.
+        first_rate: The learning rate at which DDP's search begins.
         lengths: The lengths to choose from, relative to `steps`.
-        methods: For each method but DDP, the length at which its rate is tuned, and tried first.
-        rate_of: For methods whose rate is not tuned, the earlier method whose rate they take.
-        variants: For methods that run only once, the method whose rate and first length they take.
+        methods: The other methods.
     """
 
     steps: int
-    first_rates: dict[str, float]
+    first_rate: float
     lengths: tuple[float, ...]
-    methods: dict[str, float]
-    rate_of: dict[str, str]
-    variants: dict[str, str]
+    methods: dict[str, MethodSearch]
 
 
 SEARCHES = {
     "resnet": Search(
         steps=120,
-        first_rates={DDP: 0.1},
+        first_rate=0.1,
         lengths=(1, 1.1, 1.2, 1.4, 1.6, 2),
         methods=dict.fromkeys(
-            ("gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"), 1
+            ("gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"),
+            MethodSearch(),
         ),
-        rate_of={},
-        variants={},
     ),
     "transformer": Search(
         steps=600,
-        first_rates={
-            DDP: 0.0045,
-            "DDP, one machine": 0.002,
-            "DDP, PowerSGD rank 8": 0.0045,
-            "gossip_pga, 4 bits": 0.0045,
-        },
+        first_rate=0.0045,
         lengths=tuple(percent / 100 for percent in (*range(25, 200, 5), *range(200, 401, 10))),
         methods={
-            "DDP, one machine": 3.5,
-            f"{FP16}, 2 batches": 0.6,
-            "DDP, PowerSGD rank 8": 1.15,
-            "DDP, PowerSGD rank 16": 1.05,
-            "gossip_pga, 4 bits": 1.25,
-            "gossip_pga, 4 bits, overlap": 1.35,
-            "local_sgd, 4 bits": 1.3,
-            "parallel_sgd, 4 bits": 1,
-        },
-        rate_of={
-            "DDP, PowerSGD rank 16": "DDP, PowerSGD rank 8",
-            "gossip_pga, 4 bits, overlap": "gossip_pga, 4 bits",
-            "local_sgd, 4 bits": "gossip_pga, 4 bits",
-            "parallel_sgd, 4 bits": DDP,
-        },
-        variants={
-            "DDP, PowerSGD rank 4": "DDP, PowerSGD rank 8",
-            "gossip_pga, 4 bits, period 4": "gossip_pga, 4 bits",
-            "gossip_pga, 4 bits, period 32": "gossip_pga, 4 bits",
+            "DDP, one machine": MethodSearch(3.5, 0.002),
+            f"{FP16}, 2 batches": MethodSearch(0.6),
+            "DDP, PowerSGD rank 8": MethodSearch(1.15, 0.0045, variants=("DDP, PowerSGD rank 4",)),
+            "DDP, PowerSGD rank 16": MethodSearch(1.05, rate_of="DDP, PowerSGD rank 8"),
+            "gossip_pga, 4 bits": MethodSearch(
+                1.25,
+                0.0045,
+                variants=("gossip_pga, 4 bits, period 4", "gossip_pga, 4 bits, period 32"),
+            ),
+            "gossip_pga, 4 bits, overlap": MethodSearch(1.35, rate_of="gossip_pga, 4 bits"),
+            "local_sgd, 4 bits": MethodSearch(1.3, rate_of="gossip_pga, 4 bits"),
+            "parallel_sgd, 4 bits": MethodSearch(rate_of=DDP),
         },
     ),
 }
@@ -167,19 +166,19 @@ def mean_loss(
 
 def tune(loss: Callable[[str, int, float], float], search: Search) -> None:
     """Find each method's best rate, and then its shortest run that has DDP's loss."""
-    rates = {DDP: best_rate(partial(loss, DDP, search.steps), search.first_rates[DDP])}
+    rates = {DDP: best_rate(partial(loss, DDP, search.steps), search.first_rate)}
     target = loss(DDP, search.steps, rates[DDP])
-    for method, first in search.methods.items():
-        steps = round(first * search.steps)
-        if method in search.rate_of:
-            lr = rates[search.rate_of[method]]
+    for method, how in search.methods.items():
+        steps = round(how.length * search.steps)
+        if how.rate_of:
+            lr = rates[how.rate_of]
         else:
-            first_rate = search.first_rates.get(method, rates[DDP])
+            first_rate = how.first_rate or rates[DDP]
             lr = rates[method] = best_rate(partial(loss, method, steps), first_rate)
-        for variant in (each for each, of in search.variants.items() if of == method):
+        for variant in how.variants:
             loss(variant, steps, lr)
         is_too_long = loss(method, steps, lr) <= target
-        index = search.lengths.index(first)
+        index = search.lengths.index(how.length)
         for length in search.lengths[index :: -1 if is_too_long else 1]:
             if (loss(method, round(length * search.steps), lr) <= target) != is_too_long:
                 break

@@ -70,7 +70,9 @@ def test_tuning_finds_the_shortest_length_from_any_first_one(first):
         return value
 
     lengths = (1, 1.1, 1.2, 1.3, 1.4)
-    search = ray_train_tuning.Search(100, {DDP: 1}, lengths, {"other": first}, {}, {})
+    search = ray_train_tuning.Search(
+        100, 1, lengths, {"other": ray_train_tuning.MethodSearch(first)}
+    )
     ray_train_tuning.tune(loss, search)
     assert ray_train_tuning.shortest_run(runs, "other")["steps"] == 120
 
