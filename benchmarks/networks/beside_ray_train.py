@@ -43,6 +43,7 @@ ROWS = {
         FP16,
         f"{FP16}, 2 batches",
         "DDP, PowerSGD rank 8",
+        "DDP, PowerSGD rank 16",
         "gossip_pga, 4 bits",
         "gossip_pga, 4 bits, overlap",
         "local_sgd, 4 bits",

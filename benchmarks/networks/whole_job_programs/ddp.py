@@ -1,5 +1,6 @@
 """Train the model of a job with torch's DDP, on the batches that decentral would draw."""
 
+import copy
 import time
 from collections import defaultdict
 from contextlib import nullcontext
@@ -74,6 +75,8 @@ def train(
     job, folder = JOBS[config["task"]["job"]], config["task"]["folder"]
     (x, y), test = torch.load(f"{folder}/data.pt", mmap=True)
     model = job.model(config["task"]["step_s"], config.get("seed", 0))
+    # The first step loads kernels. decentral takes a trial step, which is not timed either.
+    job.loss(copy.deepcopy(model)(x[: job.batch_size]), y[: job.batch_size]).backward()
     # A broadcast of BatchNorm's statistics would delay each forward pass.
     ddp = DistributedDataParallel(model, bucket_cap_mb=bucket_mb, broadcast_buffers=False)
     if powersgd:
@@ -83,6 +86,7 @@ def train(
     optimizer = build_optimizer(model, config["optimizer"])
     factor = partial(rate_factor, warmup=config["lr_schedule"]["warmup"], steps=config["steps"])
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
+    dist.barrier()
     began = time.time()
     for batches in torch.load(f"{folder}/batches.pt").chunk(size, dim=2)[rank].flatten(2):
         for count, batch in enumerate(batches, 1):
