@@ -114,19 +114,14 @@ def fine_tune_with_trl(run, folder, pretrained, *more):
 
 
 @pytest.mark.nightly
-def test_trl_fine_tunes_adapters_and_saves_their_mean(run, tmp_path, pretrained):
-    fine_tune_with_trl(run, tmp_path, pretrained)
+def test_trl_saves_the_mean_of_the_adapters_and_resumes_exactly(run, tmp_path, pretrained):
+    whole = fine_tune_with_trl(run, tmp_path, pretrained)
     middle = tmp_path / "sft-out/checkpoint-6"
     workers = [load_file(file) for file in middle.glob("decentral/*/worker-*/*.safetensors")]
     for name, value in load_file(middle / "adapter_model.safetensors").items():
         first, second = (w[f"model/{name}".replace(".weight", ".default.weight")] for w in workers)
         assert not torch.equal(first, second)
         torch.testing.assert_close(value, (first + second) / 2)
-
-
-@pytest.mark.nightly
-def test_trl_resumes_exactly(run, tmp_path, pretrained):
-    whole = fine_tune_with_trl(run, tmp_path, pretrained)
     shutil.rmtree(tmp_path / "sft-out/checkpoint-12")
     assert fine_tune_with_trl(run, tmp_path, pretrained, "--resume") == whole
 

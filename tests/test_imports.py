@@ -14,11 +14,16 @@ def test_imports_run_downwards_and_never_in_a_circle(monkeypatch):
 
 
 @pytest.mark.slow
-def test_only_a_run_with_a_bucket_loads_the_sites():
+def test_modules_are_imported_only_when_a_run_needs_them():
     program = """
-import sys, decentral, decentral.cli, decentral.cluster.engine
+import sys, decentral.tasks
+print({"sklearn", "ray", "networkx", "matplotlib"} & {*sys.modules})
+import decentral.runner
+loggers = {name for name in sys.modules if name.startswith("decentral.records.loggers.")}
+print({"tensorboard", "wandb", "mlflow", "ray"} & {*sys.modules} | loggers)
+import decentral.cli, decentral.cluster.engine
 for keys in {}, {"over": {}, "algorithm": {"name": "diloco", "period": 2}, "topology": None}:
     decentral.run("quickstart", engine="sim", steps=2, **keys)
     print("decentral.sites" in sys.modules)
 """
-    assert python("-c", program).split() == ["False", "True"]
+    assert python("-c", program).split() == ["set()", "set()", "False", "True"]

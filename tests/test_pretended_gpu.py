@@ -237,7 +237,6 @@ def sharded(rank, folder):
     return outer.device.type, outer.to_local().device.type, same, taken
 
 
-@pytest.mark.nightly
 def test_fsdp_keeps_outer_models_in_host_memory(tmp_path):
     for *seen, taken in run_on_gpus(4, sharded, str(tmp_path / "checkpoint")):
         assert seen == ["cpu", "cpu", True]
@@ -350,7 +349,6 @@ def most_copies(rank):
     return seen
 
 
-@pytest.mark.nightly
 def test_the_planner_knows_the_memory_on_the_gpu():
     """docs/wrapper.md has it in a table, for 7 billion parameters of four bytes on 8 GPUs."""
     rows = {
@@ -501,7 +499,6 @@ def backends(rank):
     return seen
 
 
-@pytest.mark.nightly
 def test_no_nccl_work_stays_pending_beside_fsdp():
     assert run_on_gpus(4, backends) == [[True, False, False]] * 4
 

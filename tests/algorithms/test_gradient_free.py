@@ -221,7 +221,7 @@ def test_shared_directions_are_those_of_the_seed():
     assert keys[0] == keys[1] != keys[2]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_zeroth_order_trains_a_network(quick):
     changes = {
         "steps": 75,

@@ -44,7 +44,7 @@ def gpus(alone):
     ],
     ids=["gossip", "mean", "machines", "nccl-gossip", "nccl-mean"],
 )
-@pytest.mark.nightly
+@pytest.mark.nightly_except("nccl-mean")
 def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path, changes):
     config = load(ON_GPUS, changes | {"optimizer.lr": 0, "on_worker_failure": "shrink"})
     result = decentral.run(config, **{"task.flag": f"{tmp_path}/killed"})
@@ -130,7 +130,7 @@ def numbers_of_visible_gpus(folder):
     ],
     ids=["machines", "gloo", "fractions"],
 )
-@pytest.mark.nightly
+@pytest.mark.nightly_except("fractions")
 def test_only_processes_that_use_nccl_see_the_other_gpus(tmp_path, changes, expected):
     decentral.run(ON_GPUS, **changes, **noting(tmp_path))
     assert numbers_of_visible_gpus(tmp_path) == expected
@@ -140,7 +140,6 @@ def visible_gpus(worker):
     return os.environ["CUDA_VISIBLE_DEVICES"].split(",")
 
 
-@pytest.mark.nightly
 def test_a_launched_process_sees_only_its_own_gpu():
     (visible,) = decentral.launch(visible_gpus, workers=1, gpus_per_worker=2)
     assert len(visible) == 1
@@ -217,13 +216,12 @@ def test_if_nccl_cannot_start_the_run_shows_why_and_gloo_is_a_way_out(changes):
 KILL = "a killed worker, then a resume"
 
 
-@pytest.mark.parametrize("only", [[KILL], None], ids=["kill", "all"])
 @pytest.mark.nightly
-def test_the_doctor_passes(only, monkeypatch):
+def test_the_doctor_passes(monkeypatch):
     monkeypatch.setattr("decentral.tools.doctor.gpus.TIMED_SIZE", {True: (64, 8)})
     checks = GpuChecks(RayConfig())
     assert checks.describe()["workers"] == "4, over nccl"
-    rows = [checks.run(name, 200) for name in only or checks.checks]
+    rows = [checks.run(name, 200) for name in checks.checks]
     print(*rows, sep="\n")
     assert {row.status for row in rows} == {"passed"}
 

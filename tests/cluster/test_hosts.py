@@ -62,7 +62,7 @@ connection.recv(1)
 """
 
 
-@pytest.mark.parametrize("mbit", [pytest.param(2, marks=pytest.mark.nightly), 1000])
+@pytest.mark.parametrize("mbit", [2, 1000])
 @pytest.mark.nightly
 def test_the_bytes_that_are_counted_are_on_the_wire(mbit):
     """Outer steps with int4 between three hosts, beside what their network cards count."""
@@ -164,15 +164,7 @@ dist.barrier()
 """
 
 
-@pytest.mark.parametrize(
-    "places",
-    [
-        pytest.param("01", marks=pytest.mark.nightly),
-        pytest.param("012", marks=pytest.mark.nightly),
-        pytest.param("0123", marks=pytest.mark.nightly),
-        "0011",
-    ],
-)
+@pytest.mark.parametrize("places", ["01", "012", "0123", "0011"])
 @pytest.mark.nightly
 def test_the_bytes_of_quantized_gradients_are_those_on_the_wire(places):
     """`places` has the host of each process."""

@@ -177,11 +177,7 @@ def test_the_doctor_names_two_hosts_whose_packets_are_dropped(by_hand):
 
 @pytest.mark.system
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "evaluate_every",
-    [None, pytest.param(3, marks=pytest.mark.nightly)],
-    ids=["in training", "in an evaluation"],
-)
+@pytest.mark.parametrize("evaluate_every", [None, 3], ids=["in training", "in an evaluation"])
 @pytest.mark.nightly
 def test_a_run_continues_without_a_link_that_fails_in_one_direction(
     config, by_hand, tmp_path, evaluate_every

@@ -69,8 +69,10 @@ def test_machines_send_the_fragments_of_simulated_workers(quick, fsdp):
     assert_same_weights(decentral.run(config, engine="ray"), decentral.run(config))
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("method", [{}, CASES["gradients"] | {"gradient.clip_norm": 0.3}], ids=str)
+@pytest.mark.nightly_except("gradients")
+@pytest.mark.parametrize(
+    "method", [{}, CASES["gradients"] | {"gradient.clip_norm": 0.3}], ids=["models", "gradients"]
+)
 def test_quantized_shards_give_the_same_result_during_and_after_the_backward_pass(method):
     config = load(CONFIG, method | {"algorithm.bits": 4})
     early, late = on_machines(config), on_machines(config, **{"ray.send_early": False})
@@ -91,7 +93,7 @@ def test_batch_norm_treats_the_processes_as_ddp_does_and_a_resume_cannot_shard_i
 @pytest.mark.parametrize(
     "sending", [{}, {"algorithm.bits": 4, "algorithm.overlap": True}], ids=["plain", "both"]
 )
-@pytest.mark.nightly
+@pytest.mark.nightly_except("both")
 def test_machines_resume_exactly(tmp_path, sending):
     changes = {"task.feature": "batch_norm", "buffers": "recalibrate", "checkpoint.every": 5}
     config = load(TWO, changes | sending | {"optimizer": GROUPS})
@@ -123,7 +125,6 @@ def test_a_machine_that_loses_a_process_in_its_backward_pass_is_replaced(tmp_pat
     assert_same_weights(result, decentral.run(config))
 
 
-@pytest.mark.nightly
 def test_a_forward_pass_that_makes_the_processes_differ_is_refused():
     with pytest.raises(WorkerError, match=r"changes first\.bias depending on the batch"):
         on_machines(load(TWO, {"task.feature": "initializes"}))

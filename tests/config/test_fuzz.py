@@ -264,7 +264,6 @@ def damaged(crashed_run, folder, name, change, options):
         f"{CHECKPOINT}/workers.pt",
     )
 )
-@pytest.mark.nightly
 def test_a_damaged_run_resumes_or_is_refused_and_unchanged(crashed_run, folder, damage):
     with damaged(crashed_run, folder, *damage) as run:
         before = contents(run)
@@ -279,7 +278,6 @@ class WaitsForMore(Exception):
 
 @settings(BOUNDED, max_examples=60)
 @given(damage("config.yaml", "metrics.jsonl", "summary.json"), st.booleans())
-@pytest.mark.nightly
 def test_a_damaged_run_can_be_watched_or_is_refused(crashed_run, folder, damage, terminal):
     """Watch it three times. That ends early if there is a summary, and only then."""
     looks = iter(range(2))

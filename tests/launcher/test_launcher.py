@@ -158,7 +158,6 @@ def test_a_launched_run_equals_one_by_hand(launch, tmp_path):
     np.testing.assert_allclose(results[0][0], models[0].weight.tolist(), rtol=1e-12)
 
 
-@pytest.mark.nightly
 def test_a_short_launched_run_of_diloco_warns_of_the_default_momentum(launch, tmp_path):
     first, second = launch(partial(warnings_of, Loop(tmp_path, steps=8, method="diloco")), 2)
     assert (len(first), second) == (1, [])
@@ -249,7 +248,6 @@ def test_a_run_says_what_it_lacks_for_another_worker(launch, tmp_path, capfd):
     assert "waiting for room for worker 2: each worker needs 4 CPU, and 2 are free" in said
 
 
-@pytest.mark.nightly
 def test_a_loss_during_the_last_checkpoint_leads_to_another(launch, tmp_path):
     loop = Loop(tmp_path, 8, deaths=[(1, 0, 8)])
     out = tmp_path / "run"
@@ -281,7 +279,6 @@ def test_a_run_goes_on_if_one_checkpoint_cannot_be_written(launch, tmp_path, cap
     assert len([*out.glob("checkpoint/parts-*")]) == 1
 
 
-@pytest.mark.nightly
 def test_a_run_goes_on_from_checkpoints_without_frozen_layers(launch, tmp_path):
     out = tmp_path / "run"
 
@@ -402,7 +399,6 @@ def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path
     assert last["bytes_sent"] == 2 * last["own_bytes"] > first["bytes_sent"]
 
 
-@pytest.mark.nightly
 def test_a_run_stops_if_too_few_workers_are_left(launch, tmp_path):
     loop = Loop(tmp_path, deaths=[(1, 0, 9)])
     with pytest.raises(WorkerError, match=r"worker 1 .* died; 2 workers are left"):

@@ -38,7 +38,7 @@ from decentral.records.loggers import (
 from decentral.training.segment import Averaging, Report, Segment
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.processes import run_on_ranks
-from tests.helpers.runs import Diary, crash, python, rows_of
+from tests.helpers.runs import Diary, crash, rows_of
 
 ROOT = Path(__file__).parents[2]
 
@@ -100,15 +100,6 @@ def test_every_logger_is_an_extra_of_the_package():
     text = (ROOT / "pyproject.toml").read_text()
     for name in LOGGERS:
         assert f"\n{name} = [" in text, name
-
-
-@pytest.mark.nightly
-def test_loggers_are_imported_only_if_a_config_names_them():
-    code = "import sys, decentral.runner; print([m for m in sys.modules if m.split('.')[0] in"
-    code += (
-        " ('tensorboard', 'wandb', 'mlflow', 'ray') or m.startswith('decentral.records.loggers.')])"
-    )
-    assert python("-c", code) == "[]\n"
 
 
 def test_an_id_is_made_once(tmp_path):

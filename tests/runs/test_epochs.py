@@ -172,7 +172,6 @@ def test_an_epoch_that_the_user_has_shortened_is_not_completed():
     assert "passes over" not in str(result.summary["warnings"])
 
 
-@pytest.mark.nightly
 def test_a_resume_for_more_workers_than_start_reads_all_samples(cluster, tmp_path):
     reads, options = Reads(), {"cpus_per_worker": ray.cluster_resources()["CPU"] // 3}
     config = CONFIG | {"engine": "ray", "workers": 3, "steps": 30, "ray": options}
@@ -191,7 +190,6 @@ def test_an_elastic_run_is_sized_by_the_workers_that_start(cluster):
     assert not any(map(misplaced, reads.counts))
 
 
-@pytest.mark.nightly
 def test_both_engines_read_the_same_samples(cluster):
     faults = [kill(1, 3), {"kind": "join", "worker": 1, "step": 14}]
     config = CONFIG | {"workers": 3, "steps": 30, "faults": faults}

@@ -122,7 +122,7 @@ def play_with_a_schedule(seed, seen):
     seen["jumped"] += any("far behind" in text for p in world.processes for text in p.said)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_the_learning_rate_follows_the_run_through_pauses_restarts_and_rollbacks():
     seen = Counter()
     for seed in range(30):

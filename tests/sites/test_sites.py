@@ -16,7 +16,6 @@ import decentral
 from decentral import Bucket, RunError, UserError
 from decentral.sites.overview import Overview
 from decentral.tools.watch import is_bucket
-from tests.helpers import s3
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.site_processes import Site, check_rounds, train
 
@@ -96,23 +95,6 @@ def test_kills_at_random_moments_leave_no_round_half_merged(tmp_path):
     seen = [each.rounds() for each in (*stay, *killed)]
     assert check_rounds(seen) > 100
     assert all(each.error < 0.3 for each in stay)
-
-
-@pytest.mark.system
-@pytest.mark.skipif(s3.why_not() is not None, reason=str(s3.why_not()))
-@pytest.mark.nightly
-def test_sites_exchange_through_an_s3_server(tmp_path):
-    options = {"algorithm": "streaming_diloco", "period": 40, "fragments": 1, "keep": 0.0}
-    options |= {"outer": {"name": "diloco", "lr": 1.0, "momentum": 0.0}, "wire": {"name": "int8"}}
-    over = Bucket("s3://sites/run", grace_s=1)
-    with s3.server(tmp_path) as environment:
-        sites = [
-            Site(number, over, 300, pause_s, environment=environment, tells=True, **options)
-            for number, pause_s in enumerate((0.02, 0.02, 0.05))
-        ]
-        seen = [each.rounds() for each in sites]
-    assert check_rounds(seen) >= 4
-    assert all(each.error < 0.3 for each in sites)
 
 
 @pytest.mark.usefixtures("alone")

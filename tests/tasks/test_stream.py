@@ -127,7 +127,7 @@ def test_a_resumed_run_goes_on_where_the_stream_was(streamed, tmp_path):
     np.testing.assert_allclose(resumed.loss, whole.loss, rtol=1e-12)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_another_process_may_read_ahead(streamed):
     train = build(load(CONFIG)).task.train
     ahead = Reader(train, StreamSampler(4, 0, [1]), processes=1)

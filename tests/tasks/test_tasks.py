@@ -2,8 +2,6 @@
 
 import copy
 import math
-import subprocess
-import sys
 from collections.abc import Iterable
 from typing import Any
 
@@ -687,14 +685,6 @@ def test_thousands_of_workers_are_split_in_seconds():
 
 
 # --- imports ---
-
-
-@pytest.mark.nightly
-def test_importing_tasks_imports_neither_sklearn_nor_ray_nor_networkx():
-    code = "import sys, decentral.tasks; print([m for m in sys.argv[1:] if m in sys.modules])"
-    command = [sys.executable, "-c", code, "sklearn", "ray", "networkx", "matplotlib"]
-    result = subprocess.run(command, capture_output=True, text=True, check=True)
-    assert result.stdout.strip() == "[]"
 
 
 def test_data_is_stored_once_in_the_dtype_of_the_run():

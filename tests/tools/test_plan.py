@@ -652,7 +652,7 @@ def test_what_is_wrong_is_said_with_its_option(message, capsys, place):
     assert f"error: {message}" in call(capsys, "plan", *WRONG[message], code=2)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_plan_may_measure_first(capsys, place, monkeypatch):
     """The file that is measured is the cluster of the plan; measuring itself has its own tests."""
     from decentral.messages import say
@@ -870,7 +870,7 @@ def test_a_run_with_quantized_gradients_takes_the_time_of_its_plan(workers, caps
     assert final["bytes_sent"] == 4 * int(workers) * best["bytes_per_worker_and_step"]
 
 
-@pytest.mark.nightly
+@pytest.mark.slow
 def test_a_plan_says_first_if_one_machine_is_likely_to_be_as_good(capsys):
     two = "plan", "--workers", "2", "--latency-ms", "0", "--compute-ms", "9", "--parameters", "1e7"
     assert call(capsys, *two, "--bandwidth-gbps", "0.01").startswith("One machine alone is likely")

@@ -315,7 +315,7 @@ SCALED = {  # with a GradScaler as on a GPU; and the model set up without the op
 }
 
 
-@pytest.mark.nightly
+@pytest.mark.nightly_except("accelerate")
 @pytest.mark.parametrize("kind", SCALED)
 def test_with_a_scaler_the_lines_put_the_trainers_optimizer_outside(kind, tmp_path):
     scaler, model_alone = SCALED[kind]
@@ -326,7 +326,6 @@ def test_with_a_scaler_the_lines_put_the_trainers_optimizer_outside(kind, tmp_pa
     train_as_advised(tmp_path, TRAINERS[kind].replace(both, apart), measured)
 
 
-@pytest.mark.nightly
 def test_lightning_is_measured_with_manual_optimisation_too(tmp_path):
     manual = (
         "optimizer = self.optimizers(); optimizer.zero_grad()\n"
@@ -413,9 +412,7 @@ def test_a_single_process_and_a_missing_script_are_refused(capsys, tmp_path, mon
 
 
 @pytest.mark.system
-@pytest.mark.parametrize(
-    "script", [["mine/train.py"], pytest.param(["-m", "mine.train"], marks=pytest.mark.nightly)]
-)
+@pytest.mark.parametrize("script", [["mine/train.py"], ["-m", "mine.train"]])
 @pytest.mark.nightly
 def test_under_torchrun_the_script_is_as_if_python_had_started_it(script, tmp_path):
     folder = tmp_path / "mine"

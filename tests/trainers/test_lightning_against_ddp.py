@@ -185,7 +185,6 @@ def test_every_callback_of_lightning_has_been_considered():
 
 
 @pytest.mark.parametrize("name", LISTED)
-@pytest.mark.nightly
 def test_the_page_lists_what_differs(tmp_path, name):
     assert "model" in on_two_ranks(differences, tmp_path, LISTED[name])[0]
     page = (Path(__file__).parents[2] / "docs/trainers.md").read_text()
@@ -223,7 +222,6 @@ def unfrozen(folder, average):
     return numbers(module.state_dict())
 
 
-@pytest.mark.nightly
 def test_unfrozen_layers_are_averaged_which_ddp_does_not_do(tmp_path):
     first, second = on_two_ranks(unfrozen, tmp_path / "ddp", None)
     assert first != second

@@ -92,7 +92,7 @@ def test_a_resumed_run_equals_loops_with_grad_scaler(request, tmp_path, engine, 
     torch.testing.assert_close(actual, with_grad_scaler(load(config), name), rtol=0, atol=1e-4)
 
 
-@pytest.mark.nightly
+@pytest.mark.nightly_except("parallel_sgd")
 @pytest.mark.parametrize("method", [CONFIG["algorithm"], "parallel_sgd"])
 def test_a_worker_joins_while_the_others_still_overflow(cluster, method):
     faults = [{"kind": "kill", "worker": 0, "step": 1}, {"kind": "join", "worker": 0, "step": 3}]

@@ -84,7 +84,6 @@ def sharded_over_machines(rank, folder):
     assert Run(1, mesh).load(folder / "cabb"[rank]).to(9).weights == whole
 
 
-@pytest.mark.nightly
 def test_a_worker_may_be_on_several_machines(tmp_path):
     run_on_ranks(4, sharded_over_machines, tmp_path)
 

@@ -167,7 +167,7 @@ def test_a_replica_group_trains_like_one_process(one_process, how):
 
 
 @pytest.mark.parametrize("processes", [3, pytest.param(5, marks=pytest.mark.system)])
-@pytest.mark.nightly
+@pytest.mark.nightly_except("3")
 def test_workers_with_different_numbers_of_processes_train_like_one_process(one_process, processes):
     ends = run_on_ranks(processes, train, "unequal", METHODS)
     for method in METHODS:
@@ -319,7 +319,7 @@ def load(rank, how, folder):
         pytest.param("fsdp", "unequal", marks=pytest.mark.system),
     ],
 )
-@pytest.mark.nightly
+@pytest.mark.nightly_except("fsdp-alone")
 def test_a_run_goes_on_from_a_checkpoint_with_another_sharding(tmp_path, saved, loaded):
     processes = {"alone": 2, "unequal": 5}
     ends = run_on_ranks(processes.get(saved, 4), save, saved, str(tmp_path))
@@ -349,7 +349,6 @@ def stop_between_exchanges(rank, folder):
     return stopped.weights(), whole.weights()
 
 
-@pytest.mark.nightly
 def test_a_run_that_stops_between_the_exchanges_of_a_coded_part_goes_on_exactly(tmp_path):
     for stopped, whole in run_on_ranks(2, stop_between_exchanges, str(tmp_path / "last")):
         torch.testing.assert_close(stopped, whole, rtol=1e-9, atol=1e-11)
@@ -422,6 +421,6 @@ def calls_upwards(rank, how):
 
 
 @pytest.mark.parametrize(("how", "processes"), [("alone", 2), ("unequal", 3)])
-@pytest.mark.nightly
+@pytest.mark.nightly_except("alone-2")
 def test_the_network_never_calls_the_wrapper(how, processes):
     assert run_on_ranks(processes, calls_upwards, how) == [set()] * processes
