@@ -133,6 +133,7 @@ def fail_request(number, failures, rng):
 
 @pytest.mark.parametrize("failures", [2, 10**6], ids=["briefly", "for good"])
 @pytest.mark.parametrize("phase", ["save and stop", "resume"])
+@pytest.mark.nightly_except("save and stop-for good", "resume-briefly")
 def test_each_request_may_fail(tmp_path, phase, failures):
     whole, rng = decentral.run(CONFIG, checkpoint={}), random.Random(0)
     stop, start = (3, 0) if phase != "resume" else (None, 3)
@@ -179,7 +180,8 @@ def test_a_stop_outlasts_an_outage_and_reports_it(tmp_path, pauses):
 def test_a_lasting_outage_delays_only_the_first_checkpoint_for_long(tmp_path, pauses):
     refuse("put", "workers.pt")
     result, _ = command(tmp_path)
-    assert pauses == [*LONG_PAUSES_S, *SHORT_PAUSES_S]
+    # If the failure is known before step 4, the checkpoint is repeated once.
+    assert pauses in [[*LONG_PAUSES_S, *SHORT_PAUSES_S * attempts] for attempts in (1, 2)]
     assert result.summary["checkpoint_error"].endswith("workers.pt: try later")
 
 
