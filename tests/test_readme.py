@@ -37,10 +37,11 @@ def test_its_headline_has_the_measured_times():
     file = ROOT / "benchmarks/results/networks/beside_ray_train_transformer.json"
     runs = {run["method"]: run for run in json.loads(file.read_text())["runs"]}
     names = "parallel_sgd, 4 bits", "DDP, fp16 hook", "gossip_pga, 4 bits", "DDP, PowerSGD rank 8"
-    rows = [runs[name] for name in names]
+    rows = [runs[name] for name in (*names, "gossip_pga, 4 bits, overlap", "DDP, one machine")]
     shown = [int(seconds) for seconds in re.findall(r"(\d+) s\b", README.read_text())]
     assert shown == [round(row["parts_s"]["training"]) for row in rows]
-    assert max(row["loss"] for row in rows) == runs["DDP, fp16 hook"]["loss"]
+    excess = [round(row["loss"] - runs["DDP, fp16 hook"]["loss"], 3) for row in rows]
+    assert [max(each, 0) for each in excess] == [0, 0, 0, 0, 0.001, 0]
 
 
 def test_the_keys_that_it_recommends_are_valid():
