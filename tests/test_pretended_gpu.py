@@ -237,6 +237,7 @@ def sharded(rank, folder):
     return outer.device.type, outer.to_local().device.type, same, taken
 
 
+@pytest.mark.nightly
 def test_fsdp_keeps_outer_models_in_host_memory(tmp_path):
     for *seen, taken in run_on_gpus(4, sharded, str(tmp_path / "checkpoint")):
         assert seen == ["cpu", "cpu", True]

@@ -574,8 +574,7 @@ def run_on_peer(rank, name):
 
 
 @pytest.mark.parametrize("name", ASYNCHRONOUS)
-@pytest.mark.slow
-@pytest.mark.nightly_except("ad_psgd")
+@pytest.mark.nightly
 def test_processes_compute_and_send_as_much_as_the_simulator(name):
     seen = run_on_ranks(4, run_on_peer, name)
     assert sum(done for *_, done in seen) == 4 * STEPS

@@ -264,6 +264,7 @@ fork_server._remove_for_good(sys.argv[1])
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_worker_that_ends_late_leaves_no_folder(tmp_path):
     """On a busy machine it may notice only after many seconds that its driver has been killed."""
     folder = tmp_path / "cluster"

@@ -44,7 +44,7 @@ def gpus(alone):
     ],
     ids=["gossip", "mean", "machines", "nccl-gossip", "nccl-mean"],
 )
-@pytest.mark.nightly_except("nccl-mean")
+@pytest.mark.nightly
 def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path, changes):
     config = load(ON_GPUS, changes | {"optimizer.lr": 0, "on_worker_failure": "shrink"})
     result = decentral.run(config, **{"task.flag": f"{tmp_path}/killed"})

@@ -93,7 +93,7 @@ def test_batch_norm_treats_the_processes_as_ddp_does_and_a_resume_cannot_shard_i
 @pytest.mark.parametrize(
     "sending", [{}, {"algorithm.bits": 4, "algorithm.overlap": True}], ids=["plain", "both"]
 )
-@pytest.mark.nightly_except("both")
+@pytest.mark.nightly
 def test_machines_resume_exactly(tmp_path, sending):
     changes = {"task.feature": "batch_norm", "buffers": "recalibrate", "checkpoint.every": 5}
     config = load(TWO, changes | sending | {"optimizer": GROUPS})

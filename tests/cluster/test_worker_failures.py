@@ -136,6 +136,7 @@ def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_workers_may_be_killed_while_the_others_meet(cluster, quick):
     """One is killed before the others connect, and one while they do so."""
     with running(quick, workers=5, on_worker_failure="shrink") as run:

@@ -255,6 +255,7 @@ def test_there_are_configs_to_test():
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_every_sweep_begins_with_a_comment_and_its_points_build(monkeypatch):
     monkeypatch.chdir(ROOT)
     x, y = torch.zeros(3200, 3, 32, 32, dtype=torch.uint8), torch.arange(3200) % 10

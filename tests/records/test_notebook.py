@@ -28,7 +28,7 @@ def cells():
     return shown
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_the_example_shows_progress_a_table_with_a_curve_and_a_figure(cells):
     progress = cells["result = decentral.run(config)"]
     assert '<progress value="200" max="200">' in progress["text/html"]

@@ -172,6 +172,7 @@ def test_an_epoch_that_the_user_has_shortened_is_not_completed():
     assert "passes over" not in str(result.summary["warnings"])
 
 
+@pytest.mark.nightly
 def test_a_resume_for_more_workers_than_start_reads_all_samples(cluster, tmp_path):
     reads, options = Reads(), {"cpus_per_worker": ray.cluster_resources()["CPU"] // 3}
     config = CONFIG | {"engine": "ray", "workers": 3, "steps": 30, "ray": options}

@@ -119,7 +119,7 @@ def test_no_worth_is_based_on_a_machine_that_overfits_or_diverges():
     assert worth_of(1.0, {1: 50.0, 2: 0.5})[0] == "< 2"
 
 
-@pytest.mark.slow
+@pytest.mark.nightly
 def test_each_network_has_its_own_baseline_and_winner_among_methods_that_average(tmp_path):
     methods = {"Parallel": PARALLEL, "Local": LOCAL, "Never": {"algorithm": {"name": "diloco"}}}
     config = race(methods=methods, seeds=2, grid={"network.bandwidth_gbps": [0.1, 0.001]})

@@ -228,6 +228,7 @@ return Object.fromEntries([...document.querySelectorAll('.chart')].map((chart) =
 
 @pytest.mark.slow
 @pytest.mark.parametrize("evaluates_once", [False, True])
+@pytest.mark.nightly_except("True")
 def test_every_chart_of_a_comparison_of_the_tutorials_model_shows_every_method(
     browser, tmp_path, monkeypatch, capsys, evaluates_once
 ):

@@ -167,7 +167,7 @@ def test_a_replica_group_trains_like_one_process(one_process, how):
 
 
 @pytest.mark.parametrize("processes", [3, pytest.param(5, marks=pytest.mark.system)])
-@pytest.mark.nightly_except("3")
+@pytest.mark.nightly
 def test_workers_with_different_numbers_of_processes_train_like_one_process(one_process, processes):
     ends = run_on_ranks(processes, train, "unequal", METHODS)
     for method in METHODS:
