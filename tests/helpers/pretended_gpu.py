@@ -299,6 +299,11 @@ class Work:
                 return True
             raise
 
+    def get_future(self) -> torch.futures.Future:
+        """Return the future of a single exchange, which torch's communication hooks use."""
+        (work,) = self._works
+        return work.get_future()
+
 
 def _as_nccl(name: str, start: Callable[..., dist.Work]) -> Callable[..., Any]:
     """`start` begins an exchange. For tensors on the GPU it is NCCL's."""
