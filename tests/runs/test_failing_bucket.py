@@ -179,9 +179,9 @@ def test_a_stop_outlasts_an_outage_and_reports_it(tmp_path, pauses):
 
 def test_a_lasting_outage_delays_only_the_first_checkpoint_for_long(tmp_path, pauses):
     refuse("put", "workers.pt")
-    result, _ = command(tmp_path)
-    # If the failure is known before step 4, the checkpoint is repeated once.
-    assert pauses in [[*LONG_PAUSES_S, *SHORT_PAUSES_S * attempts] for attempts in (1, 2)]
+    # No step lies between the two checkpoints, because the run may repeat the first one there.
+    result, _ = command(tmp_path, steps=2, **{"checkpoint.every": 1})
+    assert pauses == [*LONG_PAUSES_S, *SHORT_PAUSES_S]
     assert result.summary["checkpoint_error"].endswith("workers.pt: try later")
 
 
