@@ -108,3 +108,16 @@ def test_sites_train_remove_old_files_and_their_model_is_exported(served, url, t
     store = BucketStore(url)
     files = FragmentFiles(store, Overview(url).run.id, 0)
     assert [len(files.senders(number)[0]) for number in (0, 23)] == [0, 3]
+
+
+@pytest.mark.nightly
+def test_sites_of_unequal_speed_agree_on_quantized_rounds(served, url):
+    options = {"algorithm": "streaming_diloco", "period": 40, "fragments": 1, "keep": 0.0}
+    options |= {"outer": {"name": "diloco", "lr": 1.0, "momentum": 0.0}, "wire": {"name": "int8"}}
+    over = Bucket(url, grace_s=1)
+    sites = [
+        Site(number, over, 300, pause_s, environment=served[1], tells=True, **options)
+        for number, pause_s in enumerate((0.02, 0.02, 0.05))
+    ]
+    assert check_rounds([each.rounds() for each in sites]) >= 4
+    assert all(each.error < 0.3 for each in sites)
