@@ -20,7 +20,7 @@ import decentral
 from decentral.cluster.sharded_model import ShardedModel
 from decentral.cluster.worker_start import Loaded, try_on_worker
 from decentral.config.reading import load
-from decentral.errors import UserError
+from decentral.errors import UserError, WorkerError
 from decentral.experiment import build
 from decentral.runs.preflight import prepare
 from tests.helpers.processes import run_on_ranks
@@ -149,6 +149,36 @@ def test_a_run_with_several_processes_resumes_where_it_was(cluster, quick, tmp_p
         decentral.resume(tmp_path, steps=24, ray={"processes_per_worker": 1})
     resumed = decentral.resume(tmp_path, steps=24)
     np.testing.assert_allclose(resumed.metrics.loss, whole.metrics.loss, rtol=1e-12)
+
+
+BROKEN = """
+import torch
+from torch import nn
+import decentral
+
+
+class Samples(torch.utils.data.Dataset):
+    def __len__(self):
+        return 64
+
+    def __getitem__(self, index):
+        if index == 3:
+            raise ValueError("sample 3 is broken")
+        return torch.ones(2), 0
+
+
+def task(workers, seed):
+    return decentral.Task(nn.Linear(2, 2), nn.functional.cross_entropy, Samples())
+"""
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+def test_an_error_in_one_process_ends_the_run_and_is_shown(cluster, quick, write_module):
+    write_module("broken", BROKEN)
+    task = {"name": "broken:task", "batch_size": 2}
+    with pytest.raises(WorkerError, match="sample 3 is broken"):
+        several(quick | {"task": task, "workers": 2, "dtype": "float32"}, steps=40)
 
 
 FAILS_LATER = """
