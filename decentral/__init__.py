@@ -11,11 +11,11 @@ from decentral.errors import PeerError, RunError, StepError, UserError, WorkerEr
 from decentral.version import VERSION
 
 if TYPE_CHECKING:
-    from decentral.callbacks import Progress
     from decentral.comm_hook import compress_gradients
     from decentral.config.schema import Config
     from decentral.launcher import launch
     from decentral.runner import Result, resume, run
+    from decentral.runs.callbacks import Progress
     from decentral.sites import Bucket
     from decentral.tasks import Stream, Task
     from decentral.tasks.weights import mean_over_targets
@@ -56,7 +56,7 @@ _MODULES = {
     "Bucket": "sites",
     "Comparison": "tools.compare.driver",
     "Config": "config.schema",
-    "Progress": "callbacks",
+    "Progress": "runs.callbacks",
     "Result": "runner",
     "Stream": "tasks",
     "Task": "tasks",

@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from decentral.callbacks import Callback, check_callbacks
 from decentral.compat import programs
 from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load
@@ -29,6 +28,7 @@ from decentral.records.summary import summary_of
 from decentral.records.time_split import TimeSplit
 from decentral.runs.advice import announce
 from decentral.runs.best_model import BestModel
+from decentral.runs.callbacks import Callback, check_callbacks
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.model_files import read_state, set_aside
@@ -36,6 +36,7 @@ from decentral.runs.output import Output
 from decentral.runs.preflight import tried, with_evaluation
 from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
 from decentral.runs.threads import exclusive_generators
+from decentral.runs.training_loop import TrainingLoop
 from decentral.runs.waiting_advice import advisers
 from decentral.simulator.engine import Simulator
 from decentral.simulator.stacked_pass import quiet_fallbacks
@@ -43,7 +44,6 @@ from decentral.tasks import length
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.task import model_and_loss
 from decentral.training.module_copies import with_one_dtype
-from decentral.training_loop import TrainingLoop
 from decentral.validation import engine_errors, refuse
 
 if TYPE_CHECKING:

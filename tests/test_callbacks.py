@@ -8,7 +8,7 @@ import torch
 
 import decentral
 from decentral import runner
-from decentral.callbacks import RESERVED, RESERVED_PREFIXES
+from decentral.runs.callbacks import RESERVED, RESERVED_PREFIXES
 from tests.helpers.manual_clock import ManualClock
 
 pytestmark = pytest.mark.slow

@@ -20,6 +20,7 @@ MOVED = {
     "decentral.api.resume": "decentral",
     "decentral.api.run": "decentral",
     "decentral.averaging.models.Average": "decentral.averaging.models:ModelAverage",
+    "decentral.callbacks": "decentral.runs.callbacks",
     "decentral.config.load": "decentral.config.reading",
     "decentral.diagnostics.connectivity.connectivity": "decentral.tools.connectivity",
     "decentral.progress.Watcher": "decentral.records.progress",
@@ -29,6 +30,7 @@ MOVED = {
     "decentral.training.interfaces.Compressor": "decentral.codecs.encoding",
     "decentral.training.lr_schedules.LR_SCHEDULES": "decentral.optim.lr_schedules",
     "decentral.training.optimizers.OPTIMIZERS": "decentral.optim.optimizers",
+    "decentral.training_loop": "decentral.runs.training_loop",
     # `torch.save(model)` has pickled these hooks with a wrapped model.
     "decentral.wrapper.checks._Hook": "decentral.wrapper.core.checks",
     "decentral.wrapper.site_weights.FirstBatch": "decentral.wrapper.site.weights",
@@ -36,6 +38,7 @@ MOVED = {
 GONE = (
     "decentral.algorithms.compression",
     "decentral.api",
+    "decentral.callbacks",
     "decentral.diagnostics",
     "decentral.diagnostics.connectivity",
     "decentral.progress",
@@ -45,6 +48,7 @@ GONE = (
     "decentral.sweep.driver",
     "decentral.training.lr_schedules",
     "decentral.training.optimizers",
+    "decentral.training_loop",
     "decentral.wrapper.checks",
     "decentral.wrapper.site_weights",
 )

@@ -11,7 +11,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from decentral.callbacks import Progress
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import RunError, UserError
@@ -21,6 +20,7 @@ from decentral.records.budget import Budget, BudgetRecord, write_budget
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import remove
 from decentral.runner import execute
+from decentral.runs.callbacks import Progress
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.preflight import prepare
 from decentral.runs.simulated_time import clock_of

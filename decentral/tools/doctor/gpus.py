@@ -16,7 +16,6 @@ import torch
 from torch import Tensor, nn
 
 import decentral
-from decentral.callbacks import Progress
 from decentral.cluster.ray_processes import Needs
 from decentral.cluster.worker_group import WorkerGroup
 from decentral.codecs.quantization import NOT_COMPILED, is_worth_compiling
@@ -25,6 +24,7 @@ from decentral.config.schema import RayConfig
 from decentral.messages import muted
 from decentral.records.progress import Watcher
 from decentral.records.signals import handling
+from decentral.runs.callbacks import Progress
 from decentral.tools.doctor.gpu_task import (
     COMPILE_DISABLED,
     TIMED_STEPS,

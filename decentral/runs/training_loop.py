@@ -10,7 +10,6 @@ from contextlib import suppress
 
 from torch import nn
 
-from decentral.callbacks import Callback, Callbacks
 from decentral.errors import RunError, WorkerError
 from decentral.messages import say, warn
 from decentral.optim.lr_schedules import early_end
@@ -18,6 +17,7 @@ from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
 from decentral.records.summary import has_diverged
 from decentral.records.time_split import UploadDelay
+from decentral.runs.callbacks import Callback, Callbacks
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.lease import TakenOver
