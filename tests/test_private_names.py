@@ -22,6 +22,7 @@ ALLOWED = {
     "cluster/local_head.py": "starts a cluster that only this user can reach",
     "cluster/nccl_setup.py": "the GPUs with which Ray was started, with a fallback",
     "cluster/ray_cluster.py": "keeps Ray from replacing signal handlers, with a fallback",
+    "config/user_code.py": "the documented `sys._current_frames`, for the line of a stalled worker",
     "codecs/chunks.py": "copies many tensors at once",
     "runs/shared_tensors.py": "pytree",
     "runs/state_files.py": "pytree",

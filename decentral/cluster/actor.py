@@ -14,16 +14,17 @@ from decentral.cluster.nccl_setup import order_communicators, show_gpus_of_node
 from decentral.cluster.shipping import DriverContext
 from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
+from decentral.elastic.heartbeat import Heartbeat
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import NodeError, StepError, is_connection_loss
 from decentral.messages import sent_to
 from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
 
-START_S = 300.0  # timeout for the other processes of a worker to start
+START_S = 300.0  # minimum timeout for the other processes of a worker, which may still be starting
 
 
-class Failure(NamedTuple):
+class CallError(NamedTuple):
     """An error in a worker process.
 
     Attributes:
@@ -50,6 +51,7 @@ class Place(NamedTuple):
         allows_nccl: Whether the worker's processes may communicate through NCCL.
         has_nccl_peers: Whether the worker communicates with other workers through NCCL.
         shares_gpus: Whether the process sees the other GPUs of its node if it uses NCCL.
+        timeout_s: How long the process waits for the worker's other processes in a collective.
     """
 
     incarnation: str
@@ -59,6 +61,7 @@ class Place(NamedTuple):
     allows_nccl: bool = True
     has_nccl_peers: bool = False
     shares_gpus: bool = True
+    timeout_s: float = START_S
 
     @property
     def name(self) -> str:
@@ -92,6 +95,7 @@ class ProcessActor:
         self.number = number
         self.place = place
         self._store = store
+        self._heartbeat = Heartbeat()
         self._watched = connect_to_watcher((store[0], watcher), place.incarnation)
         self.device = "cuda" if ray.get_gpu_ids() else "cpu"
         self.has_nccl_group = self.device == "cuda" and place.allows_nccl and place.processes > 1
@@ -104,19 +108,20 @@ class ProcessActor:
         return f"worker {self.number}{several}"
 
     def call(self, function: Callable[..., Any], *arguments: Any) -> Any:
-        """Return `function(self, *arguments)`, or a `Failure` if it raises."""
+        """Return `function(self, *arguments)`, or a `CallError` if it raises."""
         try:
-            return function(self, *arguments)
+            with self._heartbeat.working():
+                return function(self, *arguments)
         except StepError as error:
-            return Failure(
+            return CallError(
                 f"failed at step {error.step}: {error.reason}", may_be_connection_loss=False
             )
         except NodeError as error:
-            return Failure(str(error), may_be_connection_loss=False, is_node_specific=True)
+            return CallError(str(error), may_be_connection_loss=False, is_node_specific=True)
         except Exception as error:
             traceback = user_traceback(error)
             lost = self.place.processes > 1 and is_connection_loss(error)
-            return Failure(f"failed: {traceback}", lost, missing=missing_module(error))
+            return CallError(f"failed: {traceback}", lost, missing=missing_module(error))
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:
         """Connect to the driver and to the worker's other processes, unless already connected.
@@ -136,9 +141,10 @@ class ProcessActor:
             "LOCAL_RANK": "0" if self.device == "cuda" else str(place.process),
             "LOCAL_WORLD_SIZE": str(place.processes),
         }
-        store, alerts = (
-            dist.TCPStore(*self._store, is_master=False, timeout=PATIENCE) for _ in range(2)
+        store, alerts, beats = (
+            dist.TCPStore(*self._store, is_master=False, timeout=PATIENCE) for _ in range(3)
         )
+        self._heartbeat.start(beats, place.name)
         nodes = dist.PrefixStore(f"{place.incarnation}/nodes", store)
         nodes.set(str(place.process), address)
         others = map(str, range(place.processes))
@@ -155,12 +161,14 @@ class ProcessActor:
             store=dist.PrefixStore(place.incarnation, store),
             rank=place.process,
             world_size=place.processes,
-            timeout=timedelta(seconds=START_S),
+            timeout=timedelta(seconds=max(START_S, place.timeout_s)),
         )
         channel = self._channel = ControlChannel(store, place.name)
         for message in self._unsent:
             self._forward(*message)
-        self._rendezvous = RendezvousClient(place.process, channel, store, alerts, address)
+        self._rendezvous = RendezvousClient(
+            place.process, channel, store, alerts, address, heartbeat=self._heartbeat
+        )
         channel.send(kind="here", node=address, pid=os.getpid())
         return channel, self._rendezvous
 

@@ -2,7 +2,7 @@
 
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
@@ -46,8 +46,15 @@ class PeerReplica(AsynchronousReplica):
         self._is_stopped = False  # whether the main thread has finished or failed
         self._failure: Exception | None = None
 
-    def run(self, segment: Segment) -> Report:
-        """Run the steps of `segment`, while a second thread exchanges models with peers."""
+    def run(
+        self, segment: Segment, stops_before: Callable[[int], bool] = lambda step: False
+    ) -> Report:
+        """Run the steps of `segment`, while a second thread exchanges models with peers.
+
+        Both threads end at the first step for which `stops_before` returns True. That step must be
+        the same on all workers.
+        """
+        self._stops_before = stops_before
         self._failure = None
         self._is_stopped = False
         exchanging = threading.Thread(target=self._exchange, args=(segment,), daemon=True)
@@ -66,6 +73,8 @@ class PeerReplica(AsynchronousReplica):
             sys.setswitchinterval(switch_s)
         if self._failure is not None:
             raise self._failure
+        stop = next(filter(stops_before, range(segment.start, segment.stop)), segment.stop)
+        segment = segment.until(stop)
         self.step = segment.stop - 1  # as on all other workers
         with self._model_lock():
             return self.report(segment)
@@ -90,7 +99,7 @@ class PeerReplica(AsynchronousReplica):
         key = _counter_key(segment)
         while self._failure is None:
             number = n * segment.start + self._store.add(key, 1) - 1
-            if number >= n * segment.stop:
+            if number >= n * segment.stop or self._stops_before(number // n):
                 return
             self.step = number // n
             self._gradient_started.set()
@@ -116,11 +125,10 @@ class PeerReplica(AsynchronousReplica):
         n = self.comm.n
         exchanges = self._rule.exchanges
         (own,) = self._local_models
-        first, last = (rounds(n * step, n, exchanges) for step in (segment.start, segment.stop))
         try:
             stream = nullcontext() if self._stream is None else torch.cuda.stream(self._stream)
             with torch.no_grad(), stream:
-                for turn in range(first, last):
+                for turn in self._rounds(segment):
                     self._rounds_done = turn
                     self._round_finished.set()
                     while rounds(self._gradients_started(segment), n, exchanges) <= turn:
@@ -136,9 +144,18 @@ class PeerReplica(AsynchronousReplica):
                     difference = self.comm.difference(message, partner, self.step)
                     with self._model_lock():
                         self.meet(own, difference, self._gradients_started(segment) / n)
-            self._rounds_done = last
+            self._rounds_done = rounds(n * segment.stop, n, exchanges)
         except Exception as error:  # raised again by the main thread
             self._failure = error
+
+    def _rounds(self, segment: Segment) -> Iterator[int]:
+        """Yield the gossip rounds of the steps of `segment`, until the run stops."""
+        n = self.comm.n
+        exchanges = self._rule.exchanges
+        for step in range(segment.start, segment.stop):
+            if self._stops_before(step):
+                return
+            yield from range(rounds(n * step, n, exchanges), rounds(n * (step + 1), n, exchanges))
 
     def _gradients_started(self, segment: Segment) -> int:
         """Return the number of gradients that all workers have started since the run began."""

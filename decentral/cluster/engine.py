@@ -5,6 +5,7 @@ the remaining workers finish the segments together.
 
     ray_cluster.py     joins a cluster, or lets local_head.py start one
     worker_group.py    monitors the workers and replaces failed workers
+    watchdog.py        decides when a live worker counts as hanging
     ray_processes.py   starts and stops their processes
     actor.py           one process, as a Ray actor
     shipping.py        gives that process the driver's paths, variables and script
@@ -16,7 +17,7 @@ the remaining workers finish the segments together.
 
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -34,8 +35,11 @@ from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
 from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.shipping import Shipped
+from decentral.cluster.stream_replay import NEXT_BATCH
+from decentral.cluster.watchdog import STALL_FACTOR
 from decentral.cluster.worker import ClusterWorker
-from decentral.cluster.worker_group import NO_WORKERS_LEFT, WorkerGroup, WorkerHandle, needs_of
+from decentral.cluster.worker_group import LostWorker, WorkerGroup, needs_of
+from decentral.cluster.worker_handle import WorkerHandle
 from decentral.cluster.worker_start import (
     Start,
     join,
@@ -48,8 +52,9 @@ from decentral.errors import UserError, WorkerError
 from decentral.experiment import Experiment, Trial
 from decentral.messages import say
 from decentral.network.wall_clock import REAL_TIME, WallClock
+from decentral.records.failures import Failure
 from decentral.records.storage import Storage, StorageError, Written
-from decentral.runs.engine import Engine
+from decentral.runs.engine import STOP_DELAY_S, Engine
 from decentral.runs.preflight import tried
 from decentral.runs.shared_tensors import Digests, in_common
 from decentral.states import pickled_as_arrays
@@ -62,9 +67,6 @@ if TYPE_CHECKING:
     Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
-OVERDUE_S = 30.0  # minimum time that a worker gets to answer after the first worker has answered
-# An evaluation, or a pause in a transfer, may take this multiple of ray.timeout_s.
-LONG_CALL_FACTOR = 12
 TRANSFER_POLL_S = 0.02
 
 Orders = dict[int, DataOrder]
@@ -76,7 +78,7 @@ class RayEngine(Engine):
     Args:
         experiment: The experiment to run. Unless it has a `trial`, the task is tried while the
             workers load or wait for resources. If they have GPUs, the first worker tries it.
-        clock: Measures the timeouts after which a worker is overdue.
+        clock: Measures the timeouts after which a worker counts as hanging.
     """
 
     def __init__(self, experiment: Experiment, clock: WallClock = REAL_TIME):
@@ -92,8 +94,7 @@ class RayEngine(Engine):
         self._step = 0  # steps that the workers have finished
         self._reported = 0  # steps whose reports `run` has returned
         self._missed_at: list[int] = []  # the steps at which workers failed in the last call
-        self._max_call_s = 0.0  # the longest duration of a call of `run` so far
-        self._evaluation_s = LONG_CALL_FACTOR * config.ray.timeout_s  # timeout of the last worker
+        self._wants_stop: Callable[[], bool] = lambda: False
         self._saving: tuple[int, ...] = ()  # the workers that write the last checkpoint
         stays = ray.is_initialized()
         model_bytes = experiment.parameters * experiment.dtype.itemsize
@@ -111,18 +112,13 @@ class RayEngine(Engine):
             self.close()
             raise
         experiment = self.experiment
-        assert experiment.trial is not None
-        self._step_s = experiment.trial.batch_s * config.gradient.accumulate
         self._poison_samples = PoisonSamples(experiment)
         self._evaluation = SharedEvaluation(experiment, self._call_evaluation, lambda: self.members)
 
     @property
     def members(self) -> tuple[int, ...]:
         """The sorted ids of the workers that are training, without those still starting."""
-        workers = self._worker_group.workers
-        return self._last_members or tuple(
-            worker for worker in sorted(workers) if workers[worker].has_state
-        )
+        return self._last_members or self._worker_group.members
 
     @property
     def machines(self) -> dict[int, str]:
@@ -131,7 +127,7 @@ class RayEngine(Engine):
         return {worker: workers[worker].node for worker in self.members if worker in workers}
 
     @property
-    def failures(self) -> list[dict[str, Any]]:
+    def failures(self) -> list[Failure]:
         """One entry per recovery from a failure, with its step, cause and duration."""
         return self._worker_group.failures
 
@@ -163,9 +159,19 @@ class RayEngine(Engine):
         """Whether a sample may have killed the other workers, and only one worker is left."""
         return self._poison_samples.suspicion is not None and len(self.members) == 1
 
+    @property
+    def is_ahead(self) -> bool:
+        """Whether `run` has reports or an error of later segments to deliver."""
+        return bool(self._reports) or self._error is not None
+
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
-        self._worker_group.defers_stops = not self.experiment.algorithm.rule.asynchronous
+        if not self.experiment.algorithm.rule.asynchronous:
+            self._worker_group.defer_stops()
+
+    def stop_when(self, wants_stop: Callable[[], bool]) -> None:
+        """Poll `wants_stop` during long calls, and tell the workers once it returns True."""
+        self._wants_stop = wants_stop
 
     def bytes_sent(self) -> int:
         """Return the total bytes that all workers have sent, including failed workers."""
@@ -175,7 +181,7 @@ class RayEngine(Engine):
 
     def step_seconds(self) -> np.ndarray:
         """Measure each worker's seconds per local step, [n]. Absent workers get the mean."""
-        by_worker = self._call_members(ClusterWorker.step_seconds)
+        by_worker = self._call_members(ClusterWorker.step_seconds, phase="the first step")
         seconds = {worker: max(times) for worker, times in by_worker.items()}
         mean = float(np.mean([*seconds.values()]))  # stands in for workers that have not joined
         return np.array([seconds.get(i, mean) for i in range(self.experiment.config.workers)])
@@ -202,34 +208,32 @@ class RayEngine(Engine):
         """
         began = time.perf_counter()
         self._evaluation.forget_mean()
-        steps = sum((segment.stop - segment.start) * segment.load for segment in segments)
-        group, poison = self._worker_group, self._poison_samples
+        group = self._worker_group
+        poison = self._poison_samples
         members, machines, known = self.members, self.machines, len(self.failures)
-        try:
-            answers = self._call_members(ClusterWorker.run, segments, limit_s=self._limit_s(steps))
-        except WorkerError as error:
-            if NO_WORKERS_LEFT not in str(error):
-                raise
-            group.missed += group.unrecovered
-            self._note_deaths(segments, self._orders(segments, members, known), machines)
-            raise WorkerError("; ".join(filter(None, [str(error), poison.suspicion]))) from None
         stop = segments[-1].stop
-        self._missed_at = [step for _, step, _ in group.missed if step is not None and step < stop]
+        if len(members) < self.experiment.config.workers:
+            accumulate = self.experiment.config.gradient.accumulate
+            group.set_counter(NEXT_BATCH, segments[-1].batches_of(stop, accumulate).start)
+        try:
+            answers = self._call_members(
+                ClusterWorker.run, segments, phase="training", earliest_stop=segments[0].start + 1
+            )
+        except WorkerError as error:
+            if group.members:
+                raise
+            orders = self._orders(segments, members, known)
+            self._note_deaths(group.take_lost(), segments, orders, machines)
+            raise WorkerError("; ".join(filter(None, [str(error), poison.suspicion]))) from None
+        lost = group.take_lost()
+        self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
         orders = self._orders(segments, members, known)
-        if group.missed:
-            self._note_deaths(segments, orders, machines)
-            if poison.is_certain and not group.defers_stops:
-                raise WorkerError(str(poison.suspicion))
-            if poison.is_certain or group.stop_reason is not None:
-                group.stop_reason = "; ".join(filter(None, [group.stop_reason, poison.suspicion]))
+        self._note_deaths(lost, segments, orders, machines)
+        if lost and poison.suspicion and (poison.is_certain or group.stop_reason is not None):
+            group.end_run(poison.suspicion)
         survivors = {worker: answers[worker] for worker in self.members if worker in answers}
         if survivors and all(error is None for each in survivors.values() for _, error in each):
             answers = survivors  # without those that were dropped after an error in their step
-        self._step = segments[-1].stop
-        if steps:
-            seconds = time.perf_counter() - began
-            self._step_s = seconds / steps
-            self._max_call_s = max(seconds, self._max_call_s)
         errors = [
             error for results in answers.values() for _, error in results if error is not None
         ]
@@ -245,6 +249,7 @@ class RayEngine(Engine):
             if segments[0].order is not None:
                 report = replace(report, order=orders[max(s for s in orders if s <= report.stop)])
             self._reports.append(report)
+            self._step = report.stop
 
     def _orders(self, segments: Sequence[Segment], members: Sequence[int], known: int) -> Orders:
         """Return the data orders that `members` followed in `segments`, by their first steps.
@@ -255,20 +260,23 @@ class RayEngine(Engine):
         order = first.order or DataOrder(tuple(members), config.workers)
         orders = {first.start: order}
         for failure in self.failures[known:]:
-            step = max(first.start, failure["step"])
-            left = [worker for worker in order.members if worker not in failure["lost"]]
+            step = max(first.start, failure.step)
+            left = [worker for worker in order.members if worker not in failure.lost]
             batch = first.batches_of(step, config.gradient.accumulate).start
             order = orders[step] = order.changed(batch, left)
         return orders
 
     def _note_deaths(
-        self, segments: Sequence[Segment], orders: Orders, machines: Mapping[int, str]
+        self,
+        lost: Sequence[LostWorker],
+        segments: Sequence[Segment],
+        orders: Orders,
+        machines: Mapping[int, str],
     ) -> None:
-        """Check the samples of the workers that have died in `segments` on their `machines`.
+        """Check the samples of the `lost` workers that died in `segments` on their `machines`.
 
         The loss of a whole machine says nothing about the data.
         """
-        lost, self._worker_group.missed = self._worker_group.missed, []
         for worker, step, has_died in lost:
             if has_died and worker in machines and machines[worker] in live_addresses():
                 self._poison_samples.note_death(worker, step, segments, orders)
@@ -283,11 +291,10 @@ class RayEngine(Engine):
         for worker in members:
             if worker not in workers:
                 self._worker_group.start(worker)
-        self._wait_for(members)
-        for worker, handle in workers.items():
-            handle.has_state = worker in members and worker not in new
+        self._worker_group.wait_for(members)
+        self._worker_group.keep_states({*members} - {*new})
         self._sent_before += sum(self._sent.pop(worker, 0) for worker in new)
-        self._rendezvous([worker for worker in members if worker in workers])
+        self._worker_group.rendezvous([w for w in members if w in workers], join_rendezvous)
 
     def renumber(self, members: Sequence[int]) -> None:
         """Give the started workers the ids in `members`, before the first step of a resume."""
@@ -311,12 +318,7 @@ class RayEngine(Engine):
 
     def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
         """Return the averaged model's metrics, and per-worker lists of local model metrics."""
-        began = self._clock.now()
-        metrics = self._evaluation.evaluate()
-        # Next time, one worker may have to do the work of all.
-        seconds = (self._clock.now() - began) * len(self.members)
-        self._evaluation_s = max(OVERDUE_S, self.experiment.config.ray.patience * seconds)
-        return metrics
+        return self._evaluation.evaluate()
 
     def evaluate_workers(self) -> dict[str, list[float]]:
         """Return per-worker lists of local model metrics, without averaging the models."""
@@ -325,10 +327,8 @@ class RayEngine(Engine):
     def _call_evaluation(
         self, method: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
     ) -> dict[int, list[T]]:
-        """Call an evaluation method on all members, with a longer timeout for sending a model."""
-        long_s = LONG_CALL_FACTOR * self.experiment.config.ray.timeout_s
-        overdue_s = long_s if method is ClusterWorker.model_for_driver else self._evaluation_s
-        return self._call_members(method, *arguments, overdue_s=overdue_s)
+        """Call an evaluation method on all members."""
+        return self._call_members(method, *arguments, phase="the evaluation")
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""
@@ -354,19 +354,16 @@ class RayEngine(Engine):
 
     def save(self, storage: Storage, folder: str) -> None:
         """Make each worker start writing its state to `folder` in the background."""
-        # Copying a large state takes longer on some disks.
-        overdue_s = self.experiment.config.ray.timeout_s
+        phase = "the checkpoint"
 
         def find_shared(only: list[Digests] | None) -> list[Digests]:
-            digests = self._call_members(ClusterWorker.digests, only, overdue_s=overdue_s)
+            digests = self._call_members(ClusterWorker.digests, only, phase=phase)
             return [*map(in_common, zip(*digests.values(), strict=True))]
 
         candidates = find_shared(None)  # compares samples, so that few tensors are hashed whole
         shared = find_shared(candidates) if any(candidates) else candidates
         self._saving = self.members
-        self._call_members(
-            ClusterWorker.save, storage, folder, shared, self._saving, overdue_s=overdue_s
-        )
+        self._call_members(ClusterWorker.save, storage, folder, shared, self._saving, phase=phase)
 
     def saved(self, wait: bool) -> list[Written] | None:
         """Return the files that the last `save` wrote, or None while writing is in progress.
@@ -403,11 +400,12 @@ class RayEngine(Engine):
         Raises:
             StorageError: If a transfer has failed, or if none makes progress.
         """
-        limit_s = LONG_CALL_FACTOR * self.experiment.config.ray.timeout_s
+        limit_s = STALL_FACTOR * self.experiment.config.ray.timeout_s
         before, since = None, self._clock.now()
         while True:
             present = sorted({*workers} & {*self.machines})
-            states = [*chain(*self._ask(present, on_worker, ClusterWorker.transferred).values())]
+            answers = self._worker_group.ask(present, on_worker, ClusterWorker.transferred)
+            states = [*chain(*answers.values())]
             if not (progress := [state for state in states if isinstance(state, int)]):
                 break
             if not wait:
@@ -429,7 +427,7 @@ class RayEngine(Engine):
         Returns:
             The result of the first process of each member, in the order of the members.
         """
-        answers = self._ask(self.members, on_worker, function, *arguments)
+        answers = self._worker_group.ask(self.members, on_worker, function, *arguments)
         return [results[0] for results in answers.values()]
 
     def close(self) -> None:
@@ -448,7 +446,7 @@ class RayEngine(Engine):
         for worker in range(count):
             worker_group.start(worker)
         self._try_on_driver()
-        self._wait_for(range(count))
+        worker_group.wait_for(range(count))
         weights = None
         if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
             say("workers have built other initial weights, so they get those of the driver")
@@ -462,7 +460,7 @@ class RayEngine(Engine):
         self._start_with = Start(trial, weights, len({*addresses}))
         for handle in worker_group.workers.values():
             self._begin(handle)
-        self._wait_for(range(count))
+        worker_group.wait_for(range(count))
         addresses = [worker_group.workers[worker].node for worker in range(count)]
         nodes = len({*addresses})
         line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"
@@ -480,7 +478,7 @@ class RayEngine(Engine):
                 reason = "workers have several processes"
                 advice = "; for RDMA, try ray.backend=nccl"
             say(f"{reason}, so all exchange through gloo and host memory, not NCCL{advice}")
-        self._rendezvous(range(count))
+        worker_group.rendezvous(range(count), join_rendezvous)
 
     def _try_on_driver(self) -> None:
         """Try the task here, unless it has been tried or needs a worker's GPU."""
@@ -489,8 +487,8 @@ class RayEngine(Engine):
 
     def _try_on_first_worker(self) -> Trial:
         """Try the task on a GPU. Raise UserError if it fails."""
-        while not (answers := self._ask([0], try_on_worker)):
-            self._wait_for([0])  # its replacement
+        while not (answers := self._worker_group.ask([0], try_on_worker, phase="the start")):
+            self._worker_group.wait_for([0])  # its replacement
         if isinstance(answer := answers[0][0], UserError):
             raise answer
         return answer
@@ -505,74 +503,40 @@ class RayEngine(Engine):
         else:
             handle.call(load_task, self._parts)
 
-    def _rendezvous(self, members: Iterable[int]) -> None:
-        """Repeat the rendezvous until all `members` that have not failed are connected."""
-        workers, server = self._worker_group.workers, self._worker_group.server
-        handles = [workers[worker] for worker in members]
-        while True:
-            server.awaited = {handle.worker for handle in handles}
-            self._ask(server.awaited, on_worker, ClusterWorker.rendezvous)
-            handles = [handle for handle in handles if workers.get(handle.worker) is handle]
-            if not server.is_requested and all(handle.has_state for handle in handles):
-                return
-
     def _call_members(
         self,
         method: "Callable[[ClusterWorker, Unpack[Ts]], T]",
         *arguments: "Unpack[Ts]",
-        **limits: float,
+        phase: str = "the run",
+        earliest_stop: int | None = None,
     ) -> dict[int, list[T]]:
         """Call a method of `ClusterWorker` on all training workers, and wait for them.
 
-        `limits` holds timeouts for `_ask`. The result maps each surviving worker to the return
-        values of its processes.
+        Args:
+            method: The method to call.
+            *arguments: Its arguments.
+            phase: Names the work in the message about a long wait.
+            earliest_stop: If the call takes steps, the first step count at which it may end.
+
+        Returns:
+            The return values of the processes of each surviving worker.
         """
         if self._error is not None and not 0 < len(self.members) == len(self.machines):
             raise self._error
-        if self._worker_group.server.is_requested:
-            self._rendezvous(self.members)
-        return self._ask(self.members, on_worker, method, *arguments, **limits)
+        group = self._worker_group
+        if group.server.is_requested:
+            group.rendezvous(self.members, join_rendezvous)
+        began = self._clock.now()
 
-    def _ask(
-        self,
-        workers: Iterable[int],
-        function: "Callable[[ProcessActor, Unpack[Ts]], T]",
-        *arguments: "Unpack[Ts]",
-        limit_s: float | None = None,
-        overdue_s: float = OVERDUE_S,
-    ) -> dict[int, list[T]]:
-        """Run `function(process, *arguments)` on `workers`, and return the results by worker.
+        def forward_stop() -> None:
+            if self._clock.now() - began >= STOP_DELAY_S and self._wants_stop():
+                group.request_stop()
+            if earliest_stop is not None:
+                group.decide_stop(earliest_stop)
 
-        Each result is a list with one value per process. `limit_s` is the timeout for the first
-        answer; by default it is `LONG_CALL_FACTOR * ray.timeout_s`. After the first answer, the
-        other workers get at least `overdue_s` seconds.
-        """
-        config = self.experiment.config.ray
-        return self._worker_group.ask(
-            workers,
-            function,
-            *arguments,
-            limit_s=limit_s or LONG_CALL_FACTOR * config.timeout_s,
-            overdue_s=overdue_s,
-            patience=config.patience,
+        return group.ask(
+            self.members, on_worker, method, *arguments, phase=phase, on_poll=forward_stop
         )
-
-    def _limit_s(self, steps: float) -> float:
-        """Return the timeout in seconds for the first worker to finish `steps` steps.
-
-        The timeout is a fixed minimum plus `1 + ray.patience` times the expected duration.
-        """
-        work_s = max(self._max_call_s, steps * self._step_s * self.experiment.faults.slowest)
-        config = self.experiment.config.ray
-        # During the first call, workers may still be loading code and data.
-        floor_s = OVERDUE_S if self._max_call_s else 2 * config.timeout_s
-        return floor_s + (1 + config.patience) * work_s
-
-    def _wait_for(self, workers: Iterable[int]) -> None:
-        """Wait until `workers`, or their replacements, have answered their current call."""
-        handles = self._worker_group.workers
-        while any(worker in handles and not handles[worker].has_answered for worker in workers):
-            list(self._worker_group.poll())
 
     def _stop_message(self) -> str:
         """Return the end of the error message for a worker failure that stops the run."""
@@ -611,6 +575,11 @@ def on_worker(
 ) -> T:
     """Call `function` with this process's `ClusterWorker` as the first argument."""
     return function(process.state, *arguments)
+
+
+def join_rendezvous(process: ProcessActor) -> None:
+    """Connect this process's `ClusterWorker` to the other workers."""
+    process.state.rendezvous()
 
 
 def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:

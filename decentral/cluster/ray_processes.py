@@ -26,6 +26,7 @@ from decentral.cluster.actor import Place, ProcessActor
 from decentral.cluster.capacity import live_addresses
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
 from decentral.cluster.shipping import DriverContext
+from decentral.cluster.watchdog import STALL_FACTOR
 from decentral.network.tcp.keepalive import Watcher
 from decentral.network.tcp.sockets import open_store
 
@@ -51,6 +52,7 @@ class Needs:
         allows_nccl: Whether the processes of a worker may communicate through NCCL.
         has_nccl_peers: Whether workers communicate with each other through NCCL.
         shares_gpus: Whether a process that uses NCCL also sees the other GPUs of its node.
+        timeout_s: How long workers wait for a worker that makes no progress.
     """
 
     workers: int
@@ -65,6 +67,7 @@ class Needs:
     allows_nccl: bool = True
     has_nccl_peers: bool = False
     shares_gpus: bool = True
+    timeout_s: float = 600.0
 
 
 class ProcessDied(Exception):
@@ -197,7 +200,9 @@ class RayProcesses:
         needs = self._needs
         threads = max(1, int(needs.cpus))
         nccl = needs.allows_nccl, needs.has_nccl_peers, needs.shares_gpus
-        place = Place(incarnation, *local_rank, threads, *nccl)
+        # The watchdog decides whether a worker hangs, so its processes must not give up earlier.
+        timeout_s = STALL_FACTOR * needs.timeout_s
+        place = Place(incarnation, *local_rank, threads, *nccl, timeout_s)
         return (
             ray.remote(ProcessActor)
             .options(  # pyright: ignore

@@ -7,6 +7,7 @@ workers hold a rendezvous (elastic/group.py) and finish the call together.
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -14,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from decentral.cluster.asynchronous_peer import PeerReplica
+from decentral.cluster.stream_replay import NEXT_BATCH, catch_up
 from decentral.cluster.worker_evaluation import Share, WorkerEvaluation
 from decentral.cluster.worker_files import WorkerFiles
 from decentral.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
@@ -33,7 +35,7 @@ from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.shared_tensors import Digests, digests
 from decentral.runs.state_files import CHANGED
 from decentral.states import pickled_as_arrays
-from decentral.tasks import Sampler
+from decentral.tasks import Sampler, Stream
 from decentral.tasks.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.changed_tensors import ChangedTensors
@@ -43,9 +45,6 @@ from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.segment import Report, Segment, combine_reports
 from decentral.training.synchronous import SynchronousReplica
 
-# Flags of a `Segment` that request work at its end.
-END_FLAGS = ("global_average", "record", "before_average")
-END_FLAGS += ("informs_schedule", "measures_noise", "measures_drift")
 # Fields of a `Report` that cannot be measured again after a failed exchange.
 UNREPEATABLE_FIELDS = ("moved", "gradient_square", "variance")
 
@@ -93,12 +92,15 @@ class ClusterWorker:
             experiment, number, self._model, self._initial_state, self._local_rank
         )
         self._diagnostics = diagnostics_of(experiment, device)
-        idles = experiment.config.participation < 1
-        self._timeout = AdaptiveTimeout(config.patience, config.timeout_s, idles=idles)
+        self._timeout = AdaptiveTimeout(config.patience, config.timeout_s)
+        rendezvous.heartbeat.timeout = self._timeout
+        self._stops_before = rendezvous.heartbeat.gate.stops_before
         self._replica: SynchronousReplica | PeerReplica | None = None
         self._elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
         self._has_begun = False
+        self._has_rewound = False
+        self._has_stream = isinstance(experiment.task.train, Stream)
         self._segments: Sequence[Segment] = ()  # the segments that the driver requested last
         self._reports: list[Report] = []  # of the finished ones among them
         self._members: Sequence[int] = ()  # of the last rendezvous
@@ -133,11 +135,27 @@ class ClusterWorker:
             self._evaluation.try_batch()
 
     def prepare(self) -> None:
-        """Build the replica and run a warm-up step, before peers have to wait for this worker."""
+        """Run a warm-up step and replay a stream, before peers have to wait for this worker."""
         self._parts.dry_run()
         comm = PeerComm(None, Transport(group_of_one(), self._model.device, backend="gloo"))
         if not self._experiment.algorithm.rule.asynchronous:
             self._build(self._parts.sampler(), comm, None)
+            if self._has_stream:
+                self._rewind_data()
+                next_batch = partial(self._rendezvous.peek, NEXT_BATCH)
+                catch_up(self._number, self._gradient.skip_to, next_batch)
+
+    def _rewind_data(self) -> None:
+        """Undo the trial reads of the data sets, unless that has already been done."""
+        if not self._has_rewound:
+            self._has_rewound = True
+            self._experiment.unread_data.restore()
+
+    def _use_sampler(self, order: DataOrder | None) -> None:
+        """Read the batches that `order` assigns to this worker among the current members."""
+        # A stream does not depend on the members, and new readers would replay it from its start.
+        if not self._has_stream:
+            self._gradient.sampler = self._parts.sampler(self._members, order)
 
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
         """Create the gradient function and the replica."""
@@ -188,10 +206,10 @@ class ClusterWorker:
         """Run the step ranges in `segments` in order, without a barrier between them.
 
         Returns:
-            One report per finished range, and the error that ended the run or None.
+            One report per finished range, and the error that ended the run or None. If the user
+            stops the run, the last report may cover only the first steps of its range.
         """
-        if not self._segments:
-            self._experiment.unread_data.restore()
+        self._rewind_data()
         self._segments = segments
         self._evaluation.hold(None)
         self.steps = segments[0].start
@@ -217,7 +235,7 @@ class ClusterWorker:
         batch = self._segments[0].batches_of(self.steps, accumulate).start
         order = order.changed(batch, self._members)
         if order != self._order:  # a new sampler restarts the readers
-            self._gradient.sampler = self._parts.sampler(self._members, order)
+            self._use_sampler(order)
         self._order = order
 
     def average(self) -> dict[str, Any] | None:
@@ -296,20 +314,18 @@ class ClusterWorker:
         """Run the step range `segment`, and store its report. Reconnect if an exchange fails.
 
         Returns:
-            True if all steps finished, False if an error on another worker ended the run.
+            False if an error on another worker ended the run, and True otherwise.
         """
         done: Report | None = None
         elastic = self._elastic
-        while done is None or self.steps < segment.stop:
+        while self.steps < segment.stop and not self._stops_before(self.steps):
             if elastic.alone_until == self.steps:
                 elastic.rendezvous(may_join=False)
                 if elastic.alone_until == self.steps:
                     return False
-            until = elastic.alone_until
-            stop = segment.stop if until is None else min(until, segment.stop)
-            piece = replace(segment, start=self.steps, stop=stop)
-            if stop < segment.stop:
-                piece = replace(piece, **dict.fromkeys(END_FLAGS, False))
+            piece = replace(segment, start=self.steps)
+            if elastic.alone_until is not None:
+                piece = piece.until(elastic.alone_until)
             report = self._take_steps(piece)
             done = report if done is None else combine_reports(done, report)
             self.steps = report.stop
@@ -320,7 +336,8 @@ class ClusterWorker:
                     if not segment.record:  # only the distances of a record are measured again
                         done = replace(done, deviation=None)
                 elastic.alone_until = elastic.alone_until or self.steps
-        self._reports.append(done)
+        if done is not None:
+            self._reports.append(done)
         return True
 
     def _take_steps(self, segment: Segment) -> Report:
@@ -328,11 +345,11 @@ class ClusterWorker:
         comm = self._joined
         gradient = self._gradient
         began = time.perf_counter()
-        comm.transport.timeout.start_segment()
+        comm.transport.timeout.reset()
         for stopwatch in (gradient.stopwatch, gradient.data_stopwatch, comm.transport.stopwatch):
             stopwatch.take()  # discard the time of an evaluation
         try:
-            report = self._trained.run(segment.of_workers([self._number]))
+            report = self._trained.run(segment.of_workers([self._number]), self._stops_before)
         except StepError:
             raise
         except Exception as error:
@@ -396,11 +413,11 @@ class ClusterWorker:
             # All name step 0, because a new worker does not know the step yet.
             comm.mean(torch.zeros(1, device=self._model.device), 0, counted=False)
         self._members = assignment.members
-        if self._order is None:
+        if self._replica is None:
             sampler = self._parts.sampler(assignment.members)
-            if self._replica is None:
-                self._build(sampler, comm, self._rendezvous.store_of(assignment))
-            self._gradient.sampler = sampler
+            self._build(sampler, comm, self._rendezvous.store_of(assignment))
+        elif self._order is None:
+            self._use_sampler(None)
         self._change_workers(assignment)
         self._follow(self._order)
 
@@ -425,7 +442,7 @@ class ClusterWorker:
         if connected is None:
             return None
         group, subgroup = connected
-        self._timeout = self._timeout.for_new_group()
+        self._timeout.reset()
         transport = Transport(group, device, self._timeout, backend, owns_group=True)
         mixing = experiment.mixing(topology, members)
         return PeerComm(mixing, transport, subgroup, self.on_any_process, survives_failure=True)

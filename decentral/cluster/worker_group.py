@@ -6,21 +6,25 @@ rendezvous server (elastic/). `decentral.launch` calls one user function on each
 """
 
 import importlib.util
+import sys
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from enum import Enum, auto
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from decentral.cluster.actor import Failure, ProcessActor
+from decentral.cluster.actor import CallError, ProcessActor
 from decentral.cluster.ray_cluster import CHECK_S
 from decentral.cluster.ray_processes import ROOM_S, Needs, ProcessDied, RayProcesses
+from decentral.cluster.watchdog import Watchdog
+from decentral.cluster.worker_handle import WorkerHandle
 from decentral.config.schema import Config
-from decentral.elastic.rendezvous_server import Participant, RendezvousResult, RendezvousServer
-from decentral.errors import StepError, WorkerError
-from decentral.messages import receiver, say, warn
+from decentral.elastic import heartbeat
+from decentral.elastic.rendezvous_server import RendezvousResult, RendezvousServer
+from decentral.errors import WorkerError
+from decentral.messages import receiver, say, say_once, warn
 from decentral.network.wall_clock import REAL_TIME, WallClock
+from decentral.records.failures import Failure
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack  # typing has them from Python 3.11
@@ -30,12 +34,9 @@ T = TypeVar("T")
 
 POLL_S = 0.02  # polling interval for answers and messages
 GRACE_S = 3.0  # delay before an error is handled: another process of the worker may have died
-RENDEZVOUS_GRACE_S = 10.0  # grace period in which an overdue worker may still join a rendezvous
 MAX_RETRIES = 10  # consecutive worker failures that are tolerated without a finished step
-NO_WORKERS_LEFT = "no workers are left"
 SETTLED_S = 60.0  # a replacement that fails this soon after it joined counts as a failed attempt
 MAX_PAUSE_S = 300.0  # before the next replacement starts; the pause doubles with each failure
-STALL_S = 3600.0  # timeout when all workers stall at once
 ON_ALL_NODES = (
     "install it on all machines, start from a folder that they share, or let Ray send this folder:"
     " ray job submit --working-dir . -- decentral ..."
@@ -59,64 +60,8 @@ def needs_of(config: Config) -> Needs:
         {name: need / ray.processes_per_worker for name, need in (ray.resources or {}).items()},
         ray.env or (),
         ray.backend != "gloo",
+        timeout_s=ray.timeout_s,
     )
-
-
-@dataclass
-class WorkerHandle(Participant):
-    """The driver's handle to a worker and its processes.
-
-    Attributes:
-        actors: The Ray actor of each process.
-        calls: Maps Ray's reference to each pending call to the index of its process.
-        answers: The results of the current call, by process.
-        is_last: Whether the current call is the worker's last.
-        failure: The time and the description of the first error in one of the processes.
-        started_at: The time at which the worker was started.
-        is_replacement: Whether the worker replaces a failed worker.
-        is_spread: Whether the worker's processes are on several machines.
-        joined_at: The time at which the worker began to train with its peers.
-    """
-
-    actors: list[Any] = field(default_factory=list)
-    calls: dict[Any, int] = field(default_factory=dict)
-    answers: dict[int, Any] = field(default_factory=dict)
-    is_last: bool = False
-    failure: tuple[float, Failure] | None = None
-    started_at: float = 0.0
-    is_replacement: bool = False
-    is_spread: bool = False
-    joined_at: float | None = None
-
-    def call(
-        self, function: "Callable[[ProcessActor, Unpack[Ts]], Any]", *arguments: "Unpack[Ts]"
-    ) -> None:
-        """Start `function(process, *arguments)` on each process, without waiting for it."""
-        self.answers = {}
-        self.is_idle = False
-        calls = (actor.call.remote(function, *arguments) for actor in self.actors)
-        self.calls = {call: process for process, call in enumerate(calls)}
-
-    @property
-    def has_answered(self) -> bool:
-        """Whether all processes have returned from the current call."""
-        return len(self.answers) == len(self.actors)
-
-    @property
-    def is_over(self) -> bool:
-        """Whether all processes have returned from the call, or one has returned a `StepError`.
-
-        After such an error the other processes block on the failed process and never return.
-        """
-        return self.has_answered or self.step_error is not None
-
-    @property
-    def step_error(self) -> StepError | None:
-        """The error that a process has returned from its steps, or None."""
-        lasts = (
-            answer[-1] for answer in self.answers.values() if isinstance(answer, tuple) and answer
-        )
-        return next((last for last in lasts if isinstance(last, StepError)), None)
 
 
 @dataclass
@@ -150,22 +95,6 @@ class LostWorker(NamedTuple):
     has_died: bool
 
 
-class _WaitState(Enum):
-    """The states of `WorkerGroup.ask`, which decide what happens when its deadline expires.
-
-    - WAITING, the initial state: close the workers' connections, because overdue workers may only
-      be blocked on a peer that hangs. Those then join a rendezvous. Go to DISCONNECTED.
-    - DISCONNECTED: drop the workers that have neither answered nor joined the rendezvous. If no
-      worker has done either, no single worker is at fault; go to STALLED instead.
-    - STALLED: the deadline is `STALL_S` after the call; drop the overdue workers. As soon as a
-      worker joins a rendezvous, go back to DISCONNECTED with a new deadline.
-    """
-
-    WAITING = auto()
-    DISCONNECTED = auto()
-    STALLED = auto()
-
-
 class WorkerGroup:
     """Starts, monitors and replaces the workers of a run.
 
@@ -180,9 +109,7 @@ class WorkerGroup:
 
     Attributes:
         failures: One record per recovery, with its cause and duration.
-        missed: The workers that have failed.
-        defers_stops: Whether a failure that ends the run sets `stop_reason` instead of raising
-            WorkerError, as long as a healthy worker is left.
+        stop_reason: After `defer_stops`, the failure because of which the run must end, or None.
     """
 
     def __init__(
@@ -200,11 +127,14 @@ class WorkerGroup:
         self._ending = ending
         self._clock = clock
         self._processes = processes or RayProcesses(needs, stays)
-        store = self._processes.open_store()
+        store = self._store = self._processes.open_store()
         self.server = RendezvousServer[WorkerHandle](store, expected, self._on_connected, clock)
-        self.failures: list[dict[str, Any]] = []
-        self.missed: list[LostWorker] = []
-        self.defers_stops = False
+        self._send(heartbeat.Command())
+        self._watchdog = Watchdog(self._status_of, needs.timeout_s, clock)
+        self._asked: list[WorkerHandle] = []  # the workers for which `ask` waits
+        self.failures: list[Failure] = []
+        self._lost: list[LostWorker] = []  # before the last rendezvous, until `take_lost`
+        self._defers_stops = False
         self.stop_reason: str | None = None
         self._failed: FailedWorkers | None = None  # since the last rendezvous
         self._incarnations = count()
@@ -227,17 +157,79 @@ class WorkerGroup:
     @property
     def absent(self) -> dict[str, int]:
         """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join)."""
-        lost = sum(len(failure["lost"]) for failure in self.failures)
+        lost = sum(len(failure.lost) for failure in self.failures)
         waiting = len(self._restart_at) + sum(
             not handle.has_state for handle in self.workers.values()
         )
         return {"workers_lost": lost, "workers_waiting": waiting}
 
     @property
-    def unrecovered(self) -> list[LostWorker]:
-        """The workers that have failed since the last rendezvous, and are not in `missed` yet."""
-        failed = self._failed or FailedWorkers(0.0)
-        return [LostWorker(worker, None, worker in failed.dead) for worker in failed.workers]
+    def members(self) -> tuple[int, ...]:
+        """The sorted numbers of the workers that hold the training state."""
+        return tuple(worker for worker in sorted(self.workers) if self.workers[worker].has_state)
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether `request_stop` has been called."""
+        return self._command.is_stopping
+
+    def take_lost(self) -> list[LostWorker]:
+        """Return the workers that have failed since the last call.
+
+        A failure counts once the other workers have recovered from it, or if no worker is left.
+        """
+        lost = self._lost
+        self._lost = []
+        if self._failed is not None and not self.members:
+            dead = self._failed.dead
+            lost += [LostWorker(worker, None, worker in dead) for worker in self._failed.workers]
+            self._failed = None
+        return lost
+
+    def defer_stops(self) -> None:
+        """Let a fatal failure set `stop_reason` instead of raising, if a healthy worker is left."""
+        self._defers_stops = True
+
+    def end_run(self, reason: str) -> None:
+        """Raise WorkerError with `reason`. After `defer_stops`, add it to `stop_reason` instead."""
+        if not self._defers_stops:
+            raise WorkerError(reason)
+        self.stop_reason = "; ".join(filter(None, [self.stop_reason, reason]))
+
+    def request_stop(self) -> None:
+        """Tell all processes that the user stops the run. See elastic/stop_gate.py."""
+        if not self.is_stopping:
+            self._send(heartbeat.Command(is_stopping=True))
+
+    def decide_stop(self, earliest: int = 0) -> None:
+        """After `request_stop`, choose the step at which all workers stop, from `earliest` on.
+
+        This does nothing until every member has proposed a step, so call it after each `poll`.
+        """
+        if not self.is_stopping or self._command.stop_step is not None:
+            return
+        step = earliest
+        for handle in self.workers.values():
+            if handle.is_over or not self.server.is_member(handle):
+                continue
+            for name in handle.busy_processes:
+                proposal = self._status_of(name).stop_proposal
+                if proposal is None:
+                    return
+                step = max(step, proposal)
+        self.server.admits = False  # a later worker might pass the step before it learns of it
+        self._send(heartbeat.Command(is_stopping=True, stop_step=step))
+
+    def set_counter(self, name: str, value: int) -> None:
+        """Set a value that workers read with `RendezvousClient.peek`."""
+        self._store.set(name, str(value))
+
+    def _send(self, command: heartbeat.Command) -> None:
+        self._command = command
+        heartbeat.send_command(self._store, command)
+
+    def _status_of(self, process: str) -> heartbeat.Status:
+        return heartbeat.read_status(self._store, process)
 
     def reserve(self, before_waiting: Callable[[], None] = lambda: None) -> None:
         """Reserve resources for all initial workers at once, waiting until they are free."""
@@ -270,27 +262,45 @@ class WorkerGroup:
             self.workers[new] = handle
             handle.worker = new
 
+    def keep_states(self, workers: Collection[int]) -> None:
+        """Declare that only `workers` hold the training state, before a planned rendezvous."""
+        for worker, handle in self.workers.items():
+            handle.has_state = worker in workers
+
+    def wait_for(self, workers: Collection[int]) -> None:
+        """Wait until the starting `workers`, or their replacements, have answered their call."""
+        handles = self.workers
+        while any(worker in handles and not handles[worker].has_answered for worker in workers):
+            list(self.poll())
+
+    def rendezvous(self, members: Iterable[int], join: Callable[[ProcessActor], None]) -> None:
+        """Call `join` on `members`, repeatedly, until all that have not failed are connected."""
+        handles = [self.workers[worker] for worker in members]
+        while True:
+            self.server.awaited = {handle.worker for handle in handles}
+            self.ask(self.server.awaited, join, phase="the rendezvous")
+            handles = [handle for handle in handles if self._is_present(handle)]
+            if not self.server.is_requested and all(handle.has_state for handle in handles):
+                return
+
     def ask(
         self,
         workers: Iterable[int],
         function: "Callable[[ProcessActor, Unpack[Ts]], T]",
         *arguments: "Unpack[Ts]",
-        limit_s: float,
-        overdue_s: float,
-        patience: float,
+        phase: str = "the run",
+        on_poll: Callable[[], None] = lambda: None,
     ) -> dict[int, list[T]]:
         """Call `function(process, *arguments)` on all processes of `workers`, and wait for them.
 
-        Workers that fail or hang are dropped. `_WaitState` describes how a hang is detected.
+        Workers that fail or hang are dropped. watchdog.py describes how a hang is detected.
 
         Args:
             workers: The numbers of the workers to call.
             function: The function to run on each process.
             *arguments: Further arguments of `function`.
-            limit_s: The timeout for the first worker to answer or fail.
-            overdue_s: The minimum time that the remaining workers get after that.
-            patience: The remaining workers get this multiple of the first worker's time, if that
-                exceeds `overdue_s`.
+            phase: Names the work in the message about a long wait.
+            on_poll: Called repeatedly during the wait.
 
         Returns:
             The results of each worker that finished the call, in the order of its processes.
@@ -298,35 +308,15 @@ class WorkerGroup:
         asked = [self.workers[worker] for worker in workers]
         for handle in asked:
             handle.call(function, *arguments)
-        began = self._clock.now()
-        state, deadline = _WaitState.WAITING, began + limit_s
-        first_has_ended = False  # whether any worker has answered or failed
-        while pending := [h for h in asked if self._is_present(h) and not h.is_over]:
-            list(self.poll())
-            now = self._clock.now()
-            elapsed_s = now - began
-            extended = now + max(overdue_s, patience * elapsed_s)
-            any_at_rendezvous = any(handle.requests for handle in asked)
-            if not first_has_ended and len(pending) < len(asked):
-                first_has_ended, deadline = True, extended
-            if state is _WaitState.STALLED and any_at_rendezvous:
-                state, deadline = _WaitState.DISCONNECTED, extended
-            pending = [handle for handle in pending if self._is_present(handle)]
-            self._drop_late_joiners(asked, pending)
-            if now <= deadline:
-                continue
-            if state is _WaitState.WAITING:
-                self.server.disconnect()
-                state, deadline = _WaitState.DISCONNECTED, now + RENDEZVOUS_GRACE_S
-            elif not (first_has_ended or any_at_rendezvous):
-                if state is _WaitState.DISCONNECTED:
-                    say(
-                        f"no worker has answered for {elapsed_s:.0f} s, perhaps because"
-                        f" their storage stalls; waiting up to {STALL_S / 60:.0f} minutes"
-                    )
-                state, deadline = _WaitState.STALLED, began + STALL_S
-            if now > deadline:
-                self._drop_unresponsive(pending, elapsed_s)
+        self._watchdog.begin(phase)
+        self._asked = asked
+        try:
+            while pending := [h for h in asked if self._is_present(h) and not h.is_over]:
+                self._drop_late_joiners(asked, pending)
+                list(self.poll())
+                on_poll()
+        finally:
+            self._asked = []
         return {h.worker: [h.answers[n] for n in sorted(h.answers)] for h in asked if h.is_over}
 
     def _is_present(self, handle: WorkerHandle) -> bool:
@@ -343,14 +333,18 @@ class WorkerGroup:
             for handle in pending:
                 self.drop(handle, "was too slow to take over the state of the others")
 
-    def _drop_unresponsive(self, pending: list[WorkerHandle], elapsed_s: float) -> None:
-        """Drop the `pending` workers that have neither answered nor joined a rendezvous.
-
-        `elapsed_s` is the time since the call began, for the failure message.
-        """
-        for handle in pending:
-            if not (handle.has_answered or handle.is_waiting):
-                self.drop(handle, f"has not answered for {elapsed_s:.0f} s")
+    def _drop_hanging(self) -> None:
+        """Show the watchdog the workers that depend on each other, and drop those that hang."""
+        unfinished = [handle for handle in self.workers.values() if not handle.has_finished]
+        if self._asked:
+            hanging = self._watchdog.check([*filter(self._is_present, self._asked)])
+        elif self._has_begun:
+            hanging = self._watchdog.check([*filter(self.server.is_member, unfinished)])
+        else:
+            placed = [handle for handle in unfinished if handle.node]
+            hanging = self._watchdog.check(placed, is_starting=True)
+        for handle, description in hanging:
+            self.drop(handle, description)
 
     def poll(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         """Poll the workers once: handle failures, advance the rendezvous, and yield messages."""
@@ -374,9 +368,8 @@ class WorkerGroup:
                 )
         for worker, description in self.server.complete_rendezvous().items():
             self.drop(self.workers[worker], description)
-        for handle, waited_s in self.server.overdue():
-            self.drop(handle, f"has not answered for {waited_s:.0f} s")
-        for worker in [] if self.server.stops else [*self._restart_at]:
+        self._drop_hanging()
+        for worker in [] if self.is_stopping else [*self._restart_at]:
             self.start(worker)
         self._report_unplaced_workers()
 
@@ -397,12 +390,12 @@ class WorkerGroup:
                 description = f"process {process} died" if len(handle.actors) > 1 else "died"
                 self.drop(handle, description, has_died=True)
                 return
-            if not isinstance(answer, Failure):
+            if not isinstance(answer, CallError):
                 handle.answers[process] = answer
                 handle.has_finished = handle.is_last and handle.has_answered
                 handle.is_idle = handle.has_answered and not handle.is_last
                 has_peers = sum(each.has_state for each in self.workers.values()) > 1
-                if self.defers_stops and has_peers and (error := handle.step_error):
+                if self._defers_stops and has_peers and (error := handle.step_error):
                     description = f"failed at step {error.step}: {error.reason}"
                     self.stop_reason = self.stop_reason or f"worker {handle.worker} {description}"
                     self.drop(handle, "has raised an error")
@@ -419,7 +412,7 @@ class WorkerGroup:
                 message = (
                     f"cannot import {module}, which only the driver's machine has; {ON_ALL_NODES}"
                 )
-                failure = Failure(message, may_be_connection_loss=False, is_node_specific=True)
+                failure = CallError(message, may_be_connection_loss=False, is_node_specific=True)
             if failure.is_node_specific and self._has_begun and not handle.has_state:
                 self.drop(handle, failure.description)
             elif failure.may_be_connection_loss:
@@ -458,24 +451,29 @@ class WorkerGroup:
         self._failures_in_a_row += not (self._has_begun and handle.is_replacement)
         self._reasons.append(description)
         left = sum(other.has_state for other in self.workers.values())
-        if self.server.stops and not left:
+        if self.is_stopping and not left:
             raise KeyboardInterrupt("stopped without a checkpoint")
         reasons = []
         if handle.has_state and left < needs.min_workers:
             reasons = [
                 f"{left} workers are left, and it needs {needs.min_workers}"
                 if left
-                else NO_WORKERS_LEFT
+                else "no workers are left"
             ]
         elif self._failures_in_a_row > MAX_RETRIES:
             reasons = [f"{MAX_RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
         if reasons or needs.on_failure == "stop":
             reason = "; ".join([description, *reasons])
-            if not (self.defers_stops and left):
+            if not (self._defers_stops and left):
                 parts = self.stop_reason, reason, self._ending()
                 raise WorkerError("; ".join(filter(None, parts)))
             self.stop_reason = self.stop_reason or reason
-        ends = self.server.stops or self.stop_reason is not None
+        if handle.has_state and sys.platform == "darwin":
+            say_once(
+                "on macOS, gloo cannot interrupt an exchange with a failed worker, so the others"
+                " may wait for their whole timeout; lower ray.timeout_s or timeout_s of wrap"
+            )
+        ends = self.is_stopping or self.stop_reason is not None
         if not ends and (needs.on_failure == "replace" or not handle.has_state):
             self._replace(handle, description)
 
@@ -512,16 +510,16 @@ class WorkerGroup:
         self._has_begun = True
         for handle in (self.workers[worker] for worker in result.new if worker in self.workers):
             handle.joined_at = self._clock.now()
-        # Workers disconnect to admit a new worker or to stop, and a slower peer sees a failure.
+        # Workers disconnect to admit a new worker, and a slower peer sees a failure.
         is_joining = any(h.is_waiting and not h.has_state for h in self.workers.values())
-        is_planned = bool(result.new) or is_joining or self.server.stops
+        is_planned = bool(result.new) or is_joining
         if failed is not None or (result.failures and not is_planned):
             failed = failed or FailedWorkers(since=result.since)
             self._failed = None
             missed = [
                 LostWorker(i, _missed_at(i, result), i in failed.dead) for i in failed.workers
             ]
-            self.missed += missed
+            self._lost += missed
             steps = ["" if step is None else f" at step {step}" for _, step, _ in missed]
             lost = [
                 description + step
@@ -529,13 +527,7 @@ class WorkerGroup:
             ]
             description = "; ".join(lost) or self._describe_connection_failure(result)
             seconds = self._clock.now() - failed.since
-            failure = {
-                "step": step,
-                "lost": sorted(failed.workers),
-                "what": description,
-                "left": left,
-            }
-            self.failures.append(failure | {"recovery_s": seconds})
+            self.failures.append(Failure(step, sorted(failed.workers), description, left, seconds))
             outcome = f"{left} workers continue" if failed.workers else "reconnected"
             say(f"{description}; {outcome} from step {step} after {seconds:.1f} s")
         if result.new and step:
@@ -584,11 +576,16 @@ class WorkerGroup:
 
     def close(self) -> None:
         """Stop all workers and release their resources."""
+        self._send(heartbeat.Command(is_closing=True))
+        if any(handle.calls and handle.node for handle in self.workers.values()):
+            # torch prints a stack trace if a heartbeat finds the store closed.
+            self._clock.sleep(2 * heartbeat.INTERVAL_S)
         self.server.dismiss()
         for handle in self.workers.values():
             self._processes.end(handle.actors)
         self._processes.close()
         self.server.close()
+        del self._store
 
 
 def _has_module(name: str) -> bool:

@@ -479,11 +479,10 @@ class RayConfig(Keys):
     """The number of processes per worker that prefetch its batches."""
     placement: Literal["neighbours", "rank"] = "neighbours"
     """`neighbours` puts neighbours on one machine where it can; `rank` keeps Ray's order."""
-    timeout_s: Positive = 300.0
-    """How long a worker waits for its peers before the first exchange. With `participation`, it is
-    also the minimum timeout of later exchanges."""
+    timeout_s: Positive = 600.0
+    """How long workers wait for a live worker that makes no progress, before it is dropped."""
     patience: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 10.0
-    """The timeout of later exchanges, as a multiple of the worker's own working time."""
+    """Lengthens `timeout_s` to this multiple of a worker's time since its last exchange."""
     ahead_s: NonNegative = 3.0
     """Seconds between workers' reports to the driver, when no decision depends on the reports."""
 

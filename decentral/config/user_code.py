@@ -1,10 +1,11 @@
-"""Imports a user's own task or method, and finds the user's lines in a traceback."""
+"""Imports a user's own task or method, and finds the user's lines in a stack."""
 
 import importlib
 import inspect
 import os
 import runpy
 import sys
+import sysconfig
 import traceback
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path
@@ -22,6 +23,7 @@ _PACKAGES = tuple(
     os.path.join(folder, "")
     for folder in (os.path.dirname(os.path.dirname(__file__)), os.path.dirname(torch.__file__))
 )
+_LIBRARIES = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "purelib"))
 
 
 def call_named(
@@ -139,3 +141,14 @@ def user_traceback(error: BaseException) -> str:
         return "\n".join([str(error), *traceback.format_list([calls[n] for n in user])]).rstrip()
     reason = "".join(traceback.format_exception_only(error)).strip()
     return "\n".join([reason, *traceback.format_list(calls[user[0] if user else 0 :])]).rstrip()
+
+
+def user_location(thread: int) -> str | None:
+    """Return the innermost line of the user's code that the thread with this id is running."""
+    frame = sys._current_frames().get(thread)
+    while frame is not None:
+        code = frame.f_code
+        if not code.co_filename.startswith((*_PACKAGES, *_LIBRARIES, "<frozen")):
+            return f"{code.co_name} ({Path(code.co_filename).name}:{frame.f_lineno})"
+        frame = frame.f_back
+    return None

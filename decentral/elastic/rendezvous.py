@@ -18,6 +18,7 @@ import numpy as np
 import torch.distributed as dist
 
 from decentral.elastic.control_channel import ControlChannel
+from decentral.elastic.heartbeat import Heartbeat
 from decentral.network.peer import Left, PeerComm
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import abort_groups, for_distance, open_groups
@@ -42,7 +43,6 @@ class Assignment(NamedTuple):
         new: The members that have no state yet.
         averages: Whether a global average is due.
         attempt: The number of consecutive earlier attempts in which not all members could connect.
-        stops: Whether the user stops the run at this rendezvous.
     """
 
     step: int
@@ -51,7 +51,6 @@ class Assignment(NamedTuple):
     new: tuple[int, ...] = ()
     averages: bool = False
     attempt: int = 0
-    stops: bool = False
 
 
 class RendezvousClient:
@@ -64,7 +63,8 @@ class RendezvousClient:
         store: The store in which processes find each other.
         alerts: A second connection to the same store, on which a background thread blocks.
         address: The address of this node.
-        clock: Measures the timeouts.
+        clock: The source of time.
+        heartbeat: The heartbeat of the process. The default sends nothing.
 
     Attributes:
         number: The number of the last rendezvous whose workers connected; 0 before the first.
@@ -78,7 +78,9 @@ class RendezvousClient:
         alerts: dist.Store,
         address: str = LOCAL,
         clock: WallClock = REAL_TIME,
+        heartbeat: Heartbeat | None = None,
     ):
+        self.heartbeat = heartbeat or Heartbeat(clock)
         self.number = 0
         self._local_rank = local_rank
         self._channel = channel
@@ -89,7 +91,6 @@ class RendezvousClient:
         self._port: socket.socket | None = None  # peers probe it to test whether they reach us
         self._unreachable: dict[int, str] = {}  # the reason, for each peer that cannot be reached
         self._connect_error: str | None = None  # of the last attempt
-        self._connect_deadline = 0.0  # when the peers give up if not all can connect
         self._connections = OwnSockets()
         self._nccl_groups: list[dist.ProcessGroup] = []
         self._members: Sequence[int] = ()  # of rendezvous `number`
@@ -105,6 +106,11 @@ class RendezvousClient:
     def has_failure(self) -> bool:
         """Whether a member of the current rendezvous has failed."""
         return self._failed >= self.number
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether the user has asked to stop the run. Processes learn this at different times."""
+        return self.heartbeat.gate.proposal is not None
 
     def round_trips(self) -> dict[str, float]:
         """Return the round-trip time in seconds to each other node, by address."""
@@ -140,17 +146,12 @@ class RendezvousClient:
             same: Settings that must be equal on all workers.
         """
         failed = None
-        usual_s = 0.0
-        patience_s = max(0.0, self._connect_deadline - self._clock.now())
         if comm is not None:
             failure = comm.failure
             if failure is not None and not isinstance(failure, Left):
                 peer = None if failure.peer is None else self._members[failure.peer]
                 failed = {"step": failure.step, "peer": peer, "reason": failure.reason}
             comm.leave(step)
-            assert comm.failure is not None, "`leave` sets it"
-            patience_s = max(patience_s, comm.failure.remaining_s)
-            usual_s = comm.transport.timeout.next().total_seconds()
             comm.close()
         self.close()
         answer = self._channel.ask(
@@ -161,8 +162,6 @@ class RendezvousClient:
             failure=failed,
             connect_error=self._connect_error,
             unreachable=[*self._unreachable.items()],
-            patience_s=patience_s,
-            usual_s=usual_s,
             same=same,
         )
         return Assignment(*answer)
@@ -190,7 +189,6 @@ class RendezvousClient:
         self._unreachable, self._connect_error = {}, None
         patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**assignment.attempt)
         limit = GLOO_FACTOR * patience
-        self._connect_deadline = self._clock.now() + limit.total_seconds()
         store = self.store_of(assignment)
         self._nccl_groups = []
         self._connections = OwnSockets()
@@ -240,6 +238,10 @@ class RendezvousClient:
         """Return the next value, from 0, of the counter `name`, which all workers share."""
         return self._store.add(name, 1) - 1
 
+    def peek(self, name: str) -> int:
+        """Return the value of the shared counter `name` without changing it."""
+        return self._store.add(name, 0)
+
     def report_joined(self) -> None:
         """Notify the driver that this worker has received its state. Only local rank 0 sends."""
         if self._local_rank == 0:
@@ -254,7 +256,6 @@ class RendezvousClient:
         number = self.number = assignment.number
         connections, nccl_groups = self._connections, self._nccl_groups
         self._members = assignment.members
-        self._connect_deadline = 0.0
         connections.close_when_cut()
 
         def wait() -> None:

@@ -13,7 +13,6 @@ from decentral.network.agreement import differing
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
 LEAVING_S = 5.0  # timeout for finished workers to stop using the store
-OVERDUE_S = 10.0  # minimum time that a worker gets to join a rendezvous
 # Consecutive attempts of the same workers to connect: at the start of a run, and later.
 MAX_FIRST_ATTEMPTS, MAX_ATTEMPTS = 5, 20
 
@@ -28,9 +27,9 @@ class Participant:
         processes: The number of processes of the worker.
         requests: The pending rendezvous request of each waiting process.
         has_state: Whether the worker has joined its peers and holds the training state.
+        was_assigned: Whether a rendezvous has named this incarnation as a member.
         has_finished: Whether the worker has returned from its last call.
         is_idle: Whether the worker has finished the driver's call and waits for the next call.
-        catch_up_deadline: The time by which the worker must reach its peers' step, if it is behind.
         node: The address of the node of the worker's first process.
         pid: The id of that process.
     """
@@ -40,9 +39,9 @@ class Participant:
     processes: int = 1
     requests: dict[int, dict[str, Any]] = field(default_factory=dict)
     has_state: bool = False
+    was_assigned: bool = False
     has_finished: bool = False
     is_idle: bool = False
-    catch_up_deadline: float | None = None
     node: str = ""
     pid: int = 0
 
@@ -89,14 +88,13 @@ class RendezvousServer(Generic[G]):
         store: The store through which the workers send their requests.
         expected: The number of workers of the first rendezvous.
         on_connected: Called when all members of a rendezvous have connected.
-        clock: Measures the timeouts.
+        clock: The source of time.
 
     Attributes:
         participants: The workers, by number.
         awaited: The workers that the next rendezvous must include.
         step: The step of the last rendezvous.
-        stops: Whether the workers stop at the next rendezvous.
-        has_stopped: Whether the last rendezvous instructed the workers to stop.
+        admits: Whether new workers may join a run that has begun.
         is_requested: Whether a rendezvous has been requested and has not begun yet.
     """
 
@@ -109,7 +107,7 @@ class RendezvousServer(Generic[G]):
     ):
         self.participants: dict[int, G] = {}
         self.step = 0
-        self.stops = self.has_stopped = False
+        self.admits = True
         self._store = store
         self._inbox = Inbox(store)
         self._expected = expected
@@ -127,6 +125,11 @@ class RendezvousServer(Generic[G]):
         # The first worker that reported its arguments of `wrap`, and those arguments.
         self._same: tuple[int, dict[str, Any]] | None = None
 
+    def is_member(self, participant: G) -> bool:
+        """Return whether a worker holds the training state, or is receiving it."""
+        is_assigned = participant.worker in self._connecting and participant.was_assigned
+        return participant.has_state or is_assigned
+
     def read(self) -> Iterator[tuple[G, dict[str, Any]]]:
         """Handle new rendezvous messages, and yield all other messages as (sender, message)."""
         senders = {
@@ -138,7 +141,6 @@ class RendezvousServer(Generic[G]):
             participant, process = senders[sender]
             if message["kind"] == "rendezvous":
                 participant.requests[process] = message | {"since": self._clock.now()}
-                participant.catch_up_deadline = None
                 if message["failure"] is not None:
                     self._failures.append((participant.worker, message["failure"]))
                     self.disconnect()
@@ -185,6 +187,8 @@ class RendezvousServer(Generic[G]):
             active, joining = joining[:1], joining[1:]  # all start from the first worker's state
         elif not active:
             return {}
+        elif not self.admits:
+            joining = []
         if joining:
             self.request_rendezvous()
         if not all(participant.is_waiting or participant.is_idle for participant in active):
@@ -197,12 +201,10 @@ class RendezvousServer(Generic[G]):
         active = [participant for participant in active if participant.is_waiting]
         step = max((participant.step for participant in active), default=0)
         behind = [participant for participant in active if participant.step < step or is_idle]
-        usual_s = max((participant.requests[0]["usual_s"] for participant in active), default=0.0)
         if is_idle and behind:
             self.request_rendezvous()  # so that all workers reconnect before the next call
         for participant in behind:
             self._answer(participant, Assignment(step))
-            participant.catch_up_deadline = self._clock.now() + OVERDUE_S + usual_s
         if behind or not active:
             return {}
         requests = [request for participant in active for request in participant.requests.values()]
@@ -226,15 +228,14 @@ class RendezvousServer(Generic[G]):
             tuple(participant.worker for participant in new),
             any(request["averages"] for request in requests),
             min(self._attempt, 5),
-            self.stops,
         )
-        self.has_stopped = self.stops
         since = min(request["since"] for request in requests)
         self._arrived = (self._arrived | {*assignment.new}) & {*members}
         new = tuple(sorted(self._arrived))
         self._result = RendezvousResult(step, since, members, new, self._failures)
         self._connecting = {*members}
         for participant in together:
+            participant.was_assigned = True
             self._answer(participant, assignment)
         return {}
 
@@ -313,23 +314,6 @@ class RendezvousServer(Generic[G]):
         """
         self._store.set(failure_key(self._generation), "")  # first, so that no worker polls for it
         self.request_rendezvous()
-
-    def overdue(self) -> list[tuple[G, float]]:
-        """Return (worker, seconds its peers have waited) for each worker late for a rendezvous."""
-        active = [
-            participant for participant in self.participants.values() if participant.has_state
-        ]
-        requests = [request for participant in active for request in participant.requests.values()]
-        if not requests:
-            return []
-        now, since = self._clock.now(), min(request["since"] for request in requests)
-        end = min(request["since"] + OVERDUE_S + request["patience_s"] for request in requests)
-        late = [g for g in active if not (g.is_waiting or g.has_finished or g.is_idle)]
-        return [
-            (participant, now - since)
-            for participant in late
-            if now > (participant.catch_up_deadline or end)
-        ]
 
 
 def _cannot_connect(participants: Sequence[Participant], attempts: int) -> str:

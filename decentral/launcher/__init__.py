@@ -58,8 +58,8 @@ def launch(
     In each process, the default group of torch.distributed contains the processes of one worker,
     so FSDP and DDP work as on a single machine.
 
-    Ctrl-C, SIGTERM and SIGHUP stop the run after the workers' next exchange, and save a checkpoint
-    if `out` is set. A second Ctrl-C stops the run immediately.
+    Ctrl-C, SIGTERM and SIGHUP stop the run after the fastest worker's current step, and save a
+    checkpoint if `out` is set. A second Ctrl-C stops the run immediately.
 
     Args:
         train: A function that builds a model, wraps its optimizer with `decentral.wrap`, and loops

@@ -11,7 +11,8 @@ from decentral.cluster.capacity import workers_to_start
 from decentral.cluster.fork_server import LAUNCHED
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.shipping import Shipped
-from decentral.cluster.worker_group import WorkerGroup, WorkerHandle, needs_of
+from decentral.cluster.worker_group import WorkerGroup, needs_of
+from decentral.cluster.worker_handle import WorkerHandle
 from decentral.launcher.process import ProcessSettings, train
 from decentral.launcher.records import Records
 from decentral.launcher.request import Request, naming_arguments
@@ -79,16 +80,19 @@ class Driver:
 
     def _run(self) -> None:
         """Start the workers, and record their messages until they have finished or stopped."""
-        worker_group, server = self._worker_group, self._worker_group.server
+        worker_group = self._worker_group
+        stopped_at: int | None = None
         worker_group.reserve()
         for worker in range(self._request.config.workers):
             worker_group.start(worker)
         while not self._is_done():
-            server.stops = server.stops or self._wants_stop()
+            self._forward_stop()
             for handle, message in worker_group.poll():
                 kind = message.pop("kind")
                 if kind == "begin":
                     self._records.begin(handle.incarnation, **message)
+                elif kind == "stopped":
+                    stopped_at = message["step"]
                 else:
                     self._records.add(handle.incarnation, **message)
             members = [
@@ -96,21 +100,21 @@ class Driver:
             ]
             self._records.save_failures(worker_group.failures)
             self._records.write(members, worker_group.absent)
-        if server.has_stopped:
-            raise KeyboardInterrupt(f"stopped after step {server.step}")
+        if stopped_at is not None:
+            raise KeyboardInterrupt(f"stopped after step {stopped_at}")
 
-    def _wants_stop(self) -> bool:
-        """Return whether the user has asked to stop, and if so, request a rendezvous.
+    def _forward_stop(self) -> None:
+        """If the user has asked to stop, let the workers agree on their last step.
 
         Raises:
             KeyboardInterrupt: If the user has asked to stop and there is no directory to save to.
         """
         if not self._watcher.wants_stop():
-            return False
+            return
         if self._request.out is None:
             raise KeyboardInterrupt
-        self._worker_group.server.request_rendezvous()
-        return True
+        self._worker_group.request_stop()
+        self._worker_group.decide_stop()
 
     def _is_done(self) -> bool:
         """Store the workers' return values so far, and return whether all have finished.

@@ -8,6 +8,7 @@ from typing import Any
 from decentral.config.reading import load
 from decentral.errors import RunError
 from decentral.launcher.request import Request
+from decentral.records.failures import Failure
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
 from decentral.records.summary import summary_of
@@ -84,14 +85,14 @@ class Records:
         complete = [step for step, by_worker in self._logged.items() if {*members} <= {*by_worker}]
         self._write(min(max(complete, default=0), self.config.steps - 1), absent)
 
-    def save_failures(self, failures: Sequence[dict[str, Any]]) -> None:
+    def save_failures(self, failures: Sequence[Failure]) -> None:
         """Keep the worker failures so far, in case the driver is killed."""
         self._writer.save_incidents(failures)
 
     def close(
         self,
         status: str,
-        failures: Sequence[dict[str, Any]],
+        failures: Sequence[Failure],
         absent: Mapping[str, int],
         **error: str,
     ) -> None:
@@ -124,10 +125,10 @@ class Records:
         finally:
             self._writer.close_loggers(status)
 
-    def _time(self, failures: Sequence[dict[str, Any]]) -> dict[str, float]:
+    def _time(self, failures: Sequence[Failure]) -> dict[str, float]:
         """Return the seconds of each part of the run. The user's function is a single part."""
         rest_s = time.monotonic() - self._started - self._start_s
-        recovery_s = min(rest_s, sum(failure["recovery_s"] for failure in failures))
+        recovery_s = min(rest_s, sum(failure.recovery_s for failure in failures))
         return {"start": self._start_s, "loop": rest_s - recovery_s, "recovery": recovery_s}
 
     def _write(self, newest: int, absent: Mapping[str, int]) -> None:

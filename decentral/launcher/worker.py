@@ -149,8 +149,11 @@ class Worker:
         samples = samples_of_batches(source, self._drawn + offset, stride, config.seed)
         batches = source.batches(samples)
         idle = 0  # consecutive batches without an optimizer step
-        while peers.steps < steps and not peers.stops:
+        while peers.steps < steps:
             step = peers.steps
+            if self._launched.rendezvous.heartbeat.gate.stops_before(step):
+                self._launched.channel.send(kind="stopped", step=step)
+                break
             self._drawn += stride
             yield step, next(batches)
             peers.end_step()

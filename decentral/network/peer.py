@@ -441,9 +441,8 @@ class PeerComm(Comm):
         flags[self.rank] = bool(new)
         is_new = (self.mean(flags, 0, counted=False) > 0).tolist()
         if any(is_new) and self.failure is None:
-            with transport.timeout.one_transfer(sum(map(nbytes, tensors))):
-                relay_mean_(tensors, is_new, self.rank, start)
-                self.mean(flags, 0, counted=False)  # so that all notice a failure further down
+            relay_mean_(tensors, is_new, self.rank, start)
+            self.mean(flags, 0, counted=False)  # so that all notice a failure further down
 
     def share(self, value: Any, root: int, step: int) -> Any:
         """Broadcast `value` from worker `root`, and return it. All workers must call this.
@@ -481,8 +480,7 @@ class PeerComm(Comm):
     def leave(self, step: int) -> None:
         """Stop taking part in exchanges, as if one had failed at `step`."""
         if self.failure is None:
-            would_wait_s = self.transport.timeout.next().total_seconds()
-            self.failure = Left(self.rank, step, None, "the worker has left", would_wait_s)
+            self.failure = Left(self.rank, step, None, "the worker has left")
 
     def minimum(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         """Return the element-wise minimum of `x` over all workers.
@@ -795,15 +793,14 @@ class PeerComm(Comm):
         if self.failure is not None:
             return None
         try:
-            with self.transport.stopwatch:
+            with self.transport.stopwatch, self.transport.timeout:
                 return call(*args, **kwargs)
         except UserError:  # headers differ, so no peer will answer the messages in flight
             self.transport.finishes_at_exit = False
             raise
         except TransportError as error:
-            remaining_s = self.transport.timeout.remaining_s
             reason = f"{self._advice}{error}"
-            self.failure = PeerError(self.rank, step, error.peer, reason, remaining_s)
+            self.failure = PeerError(self.rank, step, error.peer, reason, error.remaining_s)
             if not self._survives_failure:
                 raise self.failure from error
         return None

@@ -40,9 +40,10 @@ Messages = Sequence[tuple[int, Tensor]]  # pairs of the peer's rank and a tensor
 class TransportError(Exception):
     """An exchange with `peer` has failed. `peer` is None if it is unknown which peer failed."""
 
-    def __init__(self, peer: int | None, reason: str):
+    def __init__(self, peer: int | None, reason: str, remaining_s: float = 0.0):
         super().__init__(reason)
         self.peer = peer
+        self.remaining_s = remaining_s  # of the timeout
 
 
 class _Kind(NamedTuple):
@@ -89,7 +90,7 @@ class Transport:
         gloo.never_preempt()
         self.rank, self.n = group.rank(), group.size()
         self.device = torch.device(device)
-        self.timeout = timeout or AdaptiveTimeout(10.0, 300.0)
+        self.timeout = timeout or AdaptiveTimeout(10.0, 600.0)
         self.stopwatch = Stopwatch(device)  # times the exchanges of a `PeerComm`
         self._group: dist.ProcessGroup | None = group
         self._owns_group = owns_group
@@ -141,7 +142,7 @@ class Transport:
             sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
         messages = list(sent) if one_each else [sent] * len(send_to)
         kind = _Kind(sent.shape[1:] if one_each else sent.shape, sent.dtype, pieces)
-        timeout = self.timeout.start_exchange(sent.nbytes)
+        timeout = self.timeout.duration
         outgoing = [*zip(send_to, messages, strict=True)]
         if not self.in_host_memory:
             received = [self.buffer(kind.shape, kind.dtype) for _ in receive_from]
@@ -184,7 +185,7 @@ class Transport:
         elif queue is not None:  # `to_device` may still be reading the reused buffers
             queue.follow_current_stream()
         outgoing = [] if message is None else [(peer, message) for peer in send_to]
-        timeout = self.timeout.start_exchange(sum(tensor.nbytes for _, tensor in incoming))
+        timeout = self.timeout.duration
         timeout = timeout if self._has_deadlines else None
         exchange = Exchange(self, [], reusable, timeout, queue=queue)
         _in_flight.add(exchange)
@@ -233,7 +234,7 @@ class Transport:
             return posted
 
         exchange = Exchange(
-            self, [], [], self.timeout.next(), len(receive_from) or 1, is_header=True
+            self, [], [], self.timeout.duration, len(receive_from) or 1, is_header=True
         )
         _in_flight.add(exchange)
         for number, peer in enumerate(receive_from):
@@ -292,7 +293,7 @@ class Transport:
         if not isinstance(peers, tuple):
             self._barrier(peers)
             return
-        exchange = Exchange(self, [], [], self.timeout.longest(), is_header=True)
+        exchange = Exchange(self, [], [], self.timeout.duration, is_header=True)
         for peer in peers[0]:
             exchange.add(0, peer, self.group.send, [torch.zeros(1)], peer, CONFIRMATION)
         for peer in peers[1]:
@@ -307,7 +308,7 @@ class Transport:
         """
         rank, n = group.rank(), group.size()
         distances = [2**k for k in range((n - 1).bit_length())]
-        exchange = Exchange(self, [], [], self.timeout.longest(), len(distances), is_header=True)
+        exchange = Exchange(self, [], [], self.timeout.duration, len(distances), is_header=True)
         # No peer is named in an error, because a silent peer may only be waiting for another.
         for k, distance in enumerate(distances):
             exchange.add(k, None, group.recv, [torch.zeros(1)], (rank - distance) % n, BARRIER)
@@ -381,7 +382,7 @@ class Transport:
         # keep running, and the group could not be closed.
         options = dist.AllreduceOptions()
         options.reduceOp = dist.ReduceOp(operation)
-        options.timeout = self.timeout.start_exchange(total.nbytes)
+        options.timeout = self.timeout.duration
         reusable = [total] if from_gpu and self.in_host_memory else []
         exchange = Exchange(self, [total], reusable, queue=queue)
         if self.finishes_at_exit or queue is not None:
@@ -390,7 +391,7 @@ class Transport:
 
         def start(part: Tensor) -> Work:
             if queue is not None:  # the GPU has computed since the timeout was chosen
-                options.timeout = max(options.timeout, self.timeout.longest())
+                options.timeout = max(options.timeout, self.timeout.duration)
             if self._owns_group:
                 group.set_timeout(options.timeout)
             if pipeline is not None:
@@ -412,7 +413,7 @@ class Transport:
         sent = x.to(device, copy=True, memory_format=torch.contiguous_format)
         options = dist.BroadcastOptions()
         options.rootRank = root
-        options.timeout = self.timeout.start_exchange()
+        options.timeout = self.timeout.duration
         if self._owns_group:
             self.group.set_timeout(options.timeout)
         # Send bytes, because backends do not support every dtype.
@@ -525,8 +526,8 @@ class Exchange:
         reusable: Buffers to return to the transport's pool when the exchange has finished.
         timeout: The timeout of each wait, or None to use the operation's own.
         pieces: Number of consecutive pieces in which each message is sent.
-        is_header: Whether this is the small check that precedes an exchange. Its duration does not
-            affect the adaptive timeout.
+        is_header: Whether this is the small check that precedes an exchange. It shares the timeout
+            of that exchange.
         queue: Starts the operations after its copies from the GPU. By default, they start at once.
     """
 
@@ -547,9 +548,8 @@ class Exchange:
         self.transport = transport
         self.received = received
         self._timeout = timeout
-        self._waits = self._is_extended = False
         self._reusable = reusable
-        self._is_header = is_header  # a header is timed as part of the exchange that follows it
+        self._is_header = is_header
 
     def add(
         self,
@@ -597,12 +597,9 @@ class Exchange:
         transport = self.transport
         if self._queue is not None:  # until then the GPU computes, which is no wait for the peers
             futures.wait([work for _, work in self.works[0] if isinstance(work, futures.Future)])
-        if not self._waits and not self._is_header:
-            self._waits = True
-            transport.timeout.start_waiting()
-        if self._timeout is not None and not self._is_extended:
+        if self._timeout is not None:
             # The worker may have computed since the start, and its peers may take longer for that.
-            self._timeout, self._is_extended = max(self._timeout, transport.timeout.next()), True
+            self._timeout = max(self._timeout, transport.timeout.duration)
         while self.works[0]:
             peer, work = self.works[0].pop(0)
             try:
@@ -618,7 +615,7 @@ class Exchange:
         if not self.works:
             _in_flight.discard(self)
             if not self._is_header:
-                transport.timeout.end_exchange()
+                transport.timeout.reset()
             transport.reuse(*self._reusable)
             # Drop the references, so that keeping this exchange does not keep its buffers.
             received, self.received, self._reusable = self.received, [], []
@@ -634,7 +631,7 @@ class Exchange:
         """Abandon all exchanges of the transport, and return the error to raise."""
         self.abandon()
         self.transport.abandon_messages()
-        return TransportError(peer, str(error))
+        return TransportError(peer, str(error), self.transport.timeout.remaining_s)
 
 
 @cache

@@ -5,9 +5,11 @@ import math
 import os
 import platform
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 
 from decentral.config.schema import Config
+from decentral.records.failures import Failure
 from decentral.records.run_directory import TRAIN_LOSS, Record
 from decentral.version import VERSION
 
@@ -35,7 +37,7 @@ def summary_of(
     parameters: int,
     topology: str | None,
     final: Record | None,
-    failures: Sequence[dict[str, Any]],
+    failures: Sequence[Failure],
 ) -> dict[str, Any]:
     """Build the content of summary.json.
 
@@ -57,7 +59,7 @@ def summary_of(
         "workers": config.workers,
         "parameters": parameters,
         "final": final,
-        "failures": failures,
+        "failures": [asdict(failure) for failure in failures],
         "seconds": sum(time.values()),
         "time": dict(time),
         "evaluation_s": time.get("evaluation", 0.0),

@@ -4,12 +4,14 @@ import json
 import os
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
 from decentral.config.schema import Config
 from decentral.errors import RunError
 from decentral.messages import receiver
+from decentral.records.failures import Failure
 from decentral.records.loggers import Loggers, build
 from decentral.records.run_directory import Record, RunDirectory, open_file, write_atomically
 
@@ -74,12 +76,12 @@ class RecordWriter:
         """Close the loggers with the final status: `done`, `stopped` or `failed`."""
         self._loggers.close(status)
 
-    def save_incidents(self, failures: Sequence[Any]) -> None:
+    def save_incidents(self, failures: Sequence[Failure]) -> None:
         """Write new worker `failures` and warnings, because a killed run writes no summary."""
-        failures = [*self._failures, *failures]
-        counts = len(failures), len(self.warnings)
+        counts = len(self._failures) + len(failures), len(self.warnings)
         if counts != self._saved and self.directory is not None and self.directory.started:
-            content = self._without_secrets({"failures": failures, "warnings": self.warnings})
+            listed = [*self._failures, *map(asdict, failures)]
+            content = self._without_secrets({"failures": listed, "warnings": self.warnings})
             with suppress(OSError):  # writing a record or a checkpoint will report the disk error
                 write_atomically(self.directory.path / INCIDENTS, json.dumps(content).encode())
                 self._saved = counts

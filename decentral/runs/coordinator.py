@@ -26,6 +26,7 @@ from decentral.evaluation.optimality import optimality_of
 from decentral.experiment import Experiment
 from decentral.messages import say, warn
 from decentral.network.wall_clock import REAL_TIME
+from decentral.records.failures import Failure
 from decentral.records.run_directory import (
     CONSENSUS,
     OF_TRAINING,
@@ -166,7 +167,7 @@ class Coordinator:
         return self._planner.evaluates(self.step)
 
     @property
-    def failures(self) -> list[dict[str, Any]]:
+    def failures(self) -> list[Failure]:
         """The worker failures so far, each with its step, cause and recovery time."""
         return self._engine.failures
 
@@ -223,14 +224,19 @@ class Coordinator:
         """Run the step range `segment` on the engine, and advance the step count and clock.
 
         Returns:
-            The segment and its report. In an asynchronous run, the returned segment also holds the
-            simulated events.
+            The part of the segment that has run, which is shorter after a stop, and its report.
         """
-        if self._queue is not None:
+        is_simulated = self.config.engine == "sim"
+        if self._queue is not None and is_simulated:
             async_events = self._queue.run(segment.stop, together=segment.global_average)
             segment = replace(segment, async_events=async_events)
         with self._counting_recoveries():
             report = self._engine.run(segment, tuple(self._segments))
+        segment = segment.until(report.stop)
+        if self._segments and not self._engine.is_ahead:  # a stop has cancelled the later ones
+            self._segments.clear()
+        if self._queue is not None and not is_simulated:  # real workers need it only for the clock
+            self._queue.run(segment.stop, together=segment.global_average)
         busy_s = math.inf if report.busy_s is None else float(report.busy_s.mean())
         data_s = 0.0 if report.data_s is None else min(float(report.data_s.mean()), busy_s)
         self.times.reassign(data_s, "data")
@@ -246,15 +252,15 @@ class Coordinator:
         known = len(self.failures)
         yield
         for failure in self.failures[known:]:
-            self.times.reassign(failure["recovery_s"], "recovery")
+            self.times.reassign(failure.recovery_s, "recovery")
 
-    def _count_detection(self, failures: list[dict[str, Any]], delay_s: float) -> None:
+    def _count_detection(self, failures: list[Failure], delay_s: float) -> None:
         """Count the time until `failures` were noticed as recovery.
 
         `delay_s` is how much longer than usual the steps with these failures have taken.
         """
         if failures:
-            recovery_s = sum(failure["recovery_s"] for failure in failures)
+            recovery_s = sum(failure.recovery_s for failure in failures)
             self.times.reassign(max(0.0, delay_s - recovery_s), "recovery")
 
     def _apply_report(self, start: int, report: Report) -> None:

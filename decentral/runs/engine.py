@@ -1,7 +1,7 @@
 """The interface of the two engines: simulator/engine.py and cluster/engine.py."""
 
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import Callable, Mapping, Sequence
+from typing import Protocol
 
 import numpy as np
 from torch import Tensor
@@ -9,8 +9,11 @@ from torch import Tensor
 from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
 from decentral.experiment import Experiment
+from decentral.records.failures import Failure
 from decentral.records.storage import Storage, Written
 from decentral.training.segment import Report, Segment
+
+STOP_DELAY_S = 1.0  # a call of at most this duration finishes despite a request to stop
 
 
 class Engine(Protocol):
@@ -25,7 +28,7 @@ class Engine(Protocol):
     ahead_s: float = 0.0  # seconds of future work that `run` should be given in `ahead`
 
     @property
-    def failures(self) -> list[dict[str, Any]]:
+    def failures(self) -> list[Failure]:
         """The worker failures so far, each with the time that the other workers took to recover."""
         return []
 
@@ -55,6 +58,17 @@ class Engine(Protocol):
 
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
+
+    def stop_when(self, wants_stop: Callable[[], bool]) -> None:
+        """Poll `wants_stop` during long calls. Once it has returned True, the run must stop.
+
+        `run` may then end before its segment does, after at least one step.
+        """
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the workers have run segments from `ahead` that `run` has not reported yet."""
+        return False
 
     def event_queue(self, clock: Clock) -> EventHeap | None:
         """Build the queue that orders the events of workers, if the engine needs a special one."""

@@ -54,6 +54,7 @@ class TrainingLoop:
         self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
         self._model: nn.Module | None = None
         self._was_at_risk = False
+        self._is_stop_requested = False
         self._uploads = UploadDelay(self._times, coordinator.step)
         self.exit: SystemExit | None = None
 
@@ -63,6 +64,7 @@ class TrainingLoop:
             self._coordinator.pause_at_records()
         if self._checkpoints is not None and self._lifecycle.saves_after_worker_failure:
             self._coordinator.defer_stops()
+        self._engine.stop_when(self._wants_stop)
         try:
             self._train()
             self._save_at_end()
@@ -125,7 +127,7 @@ class TrainingLoop:
         self._complete_checkpoint(wait=False)
         if self._has_diverged:
             raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
-        wants_stop = self._watcher.wants_stop()
+        wants_stop = self._wants_stop()
         if self._is_last_step:
             lifecycle.end(State.DONE)
         if coordinator.may_stop:
@@ -137,6 +139,12 @@ class TrainingLoop:
                 self._save_if_due()
             is_writing = self._checkpoints is not None and self._checkpoints.is_writing
             self._uploads.observe(coordinator.step, is_writing)
+
+    def _wants_stop(self) -> bool:
+        """Return whether the watcher has asked to stop, now or earlier."""
+        if self._watcher.wants_stop():
+            self._is_stop_requested = True
+        return self._is_stop_requested
 
     def _check_early_stopping(self) -> None:
         """Finish the run if `record.early_stopping_patience` says so."""

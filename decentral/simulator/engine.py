@@ -1,8 +1,9 @@
 """The simulator: all workers in one process, stacked along the first axis of every tensor."""
 
 import logging
+import time
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager
 from functools import partial
@@ -21,7 +22,7 @@ from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
-from decentral.runs.engine import Engine
+from decentral.runs.engine import STOP_DELAY_S, Engine
 from decentral.runs.state_files import CHANGED, apply_state, start_writing
 from decentral.runs.timing import step_seconds
 from decentral.simulator.stacked_gradient import StackedGradient
@@ -47,6 +48,7 @@ class Simulator(Engine):
         self._model = experiment.flat_model(experiment.config.sim.device)
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
         self._writing: Future[list[Written]] | None = None
+        self._wants_stop: Callable[[], bool] = lambda: False
         self._members = tuple(range(experiment.config.workers))
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
@@ -57,6 +59,10 @@ class Simulator(Engine):
     def members(self) -> tuple[int, ...]:
         """The sorted ids of the current workers, one per row of the stacked tensors."""
         return self._members
+
+    def stop_when(self, wants_stop: Callable[[], bool]) -> None:
+        """Poll `wants_stop` between the steps of a long segment of a synchronous method."""
+        self._wants_stop = wants_stop
 
     def event_queue(self, clock: Clock) -> EventHeap | None:
         """Build the queue of the simulated sites, if workers exchange through a bucket."""
@@ -138,8 +144,16 @@ class Simulator(Engine):
             self._order, members = order, self.members
             self._gradient.sampler = self.experiment.sampler([*members], members, order=order)
         self._gradient.begin_segment()
+        segment = segment.of_workers(self.members)
+        began = time.monotonic()
+
+        def stops_before(step: int) -> bool:
+            return time.monotonic() - began >= STOP_DELAY_S and self._wants_stop()
+
         with self._using_threads(self._step_threads):
-            return self.replica.run(segment.of_workers(self.members))
+            if isinstance(self.replica, SynchronousReplica):
+                return self.replica.run(segment, stops_before)
+            return self.replica.run(segment)
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         """Continue the run with the workers in `members`, rebuilding the stacked state for them.

@@ -12,6 +12,7 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 from decentral.errors import UserError
 from decentral.tasks.collation import Batch, Collated, Collator, target_key, target_of
 from decentral.tasks.nests import stack
+from decentral.tasks.reads import note_read
 from decentral.tasks.stream import Stream
 
 Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
@@ -27,6 +28,7 @@ def fetch(data: Data, indices: Tensor) -> Batch:
         One tensor of shape [S, ...] for each element of a sample. For data that `is_collated`, all
         samples form a single batch.
     """
+    note_read()
     flat = indices.reshape(-1)
     tensors = tensors_of(data)
     if tensors is not None:

@@ -276,17 +276,19 @@ class Reader:
         self._processes = processes
         self._for_processes = lambda: _Batches(picklable() if picklable else data, sampler)
         self._pin = pin
-        self._start_process = (
-            _start_stream_reader if isinstance(data, Stream) else _skip_finalization
-        )
+        self._is_stream = isinstance(data, Stream)
+        self._start_process = _start_stream_reader if self._is_stream else _skip_finalization
         self._prefetched: Iterator[Batch] | None = None
         self._next = 0  # the step whose batch the prefetching iterator yields next
 
     def __call__(self, step: int) -> Batch:
         """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
         if self._processes and (self._prefetched is None or step >= self._next):
-            if self._prefetched is None or step > self._next:
+            if self._prefetched is None or (step > self._next and not self._is_stream):
                 self._prefetched = self._prefetch_from(step)
+            else:  # new processes would read a stream from its start
+                for _ in range(self._next, step):
+                    next(self._prefetched)
             self._next = step + 1
             return next(self._prefetched)
         batch = self._batches[step]

@@ -17,6 +17,7 @@ from decentral.tasks.generators import (
     set_generator_states,
 )
 from decentral.tasks.nests import is_numeric
+from decentral.tasks.reads import note_read
 
 MAX_SAMPLES = 2**40  # per worker; sample k of worker i has the index i * MAX_SAMPLES + k
 _EPOCHS = int.from_bytes(b"streams", "little")  # separates this from other uses of the same seed
@@ -83,6 +84,7 @@ class Stream(Dataset[Any]):
             for count, sample in enumerate(self._read(worker, epoch), start=1):
                 if epoch == 0 and count == 1:
                     self._check_first(worker, sample)
+                note_read()
                 yield sample
             if count == 0:
                 raise UserError(

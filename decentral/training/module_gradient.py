@@ -123,6 +123,10 @@ class ModuleGradient:
             self._task.train, sampler, self._readers, self._model.device != "cpu", self._picklable
         )
 
+    def skip_to(self, batch: int) -> None:
+        """Advance a stream, so that the micro-batch with the positive index `batch` is the next."""
+        self._read(batch - 1)
+
     def __call__(self, step: int) -> Tensor:
         """Compute the gradient for `step` into `value`, time the work, and return the loss."""
         with self.stopwatch, self._slowed(step):

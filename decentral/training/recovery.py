@@ -151,8 +151,7 @@ def _copy_first_state(optimizer: ShapedOptimizer, comm: Comm, new: Tensor, to_al
     for index, leaf in enumerate(leaves):
         if isinstance(leaf, Tensor) and leaf.is_meta and comm.failure is None:
             sent = own[index] if comm.rank == root else torch.empty_like(leaf, device="cpu")
-            with comm.transport.timeout.one_transfer(leaf.nbytes):
-                received = comm.copy_of(sent.detach(), root, 0)
+            received = comm.copy_of(sent.detach(), root, 0)
             leaves[index] = received if takes else None
     if takes and comm.failure is None:
         optimizer.load_state_dict(state | {WORKERS: tree_unflatten(leaves, structure)})

@@ -86,6 +86,21 @@ class Segment:
         """Return the indices of the batches of `step`; `accumulate` is the config's number."""
         return (self.batches or Batches(accumulate)).of(step)
 
+    def until(self, stop: int) -> "Segment":
+        """Return the steps before `stop`. A shortened segment has no actions at its end."""
+        if stop >= self.stop:
+            return self
+        return replace(
+            self,
+            stop=stop,
+            global_average=False,
+            record=False,
+            before_average=False,
+            informs_schedule=False,
+            measures_noise=False,
+            measures_drift=False,
+        )
+
     def of_workers(self, workers: Sequence[int]) -> "Segment":
         """Return this segment with the per-worker field `pace` reduced to the given `workers`."""
         if self.pace is None:

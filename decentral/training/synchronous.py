@@ -97,8 +97,14 @@ class SynchronousReplica(Replica):
         if self.overlap is not None:
             self.overlap.clear()
 
-    def run(self, segment: Segment) -> Report:
-        """Run the steps of `segment`, stopping early after a step in which an exchange failed."""
+    def run(
+        self, segment: Segment, stops_before: Callable[[int], bool] = lambda step: False
+    ) -> Report:
+        """Run the steps of `segment`, and return their report.
+
+        This ends early after a step in which an exchange failed, or if `stops_before` returns True
+        for the next step. The first step always runs.
+        """
         passes = self.passes
         passes.measured.reset()
         passes.load = segment.load
@@ -115,6 +121,8 @@ class SynchronousReplica(Replica):
                 if (stop - segment.start) % CHECK_EVERY == 0:
                     passes.measured.check_losses()
                 if not failed_before and self.comm.has_failed(step):
+                    break
+                if stop < segment.stop and stops_before(stop):
                     break
             if segment.start == segment.stop:
                 self._complete_step(segment)

@@ -105,9 +105,9 @@ class ElasticPeers(Peers):
         self._elastic = ElasticGroup(launched.rendezvous, self, same)
         self._is_due = False  # whether a rendezvous comes before the next step
         self._others: Mapping[str, Stateful] = {}
-        self.stops = False  # whether the user stops the run after the present step
         self._groups = len(self.optimizers.param_groups)
         launched.peers = self
+        launched.rendezvous.heartbeat.timeout = self._timeout
 
     def start(self, others: Mapping[str, Stateful]) -> None:
         """Join the other workers in this worker's first rendezvous.
@@ -270,7 +270,6 @@ class ElasticPeers(Peers):
         says that a global average is due, all workers then take it.
         """
         self.comm, self.model.replica_groups = comm, self._replica_groups_of(assignment)
-        self.stops = assignment.stops
         self._is_due = False
         if self.method.pace is not None:
             self.method.pace = MeasuredPace(comm, self.replica_groups, self.replica.x.device)

@@ -21,6 +21,7 @@ from decentral.cluster import local_head, ray_cluster
 from decentral.config.reading import load
 from decentral.errors import WorkerError
 from decentral.network.timeout import AdaptiveTimeout
+from decentral.records.failures import Failure
 from decentral.records.time_split import TimeSplit
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -36,62 +37,28 @@ def clock():
     return ManualClock()
 
 
-def test_the_first_exchange_allows_time_for_loading(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
-    clock.sleep(50.0)
-    assert timeout.start_exchange() == timedelta(seconds=300)
+@pytest.mark.parametrize(("computed_s", "expected_s"), [(0, 600), (50, 600), (500, 1500)])
+def test_patience_only_lengthens_the_timeout_and_only_once(clock, computed_s, expected_s):
+    timeout = AdaptiveTimeout(factor=3.0, min_s=600.0, clock=clock)
+    clock.sleep(computed_s)
+    with timeout:
+        clock.sleep(400.0)
+        assert timeout.duration == timedelta(seconds=expected_s)
+        assert timeout.remaining_s == expected_s - 400
+        timeout.reset()
+    assert timeout.remaining_s == 0
+    with timeout:
+        assert timeout.seconds == 600
 
 
-def test_the_timeout_follows_the_longest_of_work_and_exchange(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
-    timeout.start_exchange()
-    clock.sleep(1.0)  # the exchange
-    timeout.end_exchange()
-    assert timeout.start_exchange() == timedelta(seconds=10)  # 3 x 1 s is below the floor
-    clock.sleep(7.0)
-    timeout.end_exchange()
-    assert timeout.start_exchange() == timedelta(seconds=21)  # 3 x 7 s in the exchange
-    timeout.end_exchange()
-    clock.sleep(20.0)  # at work
-    assert timeout.start_exchange() == timedelta(seconds=60)
-    timeout.end_exchange()
-    assert timeout.start_exchange() == timedelta(seconds=21)  # a long phase of work counts once
-
-
-def test_overlapped_work_counts_for_the_next_timeout(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
-    for _ in range(2):  # two that are under way together: the second has the first one's deadline
-        assert timeout.start_exchange() == timedelta(seconds=300)
-    clock.sleep(7.0)  # the gradient, behind both
-    timeout.start_waiting()
-    clock.sleep(1.0)
-    timeout.end_exchange()
-    timeout.start_waiting()
-    timeout.end_exchange()
+def test_overlapped_work_counts_for_the_timeout_and_waiting_does_not(clock):
+    timeout = AdaptiveTimeout(factor=3.0, min_s=10.0, clock=clock)
     clock.sleep(0.5)
-    assert [timeout.start_exchange() for _ in range(2)] == [timedelta(seconds=3 * 7.5)] * 2
-    for _ in range(2):
-        timeout.start_waiting()
-        timeout.end_exchange()
-    assert timeout.start_exchange() == timedelta(seconds=10)  # the longest wait was 1 s
-
-
-def test_the_first_much_larger_message_gets_the_first_timeout(clock):
-    timeout, seconds = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock), []
-    for size in 8, 2000, 10**6, 10**6, 16 * 10**6, 10**6:
-        seconds.append(timeout.start_exchange(size).total_seconds())
-        timeout.end_exchange()
-    assert seconds == [300, 10, 300, 10, 300, 10]
-
-
-def test_time_before_a_segment_does_not_count_as_work(clock):
-    timeout = AdaptiveTimeout(factor=3.0, first_s=300.0, clock=clock)
-    timeout.start_exchange()
-    timeout.end_exchange()
-    clock.sleep(1000.0)  # an evaluation
-    timeout.start_segment()
-    clock.sleep(5.0)
-    assert timeout.start_exchange() == timedelta(seconds=15)
+    with timeout:  # the exchange starts
+        clock.sleep(100.0)
+    clock.sleep(7.0)  # the gradient
+    with timeout:
+        assert timeout.seconds == 3 * 7.5
 
 
 # What the coordinator asks an engine for.
@@ -104,6 +71,10 @@ class Scripted(Engine):
 
     def __init__(self):
         self.asked, self.told = [], []
+
+    @property
+    def is_ahead(self):
+        return bool(self.told[-1])
 
     def run(self, segment, ahead=()):
         self.asked.append(segment)
@@ -156,7 +127,7 @@ def test_the_time_until_a_failure_is_noticed_counts_as_recovery(quick, clock):
             clock.sleep(4.0)
             if segment.start == 8:
                 clock.sleep(13.0)
-                failures.append({"recovery_s": 2.0})
+                failures.append(Failure(8, [3], "worker 3 has vanished", 3, recovery_s=2.0))
             return replace(super().run(segment, ahead), busy_s=np.full(3, 3.0))
 
     times = TimeSplit(clock.now)

@@ -87,7 +87,7 @@ def test_a_run_continues_after_a_node_died(cluster, quick):
         pids = [run.pid(worker) for worker in gone]
         os.kill(raylet_of(node), signal.SIGKILL)
         run_until(run, lambda: run.coordinator.failures)
-        lost = sorted(worker for failure in run.coordinator.failures for worker in failure["lost"])
+        lost = sorted(worker for failure in run.coordinator.failures for worker in failure.lost)
         assert lost == gone
         run_until(run, lambda: len(run.engine.members) == 3)
         assert not set(pids) & {run.pid(worker) for worker in gone}

@@ -4,28 +4,27 @@ A step takes a second and adds the worker's number to its model, and every fourt
 All seconds here are those of the manual clock. test_worker_failures.py kills real processes.
 """
 
+import re
 from itertools import pairwise
 
 import pytest
 
 from decentral.cluster import worker_group
-from decentral.cluster.worker_group import MAX_RETRIES, RENDEZVOUS_GRACE_S
-from decentral.elastic.rendezvous_server import OVERDUE_S
+from decentral.cluster.watchdog import STALL_FACTOR
+from decentral.cluster.worker_group import MAX_RETRIES
 from decentral.errors import PeerError, WorkerError
-from tests.helpers.scripted_cluster import NEVER_S, Worker, scripted
+from tests.helpers.scripted_cluster import STALLS_S, Worker, scripted
 
 pytestmark = pytest.mark.slow
 
 
 def failures(cluster):
     """The step of each recovery, and the workers that were lost before it."""
-    return [(failure["step"], failure["lost"]) for failure in cluster.group.failures]
+    return [(failure.step, failure.lost) for failure in cluster.group.failures]
 
 
-def waited_s(cluster):
-    """For how long the one worker that was lost had not answered."""
-    (failure,) = cluster.group.failures
-    return int(failure["what"].split("has not answered for ")[1].split()[0])
+def lost(cluster):
+    return sorted(worker for failure in cluster.group.failures for worker in failure.lost)
 
 
 def test_without_a_fault_no_exchange_fails():
@@ -74,63 +73,99 @@ def test_a_death_during_a_recovery_leads_to_another_rendezvous():
     assert {event for _, _, event in cluster.broken} == {"closed"}
 
 
-def test_a_worker_that_hangs_is_lost_after_the_timeout_of_the_others_and_a_grace_period():
-    with scripted(("hang", 1, "step", 5), timeout_s=20, on_failure="shrink") as cluster:
-        (hanging,) = cluster.group.workers[1].actors
-        assert cluster.train(8) == {0: 8.0, 2: 8.0}
-        assert not hanging.is_alive
-    assert cluster.broken == [(0, 8, "timeout"), (2, 8, "timeout")]
-    assert failures(cluster) == [(8, [1])]
-    assert waited_s(cluster) == OVERDUE_S
+# Where worker 2 stalls, and the death of worker 1 that leads there.
+PHASES = {
+    "first step": (("step", 0), []),
+    "later step": (("step", 5), []),
+    "exchange": (("average", 4), []),
+    "after the others have answered": (("step", 9), []),
+    "after a death": (("step", 2), [("die", 1, "step", 2)]),
+    "catching up": (("step", 6), [("die", 1, "average", 4)]),
+    "state transfer": (("state", 4), [("die", 1, "step", 2)]),
+    "evaluation or checkpoint": (("call", 10), []),
+}
 
 
-def test_a_worker_keeps_its_whole_timeout_if_the_death_of_another_ends_the_wait():
-    faults = ("hang", 1, "step", 2), ("die", 2, "step", 2)
-    with scripted(*faults, timeout_s=20, on_failure="shrink") as cluster:
-        assert [*cluster.train(4)] == [0]
-    assert cluster.broken == [(0, 4, "closed")]
-    assert failures(cluster) == [(4, [1, 2])]
-    assert waited_s(cluster) == 20 + OVERDUE_S
+@pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.parametrize(("timeout_s", "dropped"), [(STALLS_S, []), (STALLS_S - 12, [2])])
+def test_a_live_worker_is_dropped_only_after_the_timeout(phase, timeout_s, dropped):
+    moment, deaths = PHASES[phase]
+    faults = ("stall", 2, *moment), *deaths
+    with scripted(*faults, timeout_s=timeout_s, on_failure="shrink") as cluster:
+        (stalling,) = cluster.group.workers[2].actors
+        cluster.train(10)
+        cluster.group.ask(cluster.group.members, Worker.reach, "call")
+        assert len({*cluster.train(12).values()}) == 1
+        assert stalling.is_alive != bool(dropped)
+    assert lost(cluster) == [1] * len(deaths) + dropped
 
 
-def test_a_worker_that_hangs_while_it_catches_up_is_lost():
-    faults = ("die", 1, "average", 4), ("hang", 2, "step", 6)
-    with scripted(*faults, timeout_s=20, on_failure="shrink") as cluster:
-        assert [*cluster.train(8)] == [0]
-    assert failures(cluster) == [(8, [1, 2])]
-    assert waited_s(cluster) == 20 + OVERDUE_S
+def test_a_start_has_no_timeout_and_is_reported():
+    with scripted(("die", 1, "start", 0), ("stall", 1, "prepare", 0), timeout_s=3) as cluster:
+        cluster.nodes[1] = "slow"
+        assert sorted(cluster.train(4)) == [0, 1, 2]
+    assert len(cluster.starts) == 4
+    assert cluster.said[1].startswith("the start has waited for 30 s: worker 1")
 
 
-def test_the_driver_ends_the_wait_for_a_worker_that_hangs_if_no_timeout_does():
-    with scripted(("hang", 1, "step", 2), on_failure="shrink") as cluster:
-        assert cluster.train(4, limit_s=20) == {0: 4.0, 2: 4.0}
-    assert cluster.broken == [(0, 4, "closed"), (2, 4, "closed")]
-    assert waited_s(cluster) == pytest.approx(20 + RENDEZVOUS_GRACE_S, abs=1)
+def test_a_slow_worker_is_never_dropped_while_it_makes_progress():
+    """The others wait for it for twice the timeout, both after a death and later."""
+    with scripted(("die", 1, "step", 0), timeout_s=10, on_failure="shrink") as cluster:
+        cluster.step_s[2] = 6
+        assert [*cluster.train(12)] == [0, 2]
+    assert (0, 8, "timeout") in cluster.broken
+    assert lost(cluster) == [1]
 
 
-def test_a_worker_that_hangs_after_the_others_have_answered_is_lost_when_it_is_overdue():
-    with scripted(("hang", 1, "step", 1), on_failure="shrink") as cluster:
-        assert [*cluster.train(2, overdue_s=20)] == [0, 2]
+def test_a_long_call_has_no_limit_even_after_an_early_death():
+    with scripted(("die", 1, "step", 0), timeout_s=3, on_failure="shrink") as cluster:
+        assert [*cluster.train(40)] == [0, 2]
+
+
+def test_a_long_wait_is_reported_with_the_worker_its_line_and_the_remedy():
+    with scripted(("stall", 1, "step", 2), timeout_s=600) as cluster:
+        cluster.train(4)
+    (line,) = cluster.said
+    assert re.match(r"training has waited for 30 s: worker 1 is in \w+ \(\w+\.py:\d+\)\. ", line)
+    assert line.endswith("after 600 s without progress; lower ray.timeout_s to wait less")
+
+
+def test_the_longer_timeout_of_a_waiting_worker_applies():
+    """`ray.patience` lengthens it after a long period, and `launch` takes it from `wrap`."""
+    with scripted(("stall", 1, "step", 2), workers=2, timeout_s=5) as cluster:
+        cluster.group.workers[0].actors[0].heartbeat.timeout._factor = 10  # x 4 steps
+        assert [*cluster.train(4)] == [0, 1]
+
+
+def test_a_run_whose_workers_all_hang_ends_after_a_longer_wait():
+    with scripted(*[("hang", worker, "step", 2) for worker in range(3)], timeout_s=5) as cluster:
+        message = f"worker 2 has not answered for {STALL_FACTOR * 5 + 2} s .*; no workers are left"
+        with pytest.raises(WorkerError, match=message):
+            cluster.train(4)
         assert cluster.broken == []
-        assert cluster.train(4) == {0: 4.0, 2: 4.0}
-    assert waited_s(cluster) == pytest.approx(2 + 20 + RENDEZVOUS_GRACE_S, abs=1)
 
 
-def test_a_run_whose_workers_all_hang_ends_after_a_long_wait(monkeypatch):
-    monkeypatch.setattr(worker_group, "STALL_S", 100)
-    with scripted(*[("hang", worker, "step", 2) for worker in range(3)]) as cluster:
-        with pytest.raises(
-            WorkerError, match="worker 2 has not answered for 100 s; no workers are left"
-        ):
-            cluster.train(4, limit_s=20)
-        assert cluster.broken == []
+def test_a_stall_of_all_workers_does_not_count_against_the_last_to_recover():
+    with scripted(*[("stall", worker, "step", 3) for worker in range(3)], timeout_s=10) as cluster:
+        cluster.step_s[2] = 2
+        assert [*cluster.train(8)] == [0, 1, 2]
+    assert cluster.said[0].startswith("training has waited for 30 s")
+    assert failures(cluster) == []
 
 
-def test_workers_that_all_stall_are_waited_for():
-    with scripted(*[("stall", worker, "step", 2) for worker in range(3)]) as cluster:
-        assert [*cluster.train(8, limit_s=20)] == [0, 1, 2]
-    assert cluster.said[0].startswith("no worker has answered for 30 s")
-    assert [lost for _, lost in failures(cluster)] == [[]]
+@pytest.mark.parametrize("faults", [[], [("die", 1, "step", 5)]])
+def test_all_workers_stop_after_the_current_step_of_the_fastest(faults):
+    with scripted(*faults, on_failure="shrink") as cluster:
+        cluster.step_s |= {0: 2, 1: 2, 2: 3}
+        first, _, last = (handle.actors[0] for handle in cluster.group.workers.values())
+
+        def stop():
+            if first.steps == 5:
+                cluster.group.request_stop()
+            cluster.group.decide_stop()
+
+        cluster.train(100, stop)
+    assert first.steps == last.steps == 6
 
 
 def test_a_worker_whose_machine_vanishes_is_lost_before_any_timeout():
@@ -138,7 +173,7 @@ def test_a_worker_whose_machine_vanishes_is_lost_before_any_timeout():
         assert [*cluster.train(4)] == [0, 2]
     assert cluster.broken == [(0, 4, "closed"), (2, 4, "closed")]
     assert "worker 1 has vanished" in cluster.said[0]
-    assert [missed.has_died for missed in cluster.group.missed] == [False], "no poison sample"
+    assert [missed.has_died for missed in cluster.group.take_lost()] == [False], "no poison sample"
 
 
 def test_the_others_go_on_without_a_new_worker_that_is_too_slow_to_join():
@@ -147,10 +182,9 @@ def test_the_others_go_on_without_a_new_worker_that_is_too_slow_to_join():
         cluster.group._begin = lambda handle: handle.call(Worker.prepare)
         cluster.train(4)
         cluster.group.server.awaited = {0, 1, 2}
-        limits = {"limit_s": NEVER_S, "overdue_s": 200, "patience": 2}
-        assert [*cluster.group.ask([0, 1, 2], Worker.join, **limits)] == [0, 1]
+        assert [*cluster.group.ask([0, 1, 2], Worker.join)] == [0, 1]
         assert [*cluster.train(8)] == [0, 1]
-    assert any("too slow to take over the state" in line for line in cluster.said)
+    assert any(line.startswith("worker 2 has not answered") for line in cluster.said)
 
 
 def test_a_new_worker_that_dies_while_it_joins_ends_the_wait_for_it():

@@ -51,11 +51,11 @@ def test_shrink_continues_without_a_killed_worker(cluster, quick):
         run.end()
     assert [record["workers"] for record in run.records] == [3, 3, *[2] * 6]
     (failure,) = run.coordinator.failures
-    assert failure["lost"] == [1]
-    assert failure["left"] == 2
-    assert failure["what"].startswith(f"worker 1 (process {pid} on node ")
-    assert 6 <= failure["step"] <= 9
-    assert " died" in failure["what"]
+    assert failure.lost == [1]
+    assert failure.left == 2
+    assert failure.what.startswith(f"worker 1 (process {pid} on node ")
+    assert 6 <= failure.step <= 9
+    assert " died" in failure.what
 
 
 @pytest.mark.system
@@ -86,14 +86,13 @@ def test_a_worker_killed_before_an_evaluation_is_noticed_at_once(cluster, quick,
     The second one that is killed evaluates for all. The driver's clock stands still and exchanges
     may take an hour, so no deadline ends a wait.
     """
-    with running(quick, ManualClock(), on_worker_failure="shrink") as run:
+    with running(quick, ManualClock(), on_worker_failure="shrink", ray={"timeout_s": 3600}) as run:
         for worker, step in ((2, 12), (0, 24)):
             run.until(step - 9)
-            run.engine.ask(set_patience, 3600.0)
             before(run.engine, "evaluate", functools.partial(run.kill, worker), monkeypatch)
             run.until(step)
         run.end()
-    assert [failure["lost"] for failure in run.coordinator.failures] == [[2], [0]]
+    assert [failure.lost for failure in run.coordinator.failures] == [[2], [0]]
     assert "eval_accuracy" in run.records[3]
     assert "eval_accuracy" in run.records[7]
     assert [record["workers"] for record in run.records] == [*[4] * 4, *[3] * 4]
@@ -108,7 +107,7 @@ def test_workers_may_be_killed_at_the_measurements_before_an_average(cluster, qu
         run.until(12)
         before(run.engine, "evaluate_workers", functools.partial(run.kill, 0), monkeypatch)
         run.end()
-    assert [failure["lost"] for failure in run.coordinator.failures] == [[2], [0]]
+    assert [failure.lost for failure in run.coordinator.failures] == [[2], [0]]
     distances = [record["consensus_before_average"] for record in run.records]
     assert min(distances) > 0
     assert distances[1] == run.records[1]["consensus_distance"]  # no average was measured
@@ -144,8 +143,8 @@ def test_workers_may_be_killed_while_the_others_meet(cluster, quick):
         run.on(3, die_as_groups_open)
         run.kill(2)
         run.end()
-    assert {w for failure in run.coordinator.failures for w in failure["lost"]} == {2, 3}
-    assert not any("has not answered" in failure["what"] for failure in run.coordinator.failures)
+    assert {w for failure in run.coordinator.failures for w in failure.lost} == {2, 3}
+    assert not any("has not answered" in failure.what for failure in run.coordinator.failures)
     assert run.records[-1]["workers"] == 3
 
 
@@ -196,9 +195,9 @@ def test_a_worker_is_missed_at_its_step(cluster, quick, method, step, noticed):
             run.on(1, at_step, step, die)
             run.end()
         (failure,) = run.coordinator.failures
-        assert failure["lost"] == [1]
-        assert f"died at step {noticed}" in failure["what"]
-        seen[name] = (run.records, failure["step"])
+        assert failure.lost == [1]
+        assert f"died at step {noticed}" in failure.what
+        seen[name] = (run.records, failure.step)
     each, ahead = seen["each"][0], seen["ahead"][0]
     assert seen["each"][1] == seen["ahead"][1]
     for one, other in zip(each, ahead, strict=True):
@@ -217,9 +216,9 @@ def test_a_worker_that_missed_an_average_rejoins_the_others(cluster, quick):
         run.until(24)
         first, *others = (run.on(worker, own_model) for worker in range(4))
     (failure,) = run.coordinator.failures
-    assert failure["lost"] == []
-    assert "lost the connection to the others at step 8" in failure["what"]
-    assert failure["step"] == 12
+    assert failure.lost == []
+    assert "lost the connection to the others at step 8" in failure.what
+    assert failure.step == 12
     assert {record["workers"] for record in run.records} == {4}
     for model in others:  # all have taken all steps, of which the last averages
         torch.testing.assert_close(model, first)
@@ -242,8 +241,7 @@ def miss_average(worker, step):
             mean = averaged(into)
             if at != step:
                 return mean
-            remaining_s = comm.transport.timeout.remaining_s
-            comm.failure = PeerError(comm.rank, at, None, "cut off", remaining_s)
+            comm.failure = PeerError(comm.rank, at, None, "cut off")
             return own if into is None else into.copy_(own)
 
         return finish
@@ -299,10 +297,7 @@ def test_running_ahead_does_not_change_the_records(cluster, quick):
 
 @pytest.mark.system
 def test_a_hanging_worker_is_lost_after_a_timeout(cluster, quick):
-    """The driver's clock stands still until the others have come by their own timeouts.
-
-    These must have outlasted a recovery: the timeout of a first exchange is an hour.
-    """
+    """The driver's clock stands still until the others have come by their own timeouts."""
     clock = ManualClock()
 
     def wait_once_the_others_do(workers):
@@ -314,22 +309,20 @@ def test_a_hanging_worker_is_lost_after_a_timeout(cluster, quick):
         run.kill(0)
         while not run.coordinator.failures:
             run.until(run.coordinator.step + 1)
-        run.engine.ask(set_patience, 1.0)
+        run.engine.ask(set_timeout, 1.0)
         pid = run.pid(1)
         os.kill(pid, signal.SIGSTOP)
         run.at_each_turn(wait_once_the_others_do)
         run.end()
-    (failure,) = [failure for failure in run.coordinator.failures if failure["lost"] == [1]]
-    assert f"(process {pid} on node" in failure["what"]
-    assert "has not answered for" in failure["what"]
+    (failure,) = [failure for failure in run.coordinator.failures if failure.lost == [1]]
+    assert f"(process {pid} on node" in failure.what
+    assert "has not answered for" in failure.what
     _, alive = psutil.wait_procs([psutil.Process(pid)] if psutil.pid_exists(pid) else [], 20)
     assert not alive  # Ray ends it, once it has not heeded the order to go
 
 
-def set_patience(worker, floor_s):
-    """Let exchanges time out after so many seconds, however long earlier ones took."""
-    timeout = worker._joined.transport.timeout
-    timeout.FLOOR_S, timeout._factor = floor_s, 0.0
+def set_timeout(worker, seconds):
+    worker._timeout._min_s, worker._timeout._factor = seconds, 0.0
 
 
 def test_a_long_evaluation_does_not_time_out(cluster, quick, tmp_path):
@@ -384,7 +377,7 @@ def test_workers_reconnect_after_a_timeout(cluster, quick):
         run.until(6)
         run.on(1, lose_patience)
         run.end()
-    assert [failure["lost"] for failure in run.coordinator.failures] == [[]]
+    assert [failure.lost for failure in run.coordinator.failures] == [[]]
     assert any("lost the connection to" in line and "reconnected" in line for line in run.lines)
     assert run.records[-1]["workers"] == 3
 

@@ -40,7 +40,7 @@ class Running:
 
     def on(self, worker, function, *arguments):
         """Call a function in the worker's process, with its ClusterWorker."""
-        return self.engine._ask([worker], on_worker, function, *arguments)[worker][0]
+        return self.engine._worker_group.ask([worker], on_worker, function, *arguments)[worker][0]
 
     def pid(self, worker):
         return self.engine._worker_group.workers[worker].pid

@@ -28,7 +28,8 @@ from tests.helpers.manual_clock import LockstepClock
 
 PERIOD = 4
 STEP_S = 1.0
-STALLS_S = 120.0
+STALLS_S = 35.0
+THREADS = "worker", "decentral-alerts", "decentral-heartbeat"
 NEVER_S = 3600.0  # a timeout that no test reaches
 
 
@@ -41,8 +42,9 @@ class Cluster:
 
     faults: (action, worker, moment, step), each of which happens once. The action is "die", "hang",
         "vanish" (with its machine), or "stall" (for STALLS_S). The moment is "start", "prepare",
-        "join", "step", "average" (when only worker 0 has the message) or "state" (its transfer
-        after a rendezvous).
+        "join", "step", "average" (when only worker 0 has the message), "state" (its transfer
+        after a rendezvous) or "call" (any call without exchanges).
+    step_s: the duration of each worker's steps.
     room: for so many workers.
     nodes: of workers, if they tell them. free_nodes: others that have room.
     starts: (worker, node, time) of each start.
@@ -51,13 +53,14 @@ class Cluster:
     """
 
     def __init__(self, workers, faults, timeout_s, room, **needs):
-        self.clock = LockstepClock(lambda thread: thread.name in ("worker", "decentral-alerts"))
+        self.clock = LockstepClock(lambda thread: thread.name in THREADS)
         self.store = dist.HashStore()
         self.faults, self.timeout_s, self._room = [*faults], timeout_s, room
         self.said, self.broken, self.mail = [], [], defaultdict(dict)
         self._has_begun, self.starts, self.silent = False, [], []
         self.nodes, self.free_nodes = defaultdict(str), []
-        needs = Needs(workers, [1] * workers, cpus=4, gpus=0, **needs)
+        self.step_s = defaultdict(lambda: STEP_S)
+        needs = Needs(workers, [1] * workers, cpus=4, gpus=0, timeout_s=timeout_s, **needs)
         self.group = WorkerGroup(needs, room, self._begin, clock=self.clock, processes=self)
         for worker in range(workers):
             self.group.start(worker)
@@ -65,15 +68,14 @@ class Cluster:
     def _begin(self, handle):
         handle.call(Worker.join)
 
-    def train(self, steps, limit_s=NEVER_S, overdue_s=NEVER_S):
+    def train(self, steps, on_poll=lambda: None):
         """Let the present workers train up to a step. Returns the model of each that is left."""
         handles = self.group.workers.values()
         while not self._has_begun:
             list(self.group.poll())
             self._has_begun = sum(h.has_state and h.is_idle for h in handles) == self._room
         present = [handle.worker for handle in handles if handle.has_state]
-        limits = {"limit_s": limit_s, "overdue_s": overdue_s, "patience": 2}
-        answers = self.group.ask(present, Worker.train, steps, **limits)
+        answers = self.group.ask(present, Worker.train, steps, phase="training", on_poll=on_poll)
         return {worker: model for worker, (model,) in answers.items()}
 
     def admit(self):
@@ -83,7 +85,7 @@ class Cluster:
             list(self.group.poll())
         present = [worker for worker, handle in handles.items() if handle.has_state]
         new = [handle for handle in handles.values() if not handle.has_state]
-        self.group.ask(present, Worker.join, limit_s=NEVER_S, overdue_s=NEVER_S, patience=2)
+        self.group.ask(present, Worker.join)
         while any(handles.get(each.worker) is each and not each.is_idle for each in new):
             list(self.group.poll())
 
@@ -123,6 +125,7 @@ class Cluster:
     def end(self, actors):
         for actor in actors:
             actor.is_alive = False
+            actor.heartbeat._clock = actor.heartbeat.gate._clock = actor  # its `sleep` raises
 
     def close(self):
         while self.clock.threads:
@@ -141,6 +144,9 @@ class Worker:
         if node := cluster.nodes[number]:
             channel.send(kind="here", node=node, pid=1)
         self.client = RendezvousClient(0, channel, store, store, clock=cluster.clock)
+        self.heartbeat = self.client.heartbeat
+        self.heartbeat.timeout = FixedTimeout(cluster.timeout_s, cluster.clock)
+        self.heartbeat.start(store, channel.name)
         self._elastic = ElasticGroup(self.client, self)
 
     def _call_in_thread(self, function, *arguments):
@@ -149,7 +155,8 @@ class Worker:
         def run():
             try:
                 self.sleep(0)
-                answer.set_result(function(self, *arguments))
+                with self.heartbeat.working():
+                    answer.set_result(function(self, *arguments))
             except Killed:
                 answer.set_exception(ProcessDied())
             except Exception as error:
@@ -194,9 +201,9 @@ class Worker:
 
     def train(self, steps):
         elastic = self._elastic
-        while self.steps < steps:
+        while self.steps < steps and not self.heartbeat.gate.stops_before(self.steps):
             self.reach("step")
-            self.sleep(STEP_S)
+            self.sleep(self.cluster.step_s[self.number])
             self.x += self.number
             self.steps += 1
             if self.steps % PERIOD == 0:
@@ -257,34 +264,36 @@ class Comm:
 
     def __init__(self, worker, assignment):
         self._worker, self._assignment, self._exchanges = worker, assignment, count()
-        timeout = FixedTimeout(worker.cluster.timeout_s, worker.cluster.clock)
-        self.transport, self.failure = SimpleNamespace(timeout=timeout), None
+        self.failure = None
 
     def gather(self, value, moment):
         """The value of each member, or nothing if the exchange fails."""
-        worker, members, timeout = self._worker, self._assignment.members, self.transport.timeout
+        worker, members, timeout = (
+            self._worker,
+            self._assignment.members,
+            self._worker.heartbeat.timeout,
+        )
         if self.failure is not None:
             return {}
         mail, exchange = worker.cluster.mail, (self._assignment.number, next(self._exchanges))
         for member in members:
             mail[exchange, member][worker.number] = value
             worker.reach(moment)
-        timeout.start_waiting()
-        while len(received := mail[exchange, worker.number]) < len(members):
-            if worker.client.has_failure or not timeout.remaining_s:
-                event = "closed" if timeout.remaining_s else "timeout"
-                insort(worker.cluster.broken, (worker.number, worker.steps, event))
-                self.failure = PeerError(0, worker.steps, None, event, timeout.remaining_s)
-                return {}
-            worker.sleep(0)
+        with timeout:
+            while len(received := mail[exchange, worker.number]) < len(members):
+                if worker.client.has_failure or not timeout.remaining_s:
+                    event = "closed" if timeout.remaining_s else "timeout"
+                    insort(worker.cluster.broken, (worker.number, worker.steps, event))
+                    self.failure = PeerError(0, worker.steps, None, event, timeout.remaining_s)
+                    return {}
+                worker.sleep(0)
         return received
 
     def doing(self, purpose):
         return nullcontext()
 
     def leave(self, step):
-        would_wait_s = self.transport.timeout.next().total_seconds()
-        self.failure = self.failure or Left(0, step, None, "left", would_wait_s)
+        self.failure = self.failure or Left(0, step, None, "left")
 
     def close(self):
         pass

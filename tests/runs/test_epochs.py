@@ -208,7 +208,7 @@ def test_after_a_real_failure_workers_read_what_the_simulator_reads(cluster):
         run.end()
         weight = run.coordinator.average_model().weight
     (failure,) = run.coordinator.failures
-    assert failure["step"] == 11
+    assert failure.step == 11
     sim = decentral.run(config, faults=[kill(1, 11)])
     assert run.records[-1]["passes"] == sim.summary["passes"]
     assert ((weight - sim.model.weight).abs() > 1e-9).sum() <= 3 * BATCH  # of the failed step

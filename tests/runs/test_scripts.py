@@ -13,6 +13,7 @@ import yaml
 
 import decentral
 from decentral.cluster.engine import RayEngine
+from decentral.records.failures import Failure
 from decentral.records.signals import STOPPING, handling
 from tests.helpers.runs import Diary, command, crash, rows_of, same_model, saved, summary_of
 
@@ -161,7 +162,7 @@ def test_failures_survive_a_killed_driver(small, tmp_path, monkeypatch):
             shutil.copytree(tmp_path / "run", tmp_path / "killed", ignore=ignored)
 
     with monkeypatch.context() as first:
-        first.setattr("decentral.simulator.engine.Simulator.failures", [failure])
+        first.setattr("decentral.simulator.engine.Simulator.failures", [Failure(**failure)])
         decentral.run(small, out=tmp_path / "run", callbacks=[copy_as_if_killed])
     assert decentral.resume(tmp_path / "killed").summary["failures"] == [failure]
     assert summary_of(tmp_path / "killed")["failures"] == [failure]

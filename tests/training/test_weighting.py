@@ -11,11 +11,9 @@ from decentral.config.reading import load
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.experiment import build
 from decentral.network.stacked import StackedComm
-from decentral.network.timeout import AdaptiveTimeout
 from decentral.optim.optimizers import OPTIMIZERS
 from decentral.training.pace import trains
 from decentral.training.weighting import Participation, start_weighted_mean
-from tests.helpers.manual_clock import ManualClock
 from tests.helpers.method_cases import ASYNCHRONOUS, METHODS
 
 SIZES, TARGETS = np.array([3, 9, 1, 6, 4]), np.array([1.0, -2.0, 5.0, 0.5, 3.0])
@@ -261,11 +259,3 @@ def test_diagnostics_are_of_the_weighted_loss():
     x = torch.zeros(1, dtype=torch.float64)
     found = diagnostics_of(build(load(keys)), "cpu").measure(1, x, x[:0])
     assert found["gradient_square_full"] == pytest.approx(np.average(TARGETS, weights=SIZES) ** 2)
-
-
-def test_an_idle_worker_does_not_judge_the_others_by_its_own_work():
-    for idles, seconds in (False, 10), (True, 300):
-        timeout = AdaptiveTimeout(10.0, 300.0, ManualClock(), idles)
-        timeout.start_exchange()
-        timeout.end_exchange()
-        assert timeout.for_new_group().next().total_seconds() == seconds

@@ -89,7 +89,7 @@ class Peers(Strategy):
     @property
     def timeout_s(self) -> float:
         """The time in seconds that this worker waits for the others in an exchange."""
-        return self.comm.transport.timeout.next().total_seconds()
+        return self.comm.transport.timeout.seconds
 
     # A step.
 
