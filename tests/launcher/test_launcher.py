@@ -338,7 +338,9 @@ def stop_run(driver, out):
     while not (out / "metrics.jsonl").exists():
         time.sleep(0.01)
     os.kill(driver, signal.SIGTERM)
-    time.sleep(0.5)
+    while not Launched.current.rendezvous.is_stopping:
+        time.sleep(0.01)
+    time.sleep(0.5)  # the other worker reaches the next average
 
 
 @pytest.mark.system

@@ -103,7 +103,7 @@ def flat(config: Config, omitted: Collection[str] = ()) -> dict[str, Any]:
         if isinstance(value, Mapping) and value:
             for name, item in value.items():
                 add(item, f"{key}.{name}")
-        else:
+        elif key not in omitted:
             leaves[key] = value
 
     for name, value in config.known(exclude=omitted).items():
