@@ -7,11 +7,15 @@ logger `decentral`.
 
 import logging
 import os
+import re
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
+from functools import lru_cache
 
 MAX_WARNINGS = 100  # that a receiver keeps
+MAX_SIMILAR_WARNINGS = 10  # of these, that differ only in their numbers
+LAST_SIMILAR = " (further warnings of this kind are not listed)"
 Show = Callable[[str], object]
 
 
@@ -34,8 +38,7 @@ class Receiver:
 
     def warn(self, text: str) -> None:
         """Keep and show a warning."""
-        if text not in self.warnings and len(self.warnings) < MAX_WARNINGS:
-            self.warnings.append(text)
+        keep_warning(self.warnings, text)
         self._show_warning(text)
 
     def once(self, text: str, is_warning: bool = True) -> None:
@@ -43,6 +46,24 @@ class Receiver:
         if text not in self._shown_once and text not in self.warnings:
             self._shown_once.add(text)
             (self.warn if is_warning else self.say)(text)
+
+
+def keep_warning(warnings: list[str], text: str) -> None:
+    """Add `text` to `warnings`, within limits that leave room for warnings of other kinds."""
+    if text in warnings or len(warnings) >= MAX_WARNINGS:
+        return
+    count = 1 + sum(_kind_of(kept) == _kind_of(text) for kept in warnings)
+    if count < MAX_SIMILAR_WARNINGS:
+        warnings.append(text)
+    elif count == MAX_SIMILAR_WARNINGS:
+        warnings.append(text.removesuffix(LAST_SIMILAR) + LAST_SIMILAR)
+
+
+@lru_cache(maxsize=2 * MAX_WARNINGS)
+def _kind_of(warning: str) -> str:
+    """Return `warning` without the words that contain digits, such as steps and random names."""
+    words = warning.removesuffix(LAST_SIMILAR).split()
+    return " ".join(word for word in words if not re.search(r"\d", word))
 
 
 _log = logging.getLogger("decentral")

@@ -388,4 +388,6 @@ def _summary(
         summary["evaluation_error"] = coordinator.evaluation_error
     if output.checkpoints is not None and output.checkpoints.failure is not None:
         summary["checkpoint_error"] = output.checkpoints.failure
+    if output.checkpoints is not None and output.checkpoints.skipped_steps:
+        summary["skipped_checkpoints"] = sorted(output.checkpoints.skipped_steps)
     return summary

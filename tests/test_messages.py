@@ -85,3 +85,13 @@ def test_the_command_shows_the_messages_that_a_users_logger_lets_through(monkeyp
         logging.getLogger(name).info(name)
     assert capsys.readouterr().err == "talkative\n"
     assert not logging.root.handlers  # otherwise the user's `basicConfig` would do nothing
+
+
+def test_a_repeated_warning_leaves_room_for_others():
+    with sent_to((shown := []).append) as kept:
+        for step in range(200):
+            warn(f"cannot write probe-0{step:x} at step {step}")
+        warn("something else")
+    assert (len(shown), len(kept.warnings)) == (201, 11)
+    assert kept.warnings[-2].endswith("at step 9 (further warnings of this kind are not listed)")
+    assert kept.warnings[-1] == "something else"

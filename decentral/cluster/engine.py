@@ -95,7 +95,7 @@ class RayEngine(Engine):
         self._reported = 0  # steps whose reports `run` has returned
         self._missed_at: list[int] = []  # the steps at which workers failed in the last call
         self._wants_stop: Callable[[], bool] = lambda: False
-        self._saving: tuple[int, ...] = ()  # the workers that write the last checkpoint
+        self._saving: dict[str, tuple[int, ...]] = {}  # the workers that write, by folder
         stays = ray.is_initialized()
         model_bytes = experiment.parameters * experiment.dtype.itemsize
         self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
@@ -362,20 +362,20 @@ class RayEngine(Engine):
 
         candidates = find_shared(None)  # compares samples, so that few tensors are hashed whole
         shared = find_shared(candidates) if any(candidates) else candidates
-        self._saving = self.members
-        self._call_members(ClusterWorker.save, storage, folder, shared, self._saving, phase=phase)
+        self._saving[folder] = self.members
+        self._call_members(ClusterWorker.save, storage, folder, shared, self.members, phase=phase)
 
-    def saved(self, wait: bool) -> list[Written] | None:
-        """Return the files that the last `save` wrote, or None while writing is in progress.
+    def saved(self, folder: str, wait: bool) -> list[Written] | None:
+        """Return the files that `save` wrote to `folder`, or None while writing is in progress.
 
         If `wait` is true, block until writing ends. Raise StorageError if a file was not written.
         """
         try:
-            files = self._transferred(self._saving, wait)
+            files = self._transferred(folder, self._saving[folder], wait)
         except WorkerError as error:
             self._error = error  # the caller only warns, but the run must not train any further
             raise
-        if files is not None and (gone := sorted({*self._saving} - {*self.machines})):
+        if files is not None and (gone := sorted({*self._saving.pop(folder)} - {*self.machines})):
             raise StorageError(f"worker {gone[0]} failed before it had written its file")
         return files
 
@@ -392,9 +392,9 @@ class RayEngine(Engine):
         """
         self._evaluation.forget_mean()
         self._call_members(ClusterWorker.load, storage, folder, files, sources)
-        self._transferred(self.members, wait=True)
+        self._transferred(folder, self.members, wait=True)
 
-    def _transferred(self, workers: Sequence[int], wait: bool) -> list[Written] | None:
+    def _transferred(self, folder: str, workers: Sequence[int], wait: bool) -> list[Written] | None:
         """Poll the transfers of the surviving `workers`. If all have ended, return their files.
 
         Raises:
@@ -404,7 +404,7 @@ class RayEngine(Engine):
         before, since = None, self._clock.now()
         while True:
             present = sorted({*workers} & {*self.machines})
-            answers = self._worker_group.ask(present, on_worker, ClusterWorker.transferred)
+            answers = self._worker_group.ask(present, on_worker, ClusterWorker.transferred, folder)
             states = [*chain(*answers.values())]
             if not (progress := [state for state in states if isinstance(state, int)]):
                 break

@@ -193,9 +193,9 @@ class ClusterWorker:
 
         self._files.load(storage, folder, files, sources[self._number], apply)
 
-    def transferred(self) -> int | list[Written] | StorageError:
-        """Return the progress or the result of the last `save` or `load`, without waiting."""
-        return self._files.poll()
+    def transferred(self, folder: str) -> int | list[Written] | StorageError:
+        """Return the progress or the result of `save` or `load` for `folder`, without waiting."""
+        return self._files.poll(folder)
 
     def bytes_sent(self) -> int:
         return self._trained.comm.bytes_sent

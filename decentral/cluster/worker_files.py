@@ -20,10 +20,9 @@ class WorkerFiles:
     def __init__(self, number: int, process: int):
         self._number = number
         self._process = process
-        self._transfer: tuple[Storage, Future[Any], Callable[[Any], Any]] | None = None
-        self._result: list[Written] | StorageError = StorageError(
-            f"worker {number} failed before it had written its file"  # this process replaces it
-        )
+        # Both are by folder, because a stop saves while an older checkpoint is still uploading.
+        self._transfers: dict[str, tuple[Storage, Future[Any], Callable[[Any], Any]]] = {}
+        self._results: dict[str, list[Written] | StorageError] = {}
 
     def save(
         self, storage: Storage, folder: str, state: Any, shared: Digests, members: Sequence[int]
@@ -34,7 +33,7 @@ class WorkerFiles:
         if shared:
             names = [self._name("shared", worker) for worker in members]
             contents[own], contents[common] = shared_tensors.split(state, shared, names, common)
-        self._transfer = storage, start_writing(storage, folder, state, contents), list
+        self._transfers[folder] = storage, start_writing(storage, folder, state, contents), list
 
     def load(
         self,
@@ -47,20 +46,26 @@ class WorkerFiles:
         """Start reading the state of the worker `source`. `poll` passes it to `apply`."""
         name = self._name("worker", source)
         reading = background(lambda: shared_tensors.read_state(storage, folder, name, files))
-        self._transfer = storage, reading, lambda state: apply_state(name, state, apply) or []
+        self._transfers[folder] = (
+            storage,
+            reading,
+            lambda state: apply_state(name, state, apply) or [],
+        )
 
-    def poll(self) -> int | list[Written] | StorageError:
+    def poll(self, folder: str) -> int | list[Written] | StorageError:
         """Return the bytes transferred so far, or at the end, the written files or the error."""
-        if self._transfer is not None:
-            storage, future, finish = self._transfer
+        if folder in self._transfers:
+            storage, future, finish = self._transfers[folder]
             if not future.done():
                 return storage.transferred_bytes
-            self._transfer = None  # frees a state that was read
+            del self._transfers[folder]  # frees a state that was read
             try:
-                self._result = finish(future.result())
+                self._results[folder] = finish(future.result())
             except StorageError as error:
-                self._result = type(error)(str(error))  # without the traceback
-        return self._result
+                self._results[folder] = type(error)(str(error))  # without the traceback
+        if folder not in self._results:  # this process is a replacement
+            return StorageError(f"worker {self._number} failed before it had written its file")
+        return self._results[folder]
 
     def _name(self, kind: str, worker: int) -> str:
         return f"{kind}-{worker}{f'-{self._process}' if self._process else ''}.pt"

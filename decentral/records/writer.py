@@ -10,7 +10,7 @@ from typing import Any
 
 from decentral.config.schema import Config
 from decentral.errors import RunError
-from decentral.messages import receiver
+from decentral.messages import keep_warning, receiver
 from decentral.records.failures import Failure
 from decentral.records.loggers import Loggers, build
 from decentral.records.run_directory import Record, RunDirectory, open_file, write_atomically
@@ -53,9 +53,15 @@ class RecordWriter:
         self._variables = config.ray.env or []
         if self.directory is not None:
             self._failures, warnings = _incidents_until(self.directory.path, step)
-            self.warnings[:] = dict.fromkeys([*warnings, *self.warnings])
+            of_this_start = list(self.warnings)
+            self.warnings.clear()
+            for text in warnings:
+                keep_warning(self.warnings, text)
+            earlier = len(self.warnings)
+            for text in of_this_start:
+                keep_warning(self.warnings, text)
             self.records += self.directory.start(config, step, *details)
-            self._saved = 0, len(self.warnings) - len(warnings)  # each start repeats its warnings
+            self._saved = 0, len(self.warnings) - earlier  # each start repeats its warnings
             (self.directory.path / INCIDENTS).unlink(missing_ok=True)
             self.save_incidents([])
         recorded = self.records[-1].get("workers_lost") if self.records else None

@@ -162,6 +162,17 @@ class Coordinator:
         return not self._segments
 
     @property
+    def is_last_step(self) -> bool:
+        """Whether the training is complete."""
+        return self.step == self.config.steps
+
+    @property
+    def is_checkpoint_due(self) -> bool:
+        """Whether `checkpoint.every` asks for a checkpoint at the current step."""
+        every = self.config.checkpoint.every
+        return every is not None and self.step % every == 0
+
+    @property
     def evaluates(self) -> bool:
         """Whether an evaluation is due at the current step."""
         return self._planner.evaluates(self.step)

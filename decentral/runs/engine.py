@@ -135,14 +135,14 @@ class Engine(Protocol):
     def save(self, storage: Storage, folder: str) -> None:
         """Copy the workers' state, and start writing it to `folder` in the background.
 
-        All workers must be at the same step, and may continue training during the write. `saved`
-        must report completion before the next `save`.
+        All workers must be at the same step, and may continue training during the write. An
+        earlier write to another folder continues.
         """
 
-    def saved(self, wait: bool) -> list[Written] | None:
-        """Return the files that the last `save` wrote, or None while writing is in progress.
+    def saved(self, folder: str, wait: bool) -> list[Written] | None:
+        """Return the files that `save` wrote to `folder`, or None while writing is in progress.
 
-        If `wait` is true, block until writing ends.
+        If `wait` is true, block until writing ends. Each result can be fetched only once.
 
         Raises:
             StorageError: If a file could not be written.

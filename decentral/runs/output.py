@@ -16,7 +16,7 @@ from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
 from decentral.runs import task_file
 from decentral.runs.best_model import BestModel
-from decentral.runs.checkpoints import Checkpoints
+from decentral.runs.checkpoint_writer import CheckpointWriter
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.model_files import modules_by_file
@@ -28,7 +28,7 @@ class Output:
     `resumes_at` is the step of the newest checkpoint from which the run may continue, or None.
 
     Attributes:
-        checkpoints: The run's checkpoints, or None if it has no directory.
+        checkpoints: Writes the run's checkpoints. None if the run has no directory.
         is_resumable: Whether the user relies on checkpoints.
         worker_rows: One row per evaluation; see `read_workers`.
 
@@ -46,7 +46,7 @@ class Output:
         self.writer = RecordWriter(path)
         self.best = BestModel(path)
         self.writer.open_loggers(config)
-        self.checkpoints = path and Checkpoints.of(config.checkpoint, path)
+        self.checkpoints = path and CheckpointWriter.of(config.checkpoint, path)
         if path and not resumes:
             run_directory.check(path)
         keys = [f"checkpoint.{key}" for key in config.checkpoint.model_dump(exclude_defaults=True)]
@@ -67,7 +67,7 @@ class Output:
             is_required = self.is_resumable or config.checkpoint.path is not None
             self.checkpoints.check_shared(engine, is_required)
             if self._resumes_at is not None:
-                self.checkpoints.restore(coordinator, engine, self._resumes_at)
+                self.checkpoints.resume(coordinator, engine, self._resumes_at)
         self.best.start(experiment, coordinator.step)
         self.best.update_value(experiment)
         if directory is None:
@@ -89,8 +89,8 @@ class Output:
         self.worker_rows += [] if worker_metrics is None else [worker_metrics]
         self.writer.add(record, worker_metrics)
 
-    def save_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
-        """Start writing a checkpoint of the current step in the background."""
+    def save_checkpoint(self, coordinator: Coordinator, engine: Engine, is_prepared: bool) -> None:
+        """Start writing a checkpoint of the current step. See `CheckpointWriter.begin`."""
         if self.checkpoints is None or self.writer.directory is None:
             return
         path = self.writer.directory.path
@@ -100,7 +100,7 @@ class Output:
             with suppress(OSError):  # writing the checkpoint will report the disk error
                 run_directory.write_atomically(path / task_file.NAME, self._task)
                 self._task = None
-        self.checkpoints.begin(coordinator, engine)
+        self.checkpoints.begin(coordinator, engine, is_prepared)
 
     def _untrack_written_files(self, path: Path) -> None:
         """Exclude files that changed during training from the input check of `--resume`.

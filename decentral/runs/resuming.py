@@ -56,6 +56,7 @@ class Resumed(NamedTuple):
             self.checkpoint.format
         ):
             experiment = build(load(self.config, {"optimizer.train_loss_module": False}))
+        self._check_workers(experiment)
         task_file.check_unchanged(self.directory, experiment)
         kept = data.kept_extras(experiment, self.checkpoint.format)
         kept |= data.kept_fragments(experiment, self.checkpoint.format)
@@ -96,6 +97,22 @@ class Resumed(NamedTuple):
                 directory, files | now, run_directory.read_directions(directory)
             )
             run_directory.write_atomically(directory / "config.yaml", dump(self.config).encode())
+
+    def _check_workers(self, experiment: Experiment) -> None:
+        """Raise UserError if `workers` has changed, and the run does not support that."""
+        if self.config.workers == self.before.workers or self.finished_summary() is not None:
+            return
+        if self.config.over is not None:
+            cause = "a run with `over`"
+        elif experiment.algorithm.rule.asynchronous:
+            cause = f"the asynchronous method {self.config.algorithm.name}"
+        else:
+            return
+        raise UserError(
+            f"{cause} cannot continue with another number of workers; got {self.config.workers}."
+            f" Resume with workers={self.before.workers}, or start a new run",
+            "workers",
+        )
 
     def _announce_schedule(self, experiment: Experiment) -> None:
         """Tell the user what added steps mean for the learning rate."""

@@ -1,7 +1,7 @@
 """Drives a run to its end: records, callbacks, checkpoints and the final model.
 
-The loop reports what happens to the run's `Lifecycle`, which decides when to save. Whatever is due
-at a step is saved before that step's evaluation, which may fail.
+The loop tracks the run's state in a `Lifecycle`, and calls its `Saver` wherever a checkpoint is
+possible. Whatever is due at a step is saved before that step's evaluation, which may fail.
 """
 
 import shlex
@@ -23,6 +23,8 @@ from decentral.runs.engine import Engine
 from decentral.runs.lease import TakenOver
 from decentral.runs.lifecycle import Lifecycle, State
 from decentral.runs.output import Output
+from decentral.runs.save_policy import saves_after_worker_failure
+from decentral.runs.saver import Saver
 from decentral.runs.threads import in_callback
 from decentral.tasks.task import model_and_loss
 
@@ -50,11 +52,12 @@ class TrainingLoop:
         self._callbacks = Callbacks(callbacks)
         self._config = coordinator.config
         self._times = coordinator.times
-        self._lifecycle = Lifecycle(self._config, coordinator.step, output.is_resumable)
-        self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
-        self._model: nn.Module | None = None
-        self._was_at_risk = False
+        self._lifecycle = Lifecycle()
         self._is_stop_requested = False
+        self._saver: Saver | None = None
+        if output.checkpoints is not None:
+            self._saver = Saver(coordinator, engine, output, self._wants_stop)
+        self._model: nn.Module | None = None
         self._uploads = UploadDelay(self._times, coordinator.step)
         self.exit: SystemExit | None = None
 
@@ -62,7 +65,7 @@ class TrainingLoop:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
         if self._callbacks.functions:
             self._coordinator.pause_at_records()
-        if self._checkpoints is not None and self._lifecycle.saves_after_worker_failure:
+        if self._saver is not None and saves_after_worker_failure(self._config):
             self._coordinator.defer_stops()
         self._engine.stop_when(self._wants_stop)
         try:
@@ -107,15 +110,16 @@ class TrainingLoop:
                         return
             lifecycle.end(State.DONE)
         except Exception as error:
-            if not isinstance(error, WorkerError):
-                self._complete_checkpoint()
+            if self._saver is not None and not isinstance(error, WorkerError):
+                self._saver.finish()
             raise
         finally:
             self._times.reassign(self._uploads.seconds(), "checkpoints")
 
     def _after_segment(self, record: Record | None) -> None:
         """Write the `record`, if there is one, update the run's state, and save if that is due."""
-        coordinator, lifecycle = self._coordinator, self._lifecycle
+        coordinator = self._coordinator
+        lifecycle = self._lifecycle
         if record is not None:
             self._add(record)
         if lifecycle.state is State.FAILED:
@@ -124,21 +128,25 @@ class TrainingLoop:
             self._check_early_stopping()
         with in_callback():
             self._watcher.advance(coordinator.step, record)
-        self._complete_checkpoint(wait=False)
+        if self._saver is not None:
+            self._saver.poll()
         if self._has_diverged:
             raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
-        wants_stop = self._wants_stop()
-        if self._is_last_step:
+        self._wants_stop()  # the watcher is asked after each call of `advance`
+        if coordinator.is_last_step:
             lifecycle.end(State.DONE)
         if coordinator.may_stop:
-            if wants_stop:
-                lifecycle.end(State.STOPPED)
-            self._check_failures()
-            if lifecycle.state is State.TRAINING:
-                self._save_if_at_risk()
-                self._save_if_due()
-            is_writing = self._checkpoints is not None and self._checkpoints.is_writing
-            self._uploads.observe(coordinator.step, is_writing)
+            self._between_steps()
+
+    def _between_steps(self) -> None:
+        """Fail, save or stop as needed, while all workers are at the current step."""
+        self._check_failures()
+        if self._saver is not None and self._lifecycle.state is State.TRAINING:
+            self._saver.between_steps()
+        if self._is_stop_requested:
+            self._lifecycle.end(State.STOPPED)
+        is_writing = self._checkpoints is not None and self._checkpoints.is_writing
+        self._uploads.observe(self._coordinator.step, is_writing)
 
     def _wants_stop(self) -> bool:
         """Return whether the watcher has asked to stop, now or earlier."""
@@ -148,8 +156,9 @@ class TrainingLoop:
 
     def _check_early_stopping(self) -> None:
         """Finish the run if `record.early_stopping_patience` says so."""
-        patience, records = self._config.record.early_stopping_patience, self._output.writer.records
-        if patience is None or self._is_last_step:
+        patience = self._config.record.early_stopping_patience
+        records = self._output.writer.records
+        if patience is None or self._coordinator.is_last_step:
             return
         count = self._output.best.evaluations_since(records, self._config.evaluation_interval)
         if any(map(has_diverged, records[-1:])):
@@ -162,7 +171,8 @@ class TrainingLoop:
 
     def _check_failures(self) -> None:
         """Fail if a worker's failure ends the run, or if the run has passed its schedule's end."""
-        step, checkpoint = self._coordinator.step, self._describe_checkpoint
+        step = self._coordinator.step
+        checkpoint = self._describe_checkpoint
         if (reason := self._coordinator.stop_reason) is not None:
             self._lifecycle.fail(
                 lambda: WorkerError(f"{reason}; stopped after {step} steps; {checkpoint()}")
@@ -177,8 +187,9 @@ class TrainingLoop:
 
     def _add(self, record: Record) -> None:
         """Pass `record` to the callbacks, and write it unless the run fails."""
-        coordinator, lifecycle = self._coordinator, self._lifecycle
-        has_failed = self._is_last_step and coordinator.evaluation_error is not None
+        coordinator = self._coordinator
+        lifecycle = self._lifecycle
+        has_failed = coordinator.is_last_step and coordinator.evaluation_error is not None
         # Without a directory, an exception would lose the model.
         if has_failed and self._checkpoints is not None:
             # The processes of a sharded worker may be stuck in the evaluation's collectives.
@@ -193,8 +204,8 @@ class TrainingLoop:
         if lifecycle.state is State.FAILED:
             return
         if lifecycle.state is State.STOPPED and not coordinator.evaluates and self.exit is None:
-            self._save_if_due()
-            self._complete_checkpoint()
+            if self._saver is not None:
+                self._saver.at_end(State.STOPPED)
             coordinator.evaluate(record)
             self._callbacks.keep_users_columns(record)
             self._consider_best(record)
@@ -236,69 +247,31 @@ class TrainingLoop:
         """Save the checkpoint and the final model, if they are due at this step."""
         if self._has_diverged:
             return
-        self._save_if_due()
-        # An evaluation that has not yet succeeded may kill the processes that write the files.
-        has_path = self._config.checkpoint.path is not None
-        self._complete_checkpoint(wait=self._is_last_step or not (self._has_evaluated or has_path))
-        if not self._has_evaluated:
-            self._complete_checkpoint_soon()
-        self._has_evaluated |= self._coordinator.evaluates
-        if self._is_last_step:
+        if self._saver is not None:
+            self._saver.before_evaluation()
+        if self._coordinator.is_last_step:
             self._final_model()
 
     def _save_at_end(self) -> None:
         """Write the last checkpoint. A failed run without one saves its model, and then raises."""
         self._times.switch("end")
-        make_error, step = self._lifecycle.make_error, self._coordinator.step
-        with suppress(*[RunError] if make_error else []):  # the first error is the one to report
-            while True:
-                self._save_if_due()
-                self._complete_checkpoint()
-                workers = len(self._engine.members)
-                if self._has_checkpoint or not self._lifecycle.retries_checkpoint(step, workers):
-                    break
-        if make_error is not None:
-            if not self._has_checkpoint:
+        make_error = self._lifecycle.make_error
+        if self._saver is not None:
+            try:
+                self._saver.at_end(self._lifecycle.state)
+            except RunError:
+                if make_error is None:  # otherwise, the first error is the one to report
+                    raise
+            if make_error is not None and not self._has_checkpoint:
                 with suppress(RunError):
                     self._final_model()
+        if make_error is not None:
             raise make_error()
-
-    def _save_if_at_risk(self) -> None:
-        """Save a checkpoint when a failure begins to threaten the last worker."""
-        was_at_risk, self._was_at_risk = self._was_at_risk, self._engine.is_at_risk
-        if self._was_at_risk and not was_at_risk:
-            self._lifecycle.is_resumable = True  # or this would be a finished run's last checkpoint
-            self._save_if_due(is_urgent=True)
-            self._complete_checkpoint_soon()
-
-    def _save_if_due(self, is_urgent: bool = False) -> None:
-        """Begin a checkpoint if one is due. Only a run that ends waits for `checkpoint.path`."""
-        lifecycle, checkpoints = self._lifecycle, self._checkpoints
-        step, workers = self._coordinator.step, len(self._engine.members)
-        lifecycle.is_resumable |= self._coordinator.missing_steps > 0
-        is_urgent |= checkpoints is not None and checkpoints.is_overdue
-        if not lifecycle.needs_checkpoint(step, is_urgent):
-            return
-        ends = lifecycle.state is not State.TRAINING or self._is_last_step
-        with self._times.counting("checkpoints"):
-            if ends or checkpoints is None or checkpoints.is_ready(step, self._engine):
-                self._output.save_checkpoint(self._coordinator, self._engine)
-                lifecycle.note_checkpoint(step, workers)
-
-    def _complete_checkpoint_soon(self) -> None:
-        if self._checkpoints is not None:
-            with self._times.counting("checkpoints"):
-                self._checkpoints.finish_soon(self._engine)
-
-    def _complete_checkpoint(self, wait: bool = True) -> None:
-        if self._checkpoints is not None:
-            with self._times.counting("checkpoints"):
-                self._checkpoints.finish(self._engine, wait)
 
     def _describe_checkpoint(self) -> str:
         if self._checkpoints is None:
             return "no checkpoint, because the run has no directory"
-        return self._checkpoints.failure or f"checkpoint in {self._checkpoints.last}"
+        return self._checkpoints.describe()
 
     def _final_model(self) -> nn.Module:
         """Return the averaged model. The first call fetches and saves it."""
@@ -311,12 +284,9 @@ class TrainingLoop:
     @property
     def _has_checkpoint(self) -> bool:
         """Whether the checkpoint of the current step has begun, and has not failed."""
-        has_begun = self._lifecycle.has_begun_checkpoint(self._coordinator.step)
-        return has_begun and not (self._checkpoints and self._checkpoints.failure)
-
-    @property
-    def _is_last_step(self) -> bool:
-        return self._coordinator.step == self._config.steps
+        if self._checkpoints is None:
+            return False
+        return self._checkpoints.has_checkpoint(self._coordinator.step)
 
     @property
     def _has_diverged(self) -> bool:

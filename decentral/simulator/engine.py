@@ -47,7 +47,7 @@ class Simulator(Engine):
         self.experiment = experiment
         self._model = experiment.flat_model(experiment.config.sim.device)
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
-        self._writing: Future[list[Written]] | None = None
+        self._writing: dict[str, Future[list[Written]]] = {}  # by folder
         self._wants_stop: Callable[[], bool] = lambda: False
         self._members = tuple(range(experiment.config.workers))
         self.replica = self._replicas(None)
@@ -223,15 +223,16 @@ class Simulator(Engine):
         state = self.replica.state_dict() | {"members": list(self.members)}
         if (modules := self._gradient.modules) is not None:
             state[CHANGED] = {worker: modules.changed_tensors(worker) for worker in self.members}
-        self._writing = start_writing(storage, folder, state, {FILE: state})
+        self._writing[folder] = start_writing(storage, folder, state, {FILE: state})
 
-    def saved(self, wait: bool) -> list[Written] | None:
-        """Return the file that the last `save` wrote, or None while writing is in progress.
+    def saved(self, folder: str, wait: bool) -> list[Written] | None:
+        """Return the file that `save` wrote to `folder`, or None while writing is in progress.
 
         If `wait` is true, block until writing ends. Raise StorageError if writing failed.
         """
-        assert self._writing is not None, "save() must be called first"
-        return self._writing.result() if wait or self._writing.done() else None
+        if wait or self._writing[folder].done():
+            return self._writing.pop(folder).result()
+        return None
 
     def load(
         self,

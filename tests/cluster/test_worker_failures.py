@@ -22,6 +22,7 @@ from decentral import PeerError
 from decentral.cluster.engine import RayEngine
 from decentral.errors import WorkerError
 from decentral.records.storage import Storage
+from decentral.runs.checkpoint_writer import CheckpointWriter
 from decentral.runs.checkpoints import Checkpoints
 from tests.helpers.command_line import call
 from tests.helpers.manual_clock import ManualClock
@@ -119,16 +120,17 @@ def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
     cluster, quick, monkeypatch, tmp_path
 ):
     with running(quick, workers=3, on_worker_failure="shrink") as run:
-        checkpoints = Checkpoints(Storage(tmp_path), keep=3)
+        checkpoints = Checkpoints(Storage(tmp_path))
+        writer = CheckpointWriter(checkpoints, keep=3)
         run.until(6)
         before(run.engine, "save", lambda: run.kill(1), monkeypatch)
-        checkpoints.begin(run.coordinator, run.engine)
-        checkpoints.finish(run.engine)
-        assert checkpoints.failure is None
+        writer.begin(run.coordinator, run.engine)
+        writer.finish(run.engine)
+        assert writer.failure is None
         assert checkpoints.newest().step == 6
         run.until(12)
-        checkpoints.begin(run.coordinator, run.engine)
-        checkpoints.finish(run.engine)
+        writer.begin(run.coordinator, run.engine)
+        writer.finish(run.engine)
         assert checkpoints.newest().step == 12
         run.end()
     assert run.records[-1]["workers"] == 2
@@ -449,10 +451,10 @@ def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, t
     """Workers die while they write the checkpoints of steps 6 and 9, and no other one joins."""
     saved = RayEngine.saved
 
-    def killing(engine, wait):
+    def killing(engine, folder, wait):
         if (engine._step, len(engine.members)) in ((6, 3), (9, 2), (6, 1)):
             os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
-        return saved(engine, True)
+        return saved(engine, folder, True)
 
     monkeypatch.setattr(RayEngine, "saved", killing)
     monkeypatch.setattr(RayEngine, "replacements", lambda *_: ())
@@ -462,7 +464,7 @@ def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, t
     out = tmp_path / "run"
     told = call(capsys, "run", str(tmp_path / "config.yaml"), "--out", str(out), code=1)
     assert "1 workers are left, and it needs 2" in " ".join(told.split())
-    assert Checkpoints(Storage(out / "checkpoints"), keep=1).newest().step == 9
+    assert Checkpoints(Storage(out / "checkpoints")).newest().step == 9
     summary = json.loads((out / "summary.json").read_text())
     assert summary["status"] == "failed"
     assert "stopped after 9 steps" in summary["error"]

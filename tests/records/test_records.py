@@ -95,7 +95,7 @@ def whole(tmp_path_factory):
 
 
 def newest(folder):
-    return Checkpoints(Storage(folder / "checkpoints"), keep=1).newest().step
+    return Checkpoints(Storage(folder / "checkpoints")).newest().step
 
 
 # What a run directory holds.

@@ -237,7 +237,23 @@ def test_an_old_checkpoint_that_cannot_be_removed_is_reported(small, tmp_path, m
     result = decentral.run(small, out=tmp_path, watcher=diary)
     assert ("say", "warning: an old checkpoint stays: cannot remove it") in diary.entries
     assert "checkpoint_error" not in result.summary
-    assert Checkpoints(Storage(tmp_path / "checkpoints"), 1).newest().step == 20
+    assert Checkpoints(Storage(tmp_path / "checkpoints")).newest().step == 20
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"algorithm": "ad_psgd"},
+        {"algorithm": {"name": "diloco", "period": 5}, "over": {}, "topology": None},
+    ],
+    ids=["asynchronous", "over"],
+)
+def test_an_unsupported_resize_is_refused_without_blaming_the_checkpoint(small, tmp_path, keys):
+    decentral.run(small | keys, out=tmp_path, workers=4, steps=5)
+    with pytest.raises(UserError, match=r"number of workers; got 6\. Resume with workers=4"):
+        decentral.resume(tmp_path, workers=6, steps=10)
+    assert decentral.resume(tmp_path, steps=10).summary["status"] == "done"
 
 
 def test_a_probe_leaves_nothing_behind(tmp_path, bucket):
@@ -326,7 +342,7 @@ def test_a_checkpoint_in_progress_is_finished_when_the_run_fails(small, tmp_path
     with pytest.raises(PowerCut):
         decentral.run(small, out=tmp_path, watcher=OpensAsItCrashes(14))
     assert saved(tmp_path) == ["step-00000005", "step-00000010"]
-    assert Checkpoints(Storage(tmp_path / "checkpoints"), 1).newest().step == 10
+    assert Checkpoints(Storage(tmp_path / "checkpoints")).newest().step == 10
 
 
 class Full(io.FileIO):
@@ -501,7 +517,7 @@ def test_a_run_can_be_resumed_if_its_storage_fails_at_any_operation(
     monkeypatch.undo()
     written = [name for kind, name in done if kind == "write" and name.endswith("checksums.json")]
     if written:
-        newest = Checkpoints(Storage(bucket), keep=1).newest().step
+        newest = Checkpoints(Storage(bucket)).newest().step
         assert f"step-{newest:08d}/checksums.json" == written[-1]
         (tmp_path / "run/summary.json").unlink()  # or the run would count as finished
         assert_same_run(whole, decentral.resume(tmp_path / "run"))

@@ -6,6 +6,7 @@ import random
 import socket
 import threading
 from types import SimpleNamespace
+from unittest import mock
 
 import fsspec
 import pytest
@@ -16,7 +17,8 @@ import decentral
 from decentral import RunError, UserError
 from decentral.records import storage
 from decentral.records.storage import LONG_PAUSES_S, SHORT_PAUSES_S, Storage
-from decentral.runs import checkpoints
+from decentral.runs import checkpoint_writer
+from decentral.simulator.engine import Simulator
 from tests.helpers.runs import Diary, crash, same_model, small_config, stop_at
 
 pytestmark = pytest.mark.slow
@@ -87,7 +89,8 @@ def pauses(monkeypatch):
     fsspec.register_implementation("flaky", Flaky, clobber=True)
     Flaky.objects = {}
     repair()
-    monkeypatch.setattr(checkpoints, "PATIENCE_S", 3600.0)  # so that no checkpoint is postponed
+    monkeypatch.setattr(checkpoint_writer, "OUTAGE_S", 3600.0)  # so that nothing is postponed
+    monkeypatch.setattr(checkpoint_writer, "BRIEF_WAIT_S", 3600.0)
     monkeypatch.setattr(storage, "time", SimpleNamespace(sleep=(slept := []).append))
     return slept
 
@@ -189,7 +192,8 @@ def test_a_lasting_outage_delays_only_the_first_checkpoint_for_long(tmp_path, pa
 @pytest.mark.parametrize("hangs", [True, False], ids=["hangs", "refuses"])
 def test_training_continues_in_an_outage_and_saves_after_it(tmp_path, monkeypatch, verbs, hangs):
     """The outage ends only at step 22, so a run that waits for the bucket never gets there."""
-    monkeypatch.setattr(checkpoints, "PATIENCE_S", 0.01)
+    monkeypatch.setattr(checkpoint_writer, "OUTAGE_S", 0.01)
+    monkeypatch.setattr(checkpoint_writer, "BRIEF_WAIT_S", 0.01)
     is_back, saved, others = threading.Event(), [], {*threading.enumerate()}
 
     def outage(verb, path):
@@ -215,9 +219,90 @@ def test_training_continues_in_an_outage_and_saves_after_it(tmp_path, monkeypatc
     assert "training waits" not in str(result.summary.get("warnings"))
     assert "checkpoint_error" not in result.summary
     assert saved[0] < 30  # before the next periodic checkpoint
+    assert 20 in result.summary["skipped_checkpoints"]
+    assert len(result.summary["warnings"]) <= 5  # not one for each step
     keys["steps"] = result.metrics.step.iloc[-1].item() + 5
     resumed = decentral.run(CONFIG, out=tmp_path / "other/run", auto_resume=True, **keys)
     assert same_model(resumed, decentral.run(CONFIG, **keys | {"checkpoint": {}}))
+
+
+def hold_upload(monkeypatch, name, until):
+    """Delay the upload of the file `name` until `until(verb, path)` holds after another request."""
+    monkeypatch.setattr(checkpoint_writer, "BRIEF_WAIT_S", 0.01)
+    is_held, is_released = threading.Event(), threading.Event()
+
+    def before(verb, path):
+        if verb == "put" and path.endswith(name):
+            is_held.set()
+            is_released.wait()
+
+    def after(verb, path):
+        if is_held.is_set() and until(verb, path):
+            is_released.set()
+
+    Flaky.before, Flaky.after = before, after
+
+
+def test_a_slow_bucket_gets_every_checkpoint(tmp_path, monkeypatch):
+    probes = iter([False, False, False])
+    hold_upload(monkeypatch, "2/workers.pt", lambda verb, _: verb == "put" and next(probes, True))
+    result, _ = command(tmp_path, steps=8, **{"checkpoint.keep": 9})
+    assert complete() == [2, 4, 6, 8]
+    assert not {"skipped_checkpoints", "warnings"} & result.summary.keys()
+
+
+@pytest.mark.parametrize("step", [3, 4], ids=["between checkpoints", "while the run waits"])
+def test_a_stop_overtakes_an_older_upload(tmp_path, monkeypatch, step):
+    class Stops(Diary):
+        def wants_stop(self):
+            return super().wants_stop() or "waiting for it" in str(self.said)
+
+    hold_upload(monkeypatch, "2/workers.pt", lambda _, path: path.endswith("checksums.json"))
+    watcher = Stops(3 if step == 3 else None)
+    result = decentral.run(CONFIG, out=tmp_path, steps=8, watcher=watcher)
+    assert (complete(), result.summary["skipped_checkpoints"]) == ([step], [2])
+    assert same_model(decentral.resume(tmp_path), decentral.run(CONFIG, steps=8, checkpoint={}))
+
+
+def test_an_older_upload_does_not_remove_the_files_of_a_stop(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoint_writer, "BRIEF_WAIT_S", 0.1)
+    stop_has_files = threading.Event()
+    Flaky.before = lambda _, path: path.endswith("2/checksums.json") and stop_has_files.wait()
+    Flaky.after = lambda _, path: path.endswith("3/workers.pt") and stop_has_files.set()
+    command(tmp_path, stop=3)
+    assert ("begin", 4, 3) in command(tmp_path)[1].entries
+
+
+def test_an_older_upload_survives_a_stop_that_cannot_save(tmp_path, monkeypatch):
+    hold_upload(monkeypatch, "2/workers.pt", lambda verb, path: path.endswith("step-00000003"))
+    hold = Flaky.before
+    refuse("put", "3/workers.pt")
+    fail = Flaky.before
+    Flaky.before = lambda *request: hold(*request) or fail(*request)
+    result, _ = command(tmp_path, stop=3)
+    assert complete() == [2]
+    assert result.summary["checkpoint_error"].startswith("no checkpoint step-00000003")
+
+
+@pytest.mark.parametrize("steps", [4, 8])
+def test_a_stop_saves_before_the_evaluation_of_its_step(tmp_path, steps):
+    class StopsInStep4(Diary):
+        def evaluate(self):
+            self.saved = complete()
+
+        def wants_stop(self):
+            return has_run[-1] >= 4
+
+    def run(engine, segment, ahead):
+        has_run.append(segment.stop)
+        return plain_run(engine, segment, ahead)
+
+    has_run, plain_run, watcher = [0], Simulator.run, StopsInStep4()
+    with mock.patch.object(Simulator, "run", run):
+        keys = {"steps": steps, "checkpoint.every": None}
+        result = decentral.run(CONFIG, out=tmp_path, watcher=watcher, **keys)
+    assert watcher.saved == [4]
+    assert "eval_loss" in result.summary["final"]
 
 
 def test_a_checkpoint_that_may_not_be_read_is_neither_skipped_nor_deleted(tmp_path, pauses):

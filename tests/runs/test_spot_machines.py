@@ -330,7 +330,7 @@ def test_a_slow_worker_stores_its_piece_of_the_anchor(cluster, tmp_path, monkeyp
 
     def noting(self, workers, function, *arguments, **limits):
         result = ask(self, workers, function, *arguments, **limits)
-        answers.extend(result[1] if arguments == (engine.ClusterWorker.transferred,) else ())
+        answers.extend(result[1] if arguments[:1] == (engine.ClusterWorker.transferred,) else ())
         return result
 
     monkeypatch.setattr(engine.RayEngine, "_ask", noting)

@@ -1,0 +1,107 @@
+"""Decides when a run saves a checkpoint, and why.
+
+saver.py asks this policy whenever the workers pause, and checkpoint_writer.py writes.
+"""
+
+from enum import Enum, auto
+
+from decentral.config.schema import Config
+from decentral.runs.checkpoint_writer import CheckpointWriter
+from decentral.runs.coordinator import Coordinator
+from decentral.runs.engine import Engine
+from decentral.runs.lifecycle import State
+
+
+class Reason(Enum):
+    """Why a checkpoint is due."""
+
+    FAILURE = auto()  # an error ends the run
+    STOP = auto()  # a signal, the watcher or a callback has requested a stop
+    FINISH = auto()  # the training is complete, and the user may want to extend it
+    RISK = auto()  # a failure has begun to threaten the last worker
+    PERIOD = auto()  # `checkpoint.every`
+    RETRY = auto()  # an earlier checkpoint was postponed, or has failed
+
+    @property
+    def is_final(self) -> bool:
+        """Whether no step follows, so that the checkpoint cannot be postponed."""
+        return self in (Reason.FAILURE, Reason.STOP, Reason.FINISH)
+
+
+def saves_after_worker_failure(config: Config) -> bool:
+    """Return whether healthy workers save if a worker's failure ends the run.
+
+    With `stop` and periodic checkpoints, a resume instead repeats the steps with all workers.
+    """
+    return config.on_worker_failure != "stop" or config.checkpoint.every is None
+
+
+class SavePolicy:
+    """Decides whether the coordinator's current step needs a checkpoint.
+
+    Args:
+        coordinator: The progress of the run.
+        engine: The run's workers.
+        writer: The results of earlier checkpoints.
+        is_resumable: Whether the user relies on checkpoints, so that a finished run saves one too.
+    """
+
+    def __init__(
+        self, coordinator: Coordinator, engine: Engine, writer: CheckpointWriter, is_resumable: bool
+    ):
+        self._coordinator = coordinator
+        self._engine = engine
+        self._writer = writer
+        self._is_resumable = is_resumable
+        self._attempted_step = coordinator.step  # the initial step needs no checkpoint
+        self._attempting_workers = 0
+        self._is_at_risk = False
+        self._risk_step: int | None = None  # the step at which the latest risk began
+
+    def reason(self, state: State, wants_stop: bool) -> Reason | None:
+        """Return why a run in `state` must save now, or None if no checkpoint is due."""
+        coordinator = self._coordinator
+        if coordinator.step == self._attempted_step and not self._repeats_attempt(state):
+            return None
+        if state is State.FAILED:
+            return Reason.FAILURE
+        if state is State.STOPPED or (state is State.TRAINING and wants_stop):
+            return Reason.STOP
+        if state is State.DONE or coordinator.is_last_step:
+            return Reason.FINISH if self._saves_when_finished else None
+        if coordinator.step == self._risk_step:
+            return Reason.RISK
+        if coordinator.is_checkpoint_due:
+            return Reason.PERIOD
+        if self._writer.is_postponed or self._retries_failed_upload:
+            return Reason.RETRY
+        return None
+
+    def observe_risk(self) -> None:
+        """Note whether a failure has begun to threaten the last worker at this step."""
+        if self._engine.is_at_risk and not self._is_at_risk:
+            self._risk_step = self._coordinator.step
+        self._is_at_risk = self._engine.is_at_risk
+
+    def note_attempt(self) -> None:
+        """Note that the current workers are about to write the checkpoint of this step."""
+        self._attempted_step = self._coordinator.step
+        self._attempting_workers = len(self._engine.members)
+
+    def _repeats_attempt(self, state: State) -> bool:
+        """Return whether the run's last checkpoint has lost a worker, and others can repeat it."""
+        if state is State.TRAINING or self._writer.has_checkpoint(self._attempted_step):
+            return False
+        return 0 < len(self._engine.members) < self._attempting_workers
+
+    @property
+    def _saves_when_finished(self) -> bool:
+        # A checkpoint that was saved because of a risk must not remain the newest one.
+        had_risk = self._risk_step is not None
+        return self._is_resumable or had_risk or self._coordinator.missing_steps > 0
+
+    @property
+    def _retries_failed_upload(self) -> bool:
+        # Retry only once, because a full disk would pause the workers again and again.
+        writer = self._writer
+        return writer.is_external and writer.consecutive_failures == 1 and not writer.is_writing
