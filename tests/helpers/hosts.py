@@ -228,6 +228,7 @@ def ray_hosts(
     is `auto` or 10.77.0.1:6379.
 
     network: of k hosts, by default `hosts`. `far_hosts` of distance.py has distance between them.
+        Further hosts of the network can join with `restart`.
     """
     folder = Path(tempfile.mkdtemp(prefix="dc", dir="/tmp"))  # Ray's socket paths must be short
     environment = offline_environment(folder) | {
@@ -246,7 +247,7 @@ def ray_hosts(
                 list(others.map(lambda i: _start_ray(made, i, environment, cpus), range(1, k)))
             yield made, environment
     finally:
-        for own in (folder, *(f"{folder}-{i}" for i in range(1, k))):
+        for own in (folder, *folder.parent.glob(f"{folder.name}-*")):
             shutil.rmtree(own, ignore_errors=True)
 
 

@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 HELPERS = {
     "bad_days_program",
     "baseline",
+    "long_job_program",
     "outer_tasks",
     "race_figure",
     "trials",
@@ -31,7 +32,7 @@ SCRIPTS = {
     if path.parent.name != "common" and path.stem not in HELPERS
 }
 # The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
-SUBCOMMANDS = {"bad_days", "gpu_rate", "simulator_rate"}
+SUBCOMMANDS = {"bad_days", "gpu_rate", "long_job", "simulator_rate"}
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
@@ -59,6 +60,7 @@ SMALL = {
 }
 NEEDS_HOSTS = {
     "bad_days": ["--command", "launch", "--faults", "1", "--kind", "kill", "--build-s", "0"],
+    "long_job": ["--job", "gossip_pga", "--scale", "0.2"],
     # Two methods only, because each starts eight workers on Ray.
     "clock_against_reality": [
         *("--rate", "1000", "--records", "2", "--hidden", "8"),

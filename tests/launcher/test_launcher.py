@@ -31,6 +31,7 @@ from decentral.launcher.batches import samples_of_batches
 from decentral.tools.report import runs
 from decentral.wrapper import checkpoint
 from decentral.wrapper.core.loaders import Data
+from decentral.wrapper.elastic import Launched
 from decentral.wrapper.peers.pace import StepTimer
 
 PERIOD = 4
@@ -338,6 +339,7 @@ def stop_run(driver, out):
     while not (out / "metrics.jsonl").exists():
         time.sleep(0.01)
     os.kill(driver, signal.SIGTERM)
+    assert Launched.current is not None
     while not Launched.current.rendezvous.is_stopping:
         time.sleep(0.01)
     time.sleep(0.5)  # the other worker reaches the next average
@@ -399,6 +401,36 @@ def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path
         launch(train, 2, out=out, record_every=7)
     first, *_, last = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
     assert last["bytes_sent"] == 2 * last["own_bytes"] > first["bytes_sent"]
+
+
+def test_a_stop_within_a_period_resumes_exactly(launch, tmp_path):
+    out, driver = tmp_path / "run", os.getpid()
+
+    class Stopped(Loop):
+        def happen(self, worker, step):
+            if step == 2:
+                self.mark(worker, "arrived").touch()
+                while len([*tmp_path.glob("arrived-*")]) < 2:
+                    time.sleep(0.01)
+                stop_run(driver, out)
+
+    options = {"method": "diloco", "period": 10}
+    with pytest.raises(KeyboardInterrupt, match="stopped after step 3"):
+        launch(Stopped(tmp_path, **options), 2, out=out)
+    resumed = launch(Loop(tmp_path, **options), 2, out=out, resume=True)
+    whole = launch(Loop(tmp_path, **options), 2)
+    assert [model for model, _, _ in resumed] == [model for model, _, _ in whole]
+
+
+@pytest.mark.nightly
+def test_a_hanging_worker_is_dropped_after_the_timeout_of_wrap(launch, tmp_path, capfd):
+    class Hanging(Loop):
+        def happen(self, worker, step):
+            if (worker.number, step) == (1, 5):
+                time.sleep(3600)
+
+    assert len(launch(Hanging(tmp_path, timeout_s=5), 2, on_worker_failure="shrink")) == 1
+    assert "(see timeout_s of wrap)" in " ".join(capfd.readouterr().out.split())
 
 
 def test_a_run_stops_if_too_few_workers_are_left(launch, tmp_path):
