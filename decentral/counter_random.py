@@ -15,6 +15,9 @@ from torch import Tensor
 
 SHUFFLE_BLOCK = 2**15  # positions to sort at a time, so that they stay in the cache
 
+FEISTEL_ROUNDS = 6
+MIN_FEISTEL_BITS = 4  # smaller networks favour some permutations
+
 NORMAL_BLOCK = 2**18  # pairs of normals drawn at a time
 
 _WEYL = 0x9E3779B97F4A7C15  # odd, 2^64 / golden ratio: spreads successive counters
@@ -75,6 +78,42 @@ def shuffled(key: Tensor, size: int) -> Tensor:
         rows.numpy().sort(axis=1)
         rows &= low
     return order
+
+
+def permuted(key: Tensor, index: Tensor, size: int) -> Tensor:
+    """Return element `index` of the pseudo-random permutation of range(size) with the seed `key`.
+
+    `key`, `index` and the result are int64 [k], on the CPU. The cost does not depend on `size`. A
+    Feistel network permutes the range up to a power of two, and is applied again to results that
+    are too large (cycle walking).
+    """
+    bits = max(MIN_FEISTEL_BITS, (size - 1).bit_length())
+    keys = key.numpy().view(np.uint64)
+    values = _feistel(keys, index.numpy().view(np.uint64), bits)
+    outside = np.flatnonzero(values >= size)
+    while len(outside):
+        values[outside] = _feistel(keys[outside], values[outside], bits)
+        outside = outside[values[outside] >= size]
+    return torch.from_numpy(values.view(np.int64))
+
+
+def _feistel(keys: np.ndarray, values: np.ndarray, bits: int) -> np.ndarray:
+    """Map each of the uint64 `values` with the bijection of range(2^bits) that its key selects."""
+    low_bits = bits // 2
+    high = values >> low_bits
+    low = values & ((1 << low_bits) - 1)
+    for number in range(FEISTEL_ROUNDS):
+        high_bits = bits - low_bits
+        mixed = low + keys
+        mixed += (number * _WEYL) & _MASK_64
+        mixed *= _MULTIPLIER_1
+        mixed ^= mixed >> 32
+        mixed *= _MULTIPLIER_2
+        mixed >>= 64 - high_bits
+        mixed ^= high
+        high, low = low, mixed
+        low_bits = high_bits
+    return (high << low_bits) | low
 
 
 def normal(key: Tensor, size: int, dtype: torch.dtype) -> Tensor:

@@ -24,6 +24,7 @@ from decentral.algorithms.selection import (
 from decentral.algorithms.through_bucket import through_bucket
 from decentral.clock.options import clock_options
 from decentral.config.epochs import lacks_epoch, with_samples
+from decentral.config.scaling import rescale_of
 from decentral.config.schema import Config
 from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
@@ -47,7 +48,8 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.compiled import is_compiled, original, unwrap_
-from decentral.tasks.data_order import DataOrder, QueueSampler, SampleQueue
+from decentral.tasks.data_order import DataOrder, Queue, QueueSampler, SampleQueue
+from decentral.tasks.earlier_queue import SortedQueue
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.images import Augmented
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
@@ -322,7 +324,13 @@ class Experiment:
         )
         return kind(
             algorithm.rule,
-            LocalOptimizer(gradient, self.make_optimizer, self.make_scheduler, scaling=scaling),
+            LocalOptimizer(
+                gradient,
+                self.make_optimizer,
+                self.make_scheduler,
+                scaling=scaling,
+                rescale=rescale_of(self.config),
+            ),
             comm,
             Keys.from_seed(self.config.seed, workers),
             options,
@@ -406,7 +414,7 @@ class Experiment:
         """
         task = self.config.task
         if order is not None and order.has_changed and self.shares_samples:
-            queue = self._queue_of(order.split, order.first_change)
+            queue = self._queue_of(order.split, order.first_change, order.has_sorted_queue)
             seed = self.config.seed
             return QueueSampler(queue, order, task.batch_size, seed, workers, local_rank)
         if isinstance(self.task.train, Stream):
@@ -423,17 +431,21 @@ class Experiment:
         )
 
     @cached_property
-    def _queue_of(self) -> Callable[[int, int], SampleQueue]:
+    def _queue_of(self) -> Callable[[int, int, bool], Queue]:
         """A function that returns the queue after `split` workers have each read `batches`."""
         task, config, shards = self.task, self.config, self.shards
+        validation = self.validation
 
         @lru_cache(maxsize=1)
-        def queue_of(split: int, batches: int) -> SampleQueue:
+        def queue_of(split: int, batches: int, is_sorted: bool) -> Queue:
             # A task may generate less data if the run is resumed with fewer workers.
             split, first = min(split, sum(map(len, shards))), shards
             if split != len(shards):
                 first = split_data(task, config.task, split, config.seed)[0]
-            return SampleQueue(first, batches * config.task.batch_size, config.seed)
+            read = batches * config.task.batch_size
+            if is_sorted:
+                return SortedQueue(first, read, config.seed)
+            return SampleQueue(first, read, config.seed, validation)
 
         return queue_of
 
@@ -464,13 +476,7 @@ def _scheduler_of(config: Config) -> MakeScheduler | None:
     return lr_schedule(schedule.name, schedule.options, steps, config.steps_per_epoch, lrs)
 
 
-def build(
-    config: Config,
-    topology: Topology | None = None,
-    *,
-    check: bool = True,
-    starting: Callable[[Config], int] | None = None,
-) -> Experiment:
+def build(config: Config, topology: Topology | None = None, *, check: bool = True) -> Experiment:
     """Build the components of the run that `config` describes.
 
     Args:
@@ -478,8 +484,6 @@ def build(
         topology: The run's topology, if it has already been built.
         check: Whether to verify that the components are compatible. Ray workers skip this, because
             the driver has done it.
-        starting: Returns the number of workers that will start, which determines the length of an
-            epoch. By default, all start.
 
     Raises:
         UserError: If a component is invalid, or components are incompatible. It names the key.
@@ -497,7 +501,7 @@ def build(
     split = None  # it may take long, so all checks that can come first do
     if lacks_epoch(config):
         split = split_task(config)
-        config = with_samples(config, sum(map(len, split[1])), starting and starting(config))
+        config = with_samples(config, sum(map(len, split[1])))
     make_scheduler = _scheduler_of(config)
     # A user's schedule may depend on the parameter groups, and so on the model.
     has_own_schedule = config.lr_schedule is not None and ":" in config.lr_schedule.name

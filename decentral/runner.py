@@ -240,7 +240,7 @@ def _execute(
     times = TimeSplit(REAL_TIME.now)
     check_callbacks(callbacks)
     with exclusive_generators():
-        experiment = build(config, starting=_starting_workers)
+        experiment = build(config)
     if resumed is not None:
         experiment = resumed.adopt(experiment)
         if (result := _stored_result(experiment, resumed)) is not None:
@@ -337,16 +337,6 @@ def _result(
     )
 
 
-def _starting_workers(config: Config) -> int:
-    """Return the number of workers with which the run will start."""
-    if config.engine == "sim" or config.min_workers is None:
-        return config.workers
-    with without_garbage_collection():
-        from decentral.cluster.ray_cluster import count_starting_workers  # importing ray is slow
-
-    return count_starting_workers(config)
-
-
 def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
@@ -378,7 +368,7 @@ def _summary(
         summary["data"] = experiment.task.description
     if (test := experiment.task.test) is not None and experiment.worker_test_size < length(test):
         summary["test_samples"] = {"worker": experiment.worker_test_size, "total": length(test)}
-    if status == "done" and coordinator.step < experiment.config.steps:
+    if status == "done" and not coordinator.is_last_step:
         summary["stopped_early"] = True
     if output.best.info is not None:
         summary["best"] = output.best.info

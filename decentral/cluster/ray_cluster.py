@@ -14,11 +14,11 @@ import psutil
 import ray
 from ray.exceptions import RayError
 
-from decentral.cluster.capacity import unit_workers, warn_about_memory, workers_to_start
+from decentral.cluster.capacity import unit_workers, warn_about_memory
 from decentral.cluster.fork_server import WORKER
-from decentral.config.schema import Config, RayConfig
+from decentral.config.schema import RayConfig
 from decentral.errors import UserError, WorkerError, set_existing
-from decentral.messages import muted, say, warn_once
+from decentral.messages import say, warn_once
 from decentral.network.tcp.sockets import GIVE_ADDRESS, unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.signals import delayed_signals, handling
@@ -92,19 +92,6 @@ def connect(
             cpus = max(allowed_cores(), math.ceil(needed))
             cluster.enter_context(local_cluster(cpus, module, logs))
         return cluster.pop_all()
-
-
-def count_starting_workers(config: Config) -> int:
-    """Return the number of workers that fit on the cluster that `config` will run on.
-
-    Raises:
-        UserError: If the cluster cannot be joined, or is too small.
-    """
-    if config.ray.address is None and not ray.is_initialized():
-        return config.workers  # a local cluster is made to hold all
-    # The engine connects again, and then reports the cluster and checks it.
-    with muted(), connect(config.ray, config.workers, logs=False, check=False):
-        return workers_to_start(config)
 
 
 @contextmanager

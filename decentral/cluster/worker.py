@@ -323,7 +323,7 @@ class ClusterWorker:
                 elastic.rendezvous(may_join=False)
                 if elastic.alone_until == self.steps:
                     return False
-            piece = replace(segment, start=self.steps)
+            piece = replace(segment, start=self.steps, order=self._order)
             if elastic.alone_until is not None:
                 piece = piece.until(elastic.alone_until)
             report = self._take_steps(piece)

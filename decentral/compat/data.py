@@ -196,7 +196,12 @@ def coordinator_state(content: State, latest: int) -> State:
             content["queue"] = queue | {"has_last_round": has_last_round}
         content = content | {"format": 9, "before_average": unknown, "monitors": monitors}
     if content["format"] == 9:  # 181c293, whose workers kept their shards when others left
-        content = content | {"format": latest, "order": None}
+        content = content | {"format": 10, "order": None}
+    if content["format"] == 10:  # 789bbda, whose epochs had a fixed number of steps
+        if isinstance(content.get("order"), dict):
+            content = content | {"order": content["order"] | {"has_sorted_queue": True}}
+        progress = {"epoch": {"data_size": 0, "steps": 0, "samples": 0}, "evaluations": []}
+        content = content | {"format": latest, "progress": progress}
     return content
 
 

@@ -142,6 +142,12 @@ def showing_wait(watcher: Any, activity: str) -> AbstractContextManager[Any]:
     return getattr(watcher, "showing_wait", nullcontext)(activity)
 
 
+def resize(watcher: Any, steps: int) -> None:
+    """Call `watcher.resize`, unless it is an older watcher that lacks the method."""
+    if hasattr(watcher, "resize"):
+        watcher.resize(steps)
+
+
 def evaluate_of(watcher: Any) -> Callable[[], None]:
     """Return `watcher.evaluate`, or a no-op for older watchers that lack the method."""
     return getattr(watcher, "evaluate", lambda: None)

@@ -27,19 +27,19 @@ def schedule_length(config: Config) -> int:
     return -(-config.steps // unit)
 
 
-def steps_for_samples(config: Config, samples: int, workers: int | None = None) -> int | None:
-    """Return the steps in which `workers` (default: all) take `samples`, or None if that varies."""
+def steps_for_samples(config: Config, samples: int) -> int | None:
+    """Return the steps in which all workers take `samples`, or None if that varies."""
     if not samples or config.norm_test or config.participation < 1 or config.pace != "equal":
         return None
     if config.task.sampling == "full":
         return 1
     batch = config.task.batch_size * config.gradient.accumulate
-    return -(-samples // ((workers or config.workers) * batch))
+    return -(-samples // (config.workers * batch))
 
 
-def with_samples(config: Config, samples: int, workers: int | None = None) -> Config:
-    """Return `config` in steps, for that many `workers` and training `samples`. A stream has 0."""
-    if (steps := steps_for_samples(config, samples, workers)) is None:
+def with_samples(config: Config, samples: int) -> Config:
+    """Return `config` in steps, for that number of training `samples`. A stream has 0."""
+    if (steps := steps_for_samples(config, samples)) is None:
         raise UserError(
             "the length of an epoch is unknown with a stream, norm_test, participation or pace; set"
             " it, or count steps instead of epochs",

@@ -49,7 +49,7 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
     """Load a config, apply overrides, and validate it.
 
     Paths are made absolute, because a run may be resumed from another directory. `scale_lr` is
-    applied and removed, so the result has the optimizer options that the run uses.
+    applied, so the result has the optimizer options that the run uses with all its workers.
 
     Args:
         source: the path of a YAML file, the name of a config that ships with decentral, a mapping,
@@ -110,6 +110,8 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
     for key, other in ("steps", "epochs"), ("epochs", "steps"):
         if overrides.get(key) is not None:
             changed.pop(other, None)
+    if overrides.get("steps_per_epoch") is not None and changed.get("epochs") is not None:
+        changed.pop("steps", None)  # a stored config has derived it from the previous value
     for key, other in ("evaluate_every", "evaluations"), ("evaluations", "evaluate_every"):
         if overrides.get(f"record.{key}") is not None and isinstance(changed.get("record"), dict):
             changed["record"].pop(other, None)

@@ -1,7 +1,8 @@
 """Implements the config key `scale_lr`, which adapts the learning rate to the batch size."""
 
 import math
-from typing import Annotated
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any
 
 from pydantic import BaseModel, ConfigDict, Strict, ValidationError
 
@@ -9,6 +10,10 @@ from decentral.config.options import validation_error
 from decentral.config.schema import Config
 from decentral.config.types import NonNegative
 from decentral.errors import UserError
+
+# Takes a parameter group and a number of workers, and returns the options that change.
+Rescale = Callable[[Mapping[str, Any], int], dict[str, Any]]
+ADAPTIVE = "adam", "adamw", "nadam", "radam", "rmsprop"
 
 
 class _Scalable(BaseModel):
@@ -23,7 +28,10 @@ class _Scalable(BaseModel):
 
 
 def scale_learning_rate(config: Config) -> Config:
-    """Return the config with `scale_lr` applied to the optimizer's options, and then removed.
+    """Return the config with `scale_lr` applied to the optimizer's options, for all workers.
+
+    `scale_lr` is then removed. An elastic run keeps it for `rescale_of`, with the batch of all
+    workers as the reference, so that applying it again changes nothing.
 
     With kappa = samples in a step of all workers / reference_batch:
 
@@ -66,24 +74,57 @@ def scale_learning_rate(config: Config) -> Config:
         raise validation_error(error, "optimizer") from None
     batch = config.workers * config.task.batch_size * config.gradient.accumulate
     kappa = batch / scale.reference_batch
-    factor = kappa if scale.rule == "linear" else math.sqrt(kappa)
-    options["lr"] = old.lr * factor
+    factor = _lr_factor(scale.rule, kappa)
+    is_elastic = config.min_workers is not None
+    options |= _scaled(old.model_dump(), name, scale.rule, kappa)
     if groups := config.optimizer.param_groups:
         options["param_groups"] = {
             label: group.model_copy(update={"lr": group.lr and group.lr * factor})
             for label, group in groups.items()
         }
-    if scale.rule == "sqrt" and name in ("adam", "adamw", "nadam", "radam", "rmsprop"):
+    if scale.rule == "sqrt" and name in ADAPTIVE:
         beta2 = old.alpha if name == "rmsprop" else old.betas[1]
-        new = 1 - kappa * (1 - beta2)
-        if new <= 0:
+        if kappa * (1 - beta2) >= 1:
             raise UserError(
                 f"the sqrt rule needs kappa (1 - beta2) < 1, where kappa is {batch} /"
                 f" {scale.reference_batch} = {kappa:g} and {name} has {beta2} for beta2; set a"
                 " larger reference_batch, or rule: linear",
                 "scale_lr.reference_batch",
             )
-        options["eps"] = old.eps / math.sqrt(kappa)
-        options |= {"alpha": new} if name == "rmsprop" else {"betas": [old.betas[0], new]}
     optimizer = config.optimizer.model_copy(update=options)
-    return config.model_copy(update={"optimizer": optimizer, "scale_lr": None})
+    kept = scale.model_copy(update={"reference_batch": batch}) if is_elastic else None
+    return config.model_copy(update={"optimizer": optimizer, "scale_lr": kept})
+
+
+def rescale_of(config: Config) -> Rescale | None:
+    """Return the function that applies `scale_lr` for the present workers, or None without it."""
+    scale = config.scale_lr
+    if scale is None:
+        return None
+    batch = config.task.batch_size * config.gradient.accumulate
+
+    def rescale(group: Mapping[str, Any], workers: int) -> dict[str, Any]:
+        kappa = workers * batch / scale.reference_batch
+        return {} if kappa == 1 else _scaled(group, config.optimizer.name, scale.rule, kappa)
+
+    return rescale
+
+
+def _lr_factor(rule: str, kappa: float) -> float:
+    return kappa if rule == "linear" else math.sqrt(kappa)
+
+
+def _scaled(
+    options: Mapping[str, Any], optimizer: str | None, rule: str, kappa: float
+) -> dict[str, Any]:
+    """Return the `options` that `rule` changes for a batch that is `kappa` times as large."""
+    scaled = {"lr": options["lr"] * _lr_factor(rule, kappa)}
+    if rule != "sqrt" or optimizer not in ADAPTIVE:
+        return scaled
+    scaled["eps"] = options["eps"] / math.sqrt(kappa)
+    if optimizer == "rmsprop":
+        scaled["alpha"] = 1 - kappa * (1 - options["alpha"])
+    else:
+        beta1, beta2 = options["betas"]
+        scaled["betas"] = [beta1, 1 - kappa * (1 - beta2)]
+    return scaled

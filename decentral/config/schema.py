@@ -560,7 +560,7 @@ class Config(Keys):
     norm_test: Section[NormTestConfig | None, None] = default(None)
     """Increases the batch size when the gradient is mostly noise."""
     scale_lr: Section[ScaleConfig | None, None] = default(None)
-    """Scales the learning rate to the batch of this run."""
+    """Scales the learning rate to the global batch; an elastic run counts the present workers."""
     algorithm: Section[MethodConfig, object]
     """The `name` of a method, with its options; see docs/methods.md."""
     topology: Section[

@@ -11,11 +11,10 @@ from torch.optim import Optimizer
 from decentral.config.objects import ObjectName
 from decentral.config.user_code import error_with_line, import_function
 from decentral.errors import UserError
+from decentral.training.local_optimizer import SCHEDULED
 
 KEY = "lr_schedule.name"
 EXAMPLE = "such as lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, ...)"
-# Other entries of a parameter group, such as an optimizer's own counters, stay as they are loaded.
-SCHEDULED = "lr", "momentum", "betas", "weight_decay"
 
 
 def own_function(name: str) -> Callable[..., Any]:

@@ -66,6 +66,10 @@ class Notebook(Watcher):
         self._steps, self._step = steps, step
         self._draw()
 
+    def resize(self, steps: int) -> None:
+        """Set the length of the progress bar."""
+        self._steps = steps
+
     def evaluate(self) -> None:
         """Show "evaluating" next to the progress bar."""
         self._status = "evaluating"

@@ -84,6 +84,9 @@ class Watcher:
     def begin(self, steps: int, step: int) -> None:
         """Handle the start of a run of `steps` steps, of which `step` are already finished."""
 
+    def resize(self, steps: int) -> None:
+        """Handle a new total of `steps`, which other workers need for the run's `epochs`."""
+
     def evaluate(self) -> None:
         """Handle the start of an evaluation, which ends before the next call to `advance`."""
 
@@ -161,6 +164,11 @@ class RunDisplay(Watcher):
         self._next_line = step
         self._bars.start()
         self._bar = self._bars.add_task("", total=steps, completed=step, name=escape(self._name))
+
+    def resize(self, steps: int) -> None:
+        """Set the length of the progress bar."""
+        self._steps = steps
+        self._update(total=steps)
 
     def evaluate(self) -> None:
         """Show "evaluating" on the progress bar.

@@ -75,6 +75,9 @@ class Interruptible(Watcher):
         self._has_begun = True
         self._watcher.begin(steps, step)
 
+    def resize(self, steps: int) -> None:
+        programs.resize(self._watcher, steps)
+
     def evaluate(self) -> None:
         programs.evaluate_of(self._watcher)()
 

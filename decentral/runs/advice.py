@@ -19,13 +19,13 @@ from decentral.tasks.task import model_and_loss
 
 def announce(experiment: Experiment, resumes: bool) -> None:
     """Tell the user what to know before a run starts or, if it `resumes`, continues."""
-    _about_training(experiment)
+    _about_training(experiment, resumes)
     _about_method(experiment, resumes)
     if (resumes or experiment.config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
         warn(f"cannot verify that every process has the same data: {gaps}")
 
 
-def _about_training(experiment: Experiment) -> None:
+def _about_training(experiment: Experiment, resumes: bool) -> None:
     """Describe the task, the optimizer and the length of the run."""
     config = experiment.config
     if experiment.task.description is not None:
@@ -53,11 +53,12 @@ def _about_training(experiment: Experiment) -> None:
             " optimizer's whole state, and a further copy of the parameters and of their gradient"
         )
     if config.steps_per_epoch is not None:
-        say(f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}")
-        samples = sum(map(len, experiment.shards))
-        needed = steps_for_samples(config, samples)
-        with_fewest = steps_for_samples(config, samples, config.min_workers)
-        if needed and with_fewest and not needed <= config.steps_per_epoch <= with_fewest:
+        line = f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}"
+        say(line if config.min_workers is None else f"with all workers, {line}")
+        needed = steps_for_samples(config, sum(map(len, experiment.shards)))
+        # A resumed run keeps its epoch. progress.py warns if that cannot follow the workers.
+        is_tracked = resumes and not experiment.keeps_shards
+        if needed not in (None, config.steps_per_epoch) and not is_tracked:
             warn(
                 f"steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
                 f" takes {needed} steps"

@@ -157,12 +157,12 @@ class BestModel:
             except (OSError, RuntimeError) as error:  # the next evaluation tries again
                 warn(f"cannot write the best model: {error}")
 
-    def evaluations_since(self, records: Sequence[Any], every: Any) -> int:
+    def evaluations_since(self, records: Sequence[Any], is_periodic: Callable[[int], bool]) -> int:
         """Count the evaluations after the best one, without extra ones such as that of a stop."""
         if (info := self.info) is None:
             return 0
         later = takewhile(lambda record: record["step"] > info["step"], reversed(records))
-        return sum(info["metric"] in record and record["step"] % every == 0 for record in later)
+        return sum(info["metric"] in record and is_periodic(record["step"]) for record in later)
 
     def _save(self, directory: Path) -> None:
         assert self.module is not None

@@ -32,14 +32,14 @@ from decentral.messages import warn
 from decentral.records.storage import KEY, LONG_PAUSES_S, Damaged, Storage, StorageError, Written
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
-from decentral.tasks.data_order import UNCHANGED
+from decentral.tasks.data_order import UNCHANGED, DataOrder
 from decentral.version import VERSION
 
 CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # compat/data.py convert the checkpoints of releases.
-FORMAT = 10
+FORMAT = 11
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 NO_STATE = f"{COORDINATOR} is not a valid state for this run"
@@ -208,8 +208,9 @@ class Checkpoints:
                 "--resume",
             )
         config, run = content.get("config"), content.pop("run", {})
-        # No run stores `scale_lr`. Loading a config with it would import the optimizer.
-        is_valid = isinstance(config, dict) and isinstance(run, dict) and "scale_lr" not in config
+        is_valid = (
+            isinstance(config, dict) and isinstance(run, dict) and _has_valid_progress(content)
+        )
         if not is_valid or "version" not in content:
             raise StorageError(NO_STATE)
         state = {key: content[key] for key in content.keys() - {"format", "version", "config"}}
@@ -262,6 +263,7 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         "clock": [],
         "links": [],
         "order": template["order"] and template["order"] | {"members": []},
+        "progress": template["progress"] | {"evaluations": []},
         "pace": template["pace"] and [],
         "before_average": {"consensus": [], "metrics": [], "has_metrics": True},
     }
@@ -276,15 +278,31 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         and all(_is_column(item) for item in state["unwritten"])
         and all(_same_structure(item, 0.0) for item in before_average["consensus"])
         and all(_same_structure(item, ["", 0, 0.0]) for item in before_average["metrics"])
-        and (state["order"] is None or _is_valid_order(state["order"], state["drawn"]))
         and len(members) > 0
         and members == sorted(set(members))
         and (queue is None or queue.knows_events(state["queue"], workers))
     )
 
 
-def _is_valid_order(order: dict[str, Any], batches: int) -> bool:
+def _has_valid_progress(state: dict[str, Any]) -> bool:
+    """Return whether the parts of `state` that decide the length of a resumed run are valid."""
+    progress = state.get("progress", {})
+    template = {"epoch": {"data_size": 0, "steps": 0, "samples": 0}, "evaluations": []}
+    if not _same_structure(progress, template) or type(state.get("drawn")) is not int:
+        return False
+    epoch = progress["epoch"]
+    order = state.get("order", {})
+    return (
+        all(type(n) is int and n >= 0 for n in (*epoch.values(), *progress["evaluations"]))
+        and (epoch["steps"] > 0 or epoch["samples"] == 0)
+        and (order is None or _is_valid_order(order, state["drawn"]))
+    )
+
+
+def _is_valid_order(order: Any, batches: int) -> bool:
     """Return whether `order` can be the state of a `DataOrder` after that number of `batches`."""
+    if not _same_structure(order, DataOrder((), 1).state()):
+        return False
     first, split = order["first_change"], order["split"]
     return (
         all(type(worker) is int for worker in order["members"])

@@ -16,7 +16,6 @@ from torch import nn
 
 from decentral.clock.event_heap import EventHeap
 from decentral.clock.timeline import Timeline
-from decentral.config.epochs import steps_for_samples
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.config.user_code import user_traceback
 from decentral.errors import RunError, WorkerError
@@ -42,13 +41,13 @@ from decentral.runs.engine import Engine
 from decentral.runs.membership import Membership
 from decentral.runs.monitors import Monitors
 from decentral.runs.planner import MeanLoss, Planner
+from decentral.runs.progress import RunProgress
 from decentral.runs.simulated_time import clock_of, queue_of, step_seconds
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
 
 UNKNOWN_ROUNDS = -1
-MAX_SHORTFALL = 0.05  # the share of its `epochs` that a run may miss without a warning
 
 
 class Coordinator:
@@ -63,6 +62,7 @@ class Coordinator:
 
     Attributes:
         step: Number of finished steps.
+        progress: Decides when the run evaluates, saves periodically and ends.
         worker_metrics: The per-worker metrics of the last evaluation, or None.
         not_finite: Description of the first non-finite loss or model, or None.
         evaluation_error: Why the last evaluation has failed, or None.
@@ -89,15 +89,16 @@ class Coordinator:
         self.not_finite: str | None = None
         self._experiment = experiment
         self._engine = engine
-        self._samples = sum(map(len, experiment.shards))
         self._clock = clock_of(experiment, step_seconds(experiment, engine))
         self._optimality = optimality_of(experiment)
         self._queue = queue_of(experiment, self._clock, engine)
         self._before_average = BeforeAverage(experiment)
-        self._planner = Planner(experiment, self._before_average)
+        self._membership = membership = Membership(experiment, engine, self._clock)
+        data_size = sum(map(len, experiment.shards))
+        self.progress = RunProgress(self.config, data_size, lambda: membership.order)
+        self._planner = Planner(experiment, self._before_average, self.progress)
         if experiment.config.pace == "by_speed":
             self._set_pace(pace_of(self._clock.usual_s))
-        self._membership = Membership(experiment, engine, self._clock)
         self._observers = observers
         self._segments: deque[Segment] = deque()  # planned, but not yet reported
         self._step_s = math.inf  # seconds per step, measured over the last batch of segments
@@ -122,7 +123,7 @@ class Coordinator:
         """
         if self.unwritten is not None:
             yield self._completed(self.unwritten, before_evaluation)
-        while self.step < self.config.steps:
+        while not self.is_last_step:
             if self._planner.evaluates_workers(self.step):
                 self._evaluate_workers()
             with self.times.counting("recovery"):
@@ -139,7 +140,8 @@ class Coordinator:
                 if not self._segments:
                     self._count_detection(self.failures[known:], seconds - steps * self._step_s)
                     self._step_s = seconds / steps
-                record = self.unwritten = self._record(report) if segment.record else None
+                records = segment.record and self._planner.records(self.step)
+                record = self.unwritten = self._record(report) if records else None
                 members = self._engine.members
                 topology = self._experiment.topology_of(members)
                 self._planner.learn(segment, report, len(members), topology)
@@ -164,13 +166,12 @@ class Coordinator:
     @property
     def is_last_step(self) -> bool:
         """Whether the training is complete."""
-        return self.step == self.config.steps
+        return self.progress.is_finished(self.step)
 
     @property
     def is_checkpoint_due(self) -> bool:
         """Whether `checkpoint.every` asks for a checkpoint at the current step."""
-        every = self.config.checkpoint.every
-        return every is not None and self.step % every == 0
+        return self.progress.has_periodic_checkpoint(self.step)
 
     @property
     def evaluates(self) -> bool:
@@ -184,33 +185,8 @@ class Coordinator:
 
     @property
     def passes(self) -> float | None:
-        """The samples that all workers have drawn, divided by the number of training samples.
-
-        None if that is unknown: with a stream, with full batches, or if workers skip steps.
-        """
-        config, order = self.config, self._membership.order
-        skips = config.participation < 1 or config.pace != "equal"
-        if order is None or skips or config.task.sampling == "full" or not self._samples:
-            return None
-        return order.drawn_before(self._planner.next_batch) * config.task.batch_size / self._samples
-
-    @property
-    def missing_steps(self) -> int:
-        """The further steps that complete `epochs`, if changes of the workers left the run short.
-
-        It is 0 before the last step.
-        """
-        config, order = self.config, self._membership.order
-        if self.step < config.steps or order is None or not order.has_changed:
-            return 0
-        epochs, passes = config.epochs, self.passes
-        if epochs is None or passes is None or passes >= (1 - MAX_SHORTFALL) * epochs:
-            return 0
-        whole = steps_for_samples(config, self._samples, order.split)
-        if whole is None or (config.steps_per_epoch or 0) < whole:
-            return 0  # the user has defined an epoch that is shorter than a pass
-        missing = round((epochs - passes) * self._samples)
-        return steps_for_samples(config, missing, len(self._engine.members)) or 0
+        """The passes of all workers over the training data so far, or None if that is unknown."""
+        return self.progress.passes(self._planner.next_batch)
 
     @property
     def stop_reason(self) -> str | None:
@@ -282,6 +258,7 @@ class Coordinator:
             self._note_not_finite(f"the loss of worker {worker} is not finite at step {step}")
         self.step = report.stop
         self._membership.order = report.order or self._membership.order
+        self.progress.advance(self.step, len(self._engine.members))
         self._sent = self._sent_by_absent + report.bytes_sent
         steps = report.stop - start
         for observe in self._observers:
@@ -313,7 +290,7 @@ class Coordinator:
     def _record(self, report: Report) -> Record:
         """Build the record of the current step, with all columns that `report` provides."""
         deviation = deviation_of(report)
-        if self.step == self.config.steps and not np.isfinite(deviation).all():
+        if self.is_last_step and not np.isfinite(deviation).all():
             self._note_not_finite("the model is not finite after the last step")
         distance, before = consensus_distance(deviation), self._before_average.consensus
         record: Record = {
@@ -391,7 +368,7 @@ class Coordinator:
                 if self._optimality is not None:
                     columns |= self._optimality.columns(self._engine.average_model(), columns)
         except Exception as error:
-            if self.step == 0 or (isinstance(error, WorkerError) and self.step < self.config.steps):
+            if self.step == 0 or (isinstance(error, WorkerError) and not self.is_last_step):
                 raise
             reason = self.evaluation_error = _reason_of(error)
             warn(f"the evaluation at step {self.step} has failed: {reason}")
@@ -451,6 +428,7 @@ class Coordinator:
             "step": self.step,
             **self._membership.state(),
             **self._planner.state(),
+            "progress": self.progress.state(),
             "queue": self._queue.state() if self._queue is not None else None,
             "pace": None if self._planner.pace is None else [*self._planner.pace],
             "seconds": self._seconds_before + self._now() - self._started,
@@ -472,6 +450,7 @@ class Coordinator:
         if state["pace"] is not None and len(state["pace"]) == self.config.workers:
             self._set_pace(tuple(state["pace"]))
         self.step = state["step"]
+        self.progress.restore(state["progress"], self.step)
         if state["unwritten"]:
             self.unwritten = dict(state["unwritten"]) | self._engine.absent
         self._seconds_before = state["seconds"]

@@ -34,6 +34,7 @@ class Membership:
         self._members = engine.members  # the members that the clock was last updated with
         workers = experiment.config.workers
         self.order = None if experiment.keeps_shards else DataOrder((*range(workers),), workers)
+        self._update_order(0)  # an elastic run may start with fewer workers
 
     def update(self, step: int, batch: int) -> None:
         """Apply the faults scripted for `step`, and admit replacement workers that are ready.
@@ -41,6 +42,9 @@ class Membership:
         `batch` is the index of the first batch of that step.
         """
         self._change_workers(step)
+        self._update_order(batch)
+
+    def _update_order(self, batch: int) -> None:
         if self.order is not None:
             self.order = self.order.changed(batch, self._engine.members)
 
@@ -133,7 +137,7 @@ class Membership:
         load(sources)
         self.order = state["order"] and DataOrder.from_state(state["order"])
         if self.order is not None and before != workers:
-            # The shards have changed, even if the same workers continue. `update` names them.
+            # The shards have changed, even if the same workers continue.
             self.order = self.order.changed(state["drawn"], ())
         self._away = {worker for worker in state["away"] if worker < workers} - {*members}
         times = [state["clock"][sources.get(worker, worker)] for worker in range(before)]
@@ -154,6 +158,8 @@ class Membership:
             say(f"{len(new)} new workers start from their mean")
         elif members != state["members"]:
             self._regroup(members)  # reset the state that depends on the set of members
+        if before != workers:
+            self._update_order(state["drawn"])
 
 
 def _names(workers: Sequence[int]) -> str:

@@ -10,6 +10,7 @@ import numpy as np
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.experiment import Experiment
 from decentral.runs.before_average import BeforeAverage
+from decentral.runs.progress import RunProgress, next_multiple
 from decentral.topology import Topology
 from decentral.training.segment import Batches, Report, Segment
 
@@ -24,12 +25,16 @@ class Planner:
 
     pace: tuple[float, ...] | None = None  # per worker; see training/pace.py
 
-    def __init__(self, experiment: Experiment, before_average: BeforeAverage):
+    def __init__(
+        self, experiment: Experiment, before_average: BeforeAverage, progress: RunProgress
+    ):
+        self._progress = progress
         self._config = config = experiment.config
         self._before_average = before_average
         self._algorithm = experiment.algorithm
         self._faults = experiment.faults
         self._schedule = experiment.algorithm.schedule
+        self._peak = self._schedule.peak  # of the learning rate, in planned steps
         self._schedule.observe(-1, math.nan, experiment.initial_lr)
         self._loss = MeanLoss()  # since the last global average
         self._drawn = 0  # batches drawn so far by each worker
@@ -38,9 +43,8 @@ class Planner:
             batches = config.gradient.accumulate
             self._norm_test = NormTest(test.tolerance, test.every, test.max_accumulate, batches)
         diagnostics = None if config.diagnostics is None else config.diagnostics.every
-        self._records = config.record.every, config.evaluation_interval, diagnostics
-        periods = config.evaluation_interval, config.checkpoint.every, diagnostics
-        self._pauses = [every for every in periods if every is not None]
+        self._records = config.record.every, diagnostics
+        self._pauses = [diagnostics]
 
     def pause_at_records(self) -> None:
         """Make workers pause at each step that records metrics, instead of running ahead."""
@@ -65,21 +69,28 @@ class Planner:
 
     def evaluates(self, step: int) -> bool:
         """Return whether the averaged model is evaluated after `step` steps."""
-        every = self._config.evaluation_interval
-        return step == self._config.steps or (every is not None and step % every == 0)
+        return self._progress.is_finished(step) or self._progress.has_periodic_evaluation(step)
+
+    def records(self, step: int) -> bool:
+        """Return whether a record is due. A failure may have postponed a planned evaluation."""
+        return any(every and step % every == 0 for every in self._records) or self.evaluates(step)
 
     def evaluates_workers(self, step: int) -> bool:
         """Return whether the workers' own models are evaluated after `step`, before an average."""
         return self._next_worker_evaluation(step) == step
 
     def _next_worker_evaluation(self, start: int) -> int | None:
-        evaluation = self._next_multiple(start, [self._config.evaluation_interval])
+        evaluation = self._progress.next_evaluation(start)
         return self._before_average.step_to_evaluate(start, evaluation)
 
-    def _next_multiple(self, start: int, periods: Iterable[int | None]) -> int:
-        """Return the first multiple of any of `periods` after `start`, or else the last step."""
-        multiples = [start - start % every + every for every in periods if every is not None]
-        return min([self._config.steps, *multiples])
+    def _next_stop(self, start: int, periods: Iterable[int | None]) -> int:
+        """Return the first evaluation, or multiple of any of `periods`, after `start`."""
+        multiples = [next_multiple(start, every) for every in periods if every is not None]
+        return min([self._progress.next_evaluation(start), *multiples])
+
+    def _next_pause(self, start: int) -> int:
+        """Return the first step after `start` beyond which workers must not run ahead."""
+        return min(self._next_stop(start, self._pauses), self._progress.next_checkpoint(start))
 
     def plan(self, start: int, members: Collection[int], ahead: float) -> list[Segment]:
         """Return the next segments (ranges of steps) that the workers can run without pausing.
@@ -97,7 +108,7 @@ class Planner:
             or len(members) < self._config.workers
         )
         while is_certain and (stop := segments[-1].stop) < start + ahead:
-            if stop == self._next_multiple(stop - 1, self._pauses) or self.evaluates_workers(stop):
+            if stop == self._next_pause(stop - 1) or self.evaluates_workers(stop):
                 break
             segments.append(self._segment(stop, members))
         return segments
@@ -111,11 +122,11 @@ class Planner:
         config = self._config
         test = self._norm_test
         diagnostics = config.diagnostics
-        record = self._next_multiple(start, self._records)
+        record = self._next_stop(start, self._records)
         average = self._before_average.step_to_measure(start, record)
         change = self._faults.next_change(start + 1, members)
         measured = None if test is None else test.next_watch(start) + 1
-        stops = {record, self._next_multiple(start, self._pauses), change, measured, average}
+        stops = {record, self._next_pause(start), change, measured, average}
         stops.add(self._next_worker_evaluation(start))
         segment = next_segment(self._algorithm, start, [s for s in stops if s and s > start])
         stop = segment.stop
@@ -129,6 +140,7 @@ class Planner:
             batches=None if test is None else Batches(self.batches_per_step, start, self._drawn),
             load=self.batches_per_step / config.gradient.accumulate,
             pace=self.pace,
+            plan=self._progress.plan,
         )
 
     def count(self, steps: int, loss: float) -> None:
@@ -156,6 +168,7 @@ class Planner:
             self._norm_test.together = workers if self._algorithm.rule.averages_gradients else 1
             self._norm_test.watch(report.variance, square)
         if segment.global_average:
+            self._schedule.peak = self._progress.step_at(self._peak)
             self._schedule.observe(segment.stop - 1, self._loss.take(), report.next_lr)
 
     def state(self) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """Decides from which checkpoint, and with which config, a run continues."""
 
+import math
 import os
 import tempfile
 from collections.abc import Mapping
@@ -8,19 +9,28 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral.compat import data
-from decentral.config.epochs import lacks_epoch, schedule_length, schedules_epochs, with_samples
+from decentral.config.epochs import (
+    lacks_epoch,
+    schedule_length,
+    schedules_epochs,
+    steps_for_samples,
+    with_samples,
+)
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load
-from decentral.config.schema import Config
+from decentral.config.scaling import scale_learning_rate
+from decentral.config.schema import Config, ScaleConfig
 from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
-from decentral.messages import say, warn
+from decentral.messages import say, warn, warn_once
 from decentral.optim.lr_schedules import check_schedule, length_option, warmup_length
 from decentral.optim.own_schedule import without_own_warmup
 from decentral.records import clipping_rule, data_files, run_directory
 from decentral.runs import run_archive, task_file
 from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints
 from decentral.runs.model_files import set_aside
+from decentral.runs.progress import Epoch, RunProgress
+from decentral.tasks.data_order import DataOrder
 from decentral.tasks.task import WithLoss
 
 # The config keys that may change when a run is resumed.
@@ -81,9 +91,14 @@ class Resumed(NamedTuple):
         stays_stopped = patience is not None and patience <= (
             self.before.record.early_stopping_patience or 0
         )
-        is_over = final.get("step") == config.steps or (
-            "stopped_early" in summary and stays_stopped
-        )
+        has_same_length = (config.steps, config.epochs) == (self.before.steps, self.before.epochs)
+        if final.get("step") == self.checkpoint.step:
+            is_over = _stored_progress(self.checkpoint, config).is_finished(self.checkpoint.step)
+        elif config.epochs is not None and run_directory.PASSES in final:  # workers have changed
+            is_over = has_same_length and "stopped_early" not in summary
+        else:
+            is_over = final.get("step") == config.steps
+        is_over |= "stopped_early" in summary and stays_stopped
         # A user who deletes the last checkpoint wants to repeat the steps after the previous one.
         had_no_last = "checkpoint_error" in summary or data.is_before_0_6(self.checkpoint.format)
         is_whole = had_no_last or self.checkpoint.step == final.get("step")
@@ -177,7 +192,12 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
     files = run_directory.check_format(directory)
     stored = newest.config
-    before = clipping_rule.load_stored(stored or directory / "config.yaml")
+    # Loading `scale_lr` would apply it again, so it is set aside until the end.
+    unscaled = {key: value for key, value in stored.items() if key != "scale_lr"}
+    before = clipping_rule.load_stored(unscaled or directory / "config.yaml")
+    scale = _stored_scale(stored)
+    config = _with_stored_optimizer(before, config, scale)
+    config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
     config = _with_stored_keys(before, config)
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
@@ -190,10 +210,86 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     if schedules_epochs(config) and config.steps_per_epoch != before.steps_per_epoch:
         message = f"must stay {before.steps_per_epoch}, because lr_schedule counts epochs"
         raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
-    if config.steps < newest.step:
-        message = f"a resumed run needs at least the {newest.step} steps that it has taken"
+    _check_length(newest, before, config)
+    return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
+
+
+def _stored_progress(checkpoint: Checkpoint, config: Config) -> RunProgress:
+    """Return the progress of a run with `config` at `checkpoint`."""
+    state = checkpoint.state
+    order = None if state["order"] is None else DataOrder.from_state(state["order"])
+    progress = RunProgress(config, state["progress"]["epoch"]["data_size"], lambda: order)
+    progress.restore(state["progress"], checkpoint.step)
+    return progress
+
+
+def _check_length(checkpoint: Checkpoint, before: Config, config: Config) -> None:
+    """Raise UserError if `config` ends before `checkpoint`."""
+    step = checkpoint.step
+    progress = _stored_progress(checkpoint, config)
+    # The last step of a run that has grown may pass the planned end.
+    reached = min(_stored_progress(checkpoint, before).position(step), before.steps)
+    is_extended = before.epochs is not None and (config.epochs or 0) >= before.epochs
+    if progress.position(step) > config.steps and not (progress.plan and is_extended):
+        message = f"a resumed run needs at least the {step} steps that it has taken"
+        raise UserError(f"{message}; got {progress.last_step}", "steps")
+    if config.lr_schedule is not None and config.steps < reached:
+        message = f"a resumed run needs at least the {reached} steps that lr_schedule has taken"
         raise UserError(f"{message}; got {config.steps}", "steps")
-    return Resumed(directory, newest, before, config)
+
+
+def _with_stored_epoch(before: Config, config: Config, epoch: Epoch) -> Config:
+    """Keep the run's planned steps if `steps_per_epoch` is just one pass of the new workers."""
+    given = config.steps_per_epoch
+    if not epoch.samples or given in (None, epoch.steps):
+        return config
+    if given != steps_for_samples(config, epoch.data_size):
+        return config
+    kept = {"steps_per_epoch": epoch.steps}
+    if config.record.evaluate_every == given != before.record.evaluate_every:
+        kept["record.evaluate_every"] = epoch.steps
+    if config.checkpoint.every == given != before.checkpoint.every:
+        kept["checkpoint.every"] = epoch.steps
+    return load(config, kept)
+
+
+def _stored_scale(stored: Mapping[str, Any]) -> ScaleConfig | None:
+    """Return the `scale_lr` of the `stored` config. Only a run that began as elastic has one."""
+    if stored.get("scale_lr") is None:
+        return None
+    load(stored)  # raises UserError if it is invalid
+    return ScaleConfig(**stored["scale_lr"])
+
+
+def _with_stored_optimizer(before: Config, config: Config, scale: ScaleConfig | None) -> Config:
+    """Return `config` without `scale_lr`, and undo its scaling for another number of workers.
+
+    The optimizer's state has the options of `before`, which suit the batch in `scale`.
+    """
+    given = config.scale_lr
+    config = config.model_copy(update={"scale_lr": None})
+    if scale is None:
+        if given is not None:
+            warn_once(
+                "this run keeps the learning rate with which it began, so scale_lr does not follow"
+                " the number of present workers"
+            )
+        return config
+    resized = before.model_copy(update={"workers": config.workers, "scale_lr": scale})
+    expected = scale_learning_rate(resized).optimizer
+    changes = changed_keys(expected.model_dump(), config.optimizer.model_dump())
+    changes.pop("train_loss_module", None)  # `_with_stored_keys` sets it
+    if all(_is_close(old, new) for old, new in changes.values()):
+        kept = {"train_loss_module": config.optimizer.train_loss_module}
+        return config.model_copy(update={"optimizer": before.optimizer.model_copy(update=kept)})
+    return config
+
+
+def _is_close(old: Any, new: Any) -> bool:
+    """Return whether two numbers, or lists of numbers, are equal up to rounding."""
+    if isinstance(old, list) and isinstance(new, list):
+        return len(old) == len(new) and all(map(_is_close, old, new))
+    return isinstance(old, float) and isinstance(new, float) and math.isclose(old, new)
 
 
 def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
@@ -283,7 +379,7 @@ def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str])
     """
     old, new = (
         data_files.replace(
-            config.model_dump(mode="json", exclude={*MAY_CHANGE}),
+            config.model_dump(mode="json", exclude={*MAY_CHANGE, "scale_lr"}),
             lambda path: same_files.get(path, path),
         )
         # Each process has saved its own shard of the model.

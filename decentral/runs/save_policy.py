@@ -98,7 +98,7 @@ class SavePolicy:
     def _saves_when_finished(self) -> bool:
         # A checkpoint that was saved because of a risk must not remain the newest one.
         had_risk = self._risk_step is not None
-        return self._is_resumable or had_risk or self._coordinator.missing_steps > 0
+        return self._is_resumable or had_risk
 
     @property
     def _retries_failed_upload(self) -> bool:

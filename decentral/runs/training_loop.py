@@ -4,14 +4,14 @@ The loop tracks the run's state in a `Lifecycle`, and calls its `Saver` wherever
 possible. Whatever is due at a step is saved before that step's evaluation, which may fail.
 """
 
-import shlex
 from collections.abc import Sequence
 from contextlib import suppress
 
 from torch import nn
 
+from decentral.compat import programs
 from decentral.errors import RunError, WorkerError
-from decentral.messages import say, warn
+from decentral.messages import say
 from decentral.optim.lr_schedules import early_end
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
@@ -51,6 +51,7 @@ class TrainingLoop:
         self._watcher = watcher
         self._callbacks = Callbacks(callbacks)
         self._config = coordinator.config
+        self._shown_steps = self._config.steps  # the total that the watcher knows
         self._times = coordinator.times
         self._lifecycle = Lifecycle()
         self._is_stop_requested = False
@@ -76,26 +77,7 @@ class TrainingLoop:
             raise
         if self._lifecycle.state is State.STOPPED:
             say(f"stopped at step {self._coordinator.step}; {self._describe_checkpoint()}")
-        self._warn_if_short()
         return self._lifecycle.state.name.lower(), self._final_model()
-
-    def _warn_if_short(self) -> None:
-        """Warn if the run has made too few passes for its `epochs`, and say how to complete it."""
-        coordinator, config = self._coordinator, self._config
-        if not (missing := coordinator.missing_steps):
-            return
-        steps = config.steps + missing
-        remedy = f"repeat it with steps={steps}"
-        if self._has_checkpoint and (directory := self._output.writer.directory) is not None:
-            words = ["decentral", "run", "--resume", str(directory.path), f"steps={steps}"]
-            if config.engine == "ray" and config.ray.address is not None:
-                words.append(f"ray.address={config.ray.address}")
-            remedy = f"complete it with: {shlex.join(words)}"
-        warn(
-            f"after {config.steps} steps, the run has made {coordinator.passes:.2f} passes over the"
-            f" data instead of epochs={config.epochs:g}, because it had fewer workers than planned;"
-            f" {remedy}"
-        )
 
     def _train(self) -> None:
         """Take steps until the run leaves the state TRAINING."""
@@ -126,8 +108,7 @@ class TrainingLoop:
             return
         if record is not None and coordinator.evaluates:
             self._check_early_stopping()
-        with in_callback():
-            self._watcher.advance(coordinator.step, record)
+        self._show_progress(record)
         if self._saver is not None:
             self._saver.poll()
         if self._has_diverged:
@@ -137,6 +118,14 @@ class TrainingLoop:
             lifecycle.end(State.DONE)
         if coordinator.may_stop:
             self._between_steps()
+
+    def _show_progress(self, record: Record | None) -> None:
+        last_step = self._coordinator.progress.last_step
+        with in_callback():
+            if last_step != self._shown_steps:
+                self._shown_steps = last_step
+                programs.resize(self._watcher, last_step)
+            self._watcher.advance(self._coordinator.step, record)
 
     def _between_steps(self) -> None:
         """Fail, save or stop as needed, while all workers are at the current step."""
@@ -160,7 +149,8 @@ class TrainingLoop:
         records = self._output.writer.records
         if patience is None or self._coordinator.is_last_step:
             return
-        count = self._output.best.evaluations_since(records, self._config.evaluation_interval)
+        is_periodic = self._coordinator.progress.has_periodic_evaluation
+        count = self._output.best.evaluations_since(records, is_periodic)
         if any(map(has_diverged, records[-1:])):
             say("finishing early, because the model has diverged")
         elif count >= patience:
@@ -172,12 +162,13 @@ class TrainingLoop:
     def _check_failures(self) -> None:
         """Fail if a worker's failure ends the run, or if the run has passed its schedule's end."""
         step = self._coordinator.step
+        position = self._coordinator.progress.position(step)
         checkpoint = self._describe_checkpoint
         if (reason := self._coordinator.stop_reason) is not None:
             self._lifecycle.fail(
                 lambda: WorkerError(f"{reason}; stopped after {step} steps; {checkpoint()}")
             )
-        elif (end := early_end(self._config)) is not None and step > end:
+        elif (end := early_end(self._config)) is not None and position > end:
             self._lifecycle.fail(
                 lambda: RunError(
                     f"lr_schedule ends after step {end:,}, so the run has stopped after {step:,}"

@@ -7,7 +7,8 @@ A `ShapedOptimizer` has an instance for each worker, so it simply leaves out tho
 """
 
 import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -15,11 +16,16 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decentral.config.scaling import Rescale
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
 from decentral.training.loss_scaling import LossScaling
 from decentral.training.passes import Passes
+from decentral.training.segment import Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer
+
+# The options that a schedule may change. A parameter group may also hold an optimizer's counters.
+SCHEDULED = "lr", "momentum", "betas", "weight_decay"
 
 
 class LocalOptimizer:
@@ -31,9 +37,11 @@ class LocalOptimizer:
         make_scheduler: Creates the learning rate scheduler for that optimizer.
         counted: The part of the parameters that counts in norms. See `Passes`.
         scaling: The loss scaling of `gradient`, if it has one.
+        rescale: Adapts the options to the number of present workers, in an elastic run.
 
     Attributes:
         steps_taken: Number of steps of each worker, int64 [...], or None while none has skipped.
+        schedule_lead: The position of the schedule minus the number of finished steps.
     """
 
     def __init__(
@@ -43,15 +51,24 @@ class LocalOptimizer:
         make_scheduler: Callable[[Optimizer], Any] | None = None,
         counted: slice = slice(None),
         scaling: LossScaling | None = None,
+        rescale: Rescale | None = None,
     ):
         self.scaling = scaling
         self.passes = Passes(gradient, counted)
         self.optimizer = make_optimizer([gradient.parameters])
+        self._initial_options = [
+            {key: group[key] for key in SCHEDULED if key in group}
+            for group in self.optimizer.param_groups
+        ]
+        self.schedule_lead = 0
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
         self.steps_taken: Tensor | None = None
         self._x = gradient.parameters
         self._buffers = [gradient.buffers, *gradient.counters.values()]
         self._make_optimizer = make_optimizer
+        self._make_scheduler = make_scheduler
+        self._rescale = rescale
+        self._unscaled: list[dict[str, Any]] = []  # the options that `_scale` has replaced
 
     def descend(self, direction: Tensor) -> None:
         """Step the optimizer with `direction` as the gradient, unless that has overflowed."""
@@ -90,16 +107,64 @@ class LocalOptimizer:
             if isinstance(count := state.get("step"), Tensor) and skips.all():
                 count -= 1
 
-    def step_schedule(self) -> None:
-        """Advance the learning-rate schedule, also if the optimizer has skipped this step."""
+    @contextmanager
+    def following(self, segment: Segment) -> Iterator[None]:
+        """Within the context, use the options for the progress and the workers of `segment`."""
+        self._move_schedule(segment, segment.start)
+        self._scale(segment)
+        try:
+            yield
+        finally:
+            self._unscale()
+
+    def step_schedule(self, segment: Segment, step: int) -> None:
+        """Advance the learning-rate schedule past `step`, also if the optimizer has skipped it."""
         if self.scheduler is None:
             return
-        if self.passes.weights is None and self.scaling is None:
+        self._unscale()  # many schedulers compute the next rate from the current one
+        self.schedule_lead -= 1
+        self._move_schedule(segment, step + 1)
+        self._scale(segment)
+
+    def _move_schedule(self, segment: Segment, finished: int) -> None:
+        """Move the schedule to its position after `finished` steps."""
+        if self.scheduler is None or self._make_scheduler is None:
+            return
+        position = finished + self.schedule_lead
+        target = segment.schedule_position(finished)
+        self.schedule_lead = target - finished
+        if target == position:
+            return
+        has_stepped = finished > segment.start and self.passes.weights is None
+        if target == position + 1 and has_stepped and self.scaling is None:
             self.scheduler.step()
             return
+        if target < position:  # a resume has replaced `epochs` by `steps`, or the reverse
+            self._set_options(self._initial_options)
+            self.scheduler = self._make_scheduler(self.optimizer)
+            position = 0
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Detected call of")
-            self.scheduler.step()
+            for _ in range(position, target):
+                self.scheduler.step()
+
+    def _scale(self, segment: Segment) -> None:
+        """Adapt the options to the workers of `segment`, until `_unscale`."""
+        if self._rescale is None or segment.order is None:
+            return
+        for group in self.optimizer.param_groups:
+            scaled = self._rescale(group, len(segment.order.members))
+            self._unscaled.append({key: group[key] for key in scaled})
+            group.update(scaled)
+
+    def _unscale(self) -> None:
+        if self._unscaled:
+            self._set_options(self._unscaled)
+            self._unscaled = []
+
+    def _set_options(self, options: Sequence[Mapping[str, Any]]) -> None:
+        for group, values in zip(self.optimizer.param_groups, options, strict=True):
+            group.update(values)
 
     def start_step(
         self, step: int, comm: Comm, correction: Tensor | None, counts_steps: bool

@@ -1,7 +1,9 @@
 """`Segment`, a range of steps for workers to run, and `Report`, their measurements of it."""
 
+import math
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
+from fractions import Fraction
 from functools import reduce
 from typing import NamedTuple
 
@@ -59,6 +61,29 @@ class Batches:
         return range(start, start + self.count)
 
 
+class Plan(NamedTuple):
+    """Converts between the steps that workers take and planned steps; see runs/progress.py.
+
+    Attributes:
+        steps: The number of planned steps of the run.
+        batches: The number of batches that all workers together read in a planned step.
+        accumulate: The number of batches that one worker reads in a step.
+    """
+
+    steps: int
+    batches: Fraction
+    accumulate: int
+
+    def position(self, order: DataOrder, step: int) -> int:
+        """Return the number of planned steps whose samples have been read after `step` steps."""
+        return order.drawn_before(step * self.accumulate) // self.batches
+
+    def step_at(self, order: DataOrder, position: int) -> int:
+        """Return the number of steps after which the members of `order` reach `position`."""
+        per_member = (position * self.batches - order.drawn) / len(order.members)
+        return math.ceil((order.since + per_member) / self.accumulate)
+
+
 @dataclass(frozen=True)
 class Segment:
     """The steps from `start` to `stop - 1`, and the actions at the last of them.
@@ -81,6 +106,13 @@ class Segment:
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
     before_average: bool = False  # measure the consensus distance for a later record, at no traffic
     order: DataOrder | None = None  # who reads which samples; None lets each worker read its shards
+    plan: Plan | None = None  # set if the learning-rate schedule follows the samples
+
+    def schedule_position(self, step: int) -> int:
+        """Return the position of the learning-rate schedule after `step` steps."""
+        if self.plan is None or self.order is None or not self.order.has_changed:
+            return step
+        return min(self.plan.position(self.order, step), self.plan.steps)
 
     def batches_of(self, step: int, accumulate: int) -> range:
         """Return the indices of the batches of `step`; `accumulate` is the config's number."""

@@ -113,7 +113,7 @@ class SynchronousReplica(Replica):
         lr = self.lr
         stop = segment.start
         failed_before = self.comm.failure is not None
-        with torch.no_grad():
+        with torch.no_grad(), self._local_optimizer.following(segment):
             for step in range(segment.start, segment.stop):
                 lr = self.lr
                 stop = step + 1
@@ -162,7 +162,7 @@ class SynchronousReplica(Replica):
         self._repair(self)
         if is_last and segment.global_average and self.overlap is None:
             self._set_anchor()
-        self._local_optimizer.step_schedule()
+        self._local_optimizer.step_schedule(segment, step)
 
     def mean_gradient(self, with_buffers: bool = False) -> Tensor:
         """Compute the mean gradient, and clip it if the rule averages gradients in every step."""
@@ -250,6 +250,8 @@ class SynchronousReplica(Replica):
             state["step"] = self.step  # determines which workers are drawn
         if self._local_optimizer.steps_taken is not None:
             state["steps_taken"] = self._local_optimizer.steps_taken
+        if self._local_optimizer.schedule_lead:
+            state["schedule_lead"] = self._local_optimizer.schedule_lead
         if self.scaling is not None:
             state["loss_scaling"] = self.scaling.state_dict()
         return state
@@ -276,6 +278,7 @@ class SynchronousReplica(Replica):
         self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
         if (scheduler := self._local_optimizer.scheduler) is not None:
             scheduler.load_state_dict(state["scheduler"])
+        self._local_optimizer.schedule_lead = state.get("schedule_lead", 0)
         history = {
             number: [(step, x.to(device, copy=True)) for step, x in past]
             for number, past in state["history"].items()

@@ -48,6 +48,7 @@ SMALL = {
     "plan_on_map": ["--every", "9"],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
     "outer_settings": ["--steps", "10", "--runs", "12"],
+    "sample_order": ["--samples", "20000", "--workers", "3", "--rounds", "1"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
@@ -87,6 +88,7 @@ AS_A_USER = (
     "bad_days",
     "map_runs",
     "race_on_hosts",
+    "sample_order",
     "sites",
     "sites_lora",
 )

@@ -2,7 +2,6 @@
 
 import json
 import random
-import shlex
 
 import pytest
 import ray
@@ -14,7 +13,7 @@ from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.tasks.data_order import DataOrder
 from tests.helpers.running import running
-from tests.helpers.runs import assert_same_records, command, same_model, sign, stop_at, summary_of
+from tests.helpers.runs import assert_same_records, same_model, sign, stop_at
 
 pytestmark = pytest.mark.slow
 
@@ -125,7 +124,12 @@ def change_checkpoint(run, change):
 
 def as_in_0_8(state):
     state["format"] = 9
-    del state["order"]
+    del state["order"], state["progress"]
+
+
+def as_in_0_9(state):
+    state["format"] = 10
+    del state["order"]["has_sorted_queue"], state["progress"]
 
 
 @pytest.mark.nightly_except("sim")
@@ -152,24 +156,33 @@ def test_a_forged_order_is_refused(tmp_path, forged):
         decentral.resume(tmp_path)
 
 
-def test_a_short_run_names_the_command_that_completes_it(tmp_path):
-    """It has no `checkpoint.every`, but saves a checkpoint for that command."""
-    config = CONFIG | {"epochs": 2, "faults": [kill(1, 4), kill(2, 4)]}
-    (warning,) = decentral.run(config, out=tmp_path).summary["warnings"]
-    assert "after 16 steps, the run has made 1.31 passes over the data instead of" in warning
-    assert command(*shlex.split(warning.partition("with: decentral ")[2]))[0] == 0
-    assert summary_of(tmp_path)["passes"] == (4 * 8 + 23 * 4) / SAMPLES  # one step less is short
-    assert decentral.run(config).summary["warnings"][0].endswith("repeat it with steps=27")
+@pytest.mark.parametrize(
+    "forged",
+    [{"epoch": {"data_size": 61, "steps": 0, "samples": 8}}, {"epoch": 1}, {"evaluations": [[]]}],
+)
+def test_a_forged_progress_is_refused(tmp_path, forged):
+    decentral.run(CONFIG, epochs=1, out=tmp_path, callbacks=stop_at(2))
+    change_checkpoint(tmp_path, lambda state: state["progress"].update(forged))
+    with pytest.raises(UserError, match="not a valid state"):
+        decentral.resume(tmp_path)
 
 
-def test_a_run_that_is_nearly_complete_does_not_warn():
-    summary = decentral.run(CONFIG, epochs=2, faults=[kill(1, 11)]).summary
-    assert (summary["passes"], summary.get("warnings")) == (118 / SAMPLES, None)
+def test_a_run_that_loses_workers_reads_as_many_samples_as_one_that_does_not():
+    summary = decentral.run(CONFIG, epochs=2, faults=[kill(1, 4), kill(2, 4)]).summary
+    assert summary["passes"] == decentral.run(CONFIG, epochs=2).summary["passes"] == 128 / SAMPLES
+    assert "warnings" not in summary
 
 
-def test_an_epoch_that_the_user_has_shortened_is_not_completed():
-    result = decentral.run(CONFIG, epochs=2, steps_per_epoch=3, faults=[kill(1, 5)])
-    assert "passes over" not in str(result.summary["warnings"])
+def test_a_run_of_0_9_keeps_its_steps_and_its_order_of_samples(tmp_path):
+    config, reads = CONFIG | {"epochs": 2, "faults": [kill(1, 4), kill(2, 4)]}, Reads()
+    decentral.run(config, out=tmp_path, callbacks=[reads, *stop_at(2)])
+    change_checkpoint(tmp_path, as_in_0_9)
+    decentral.resume(tmp_path, callbacks=[reads, *stop_at(6)])
+    summary = decentral.resume(tmp_path, callbacks=[reads]).summary
+    assert summary["final"]["step"] == 16
+    assert "each epoch of this run has 8 steps" in summary["warnings"][0]
+    for step, samples in {7: [3, 29, 37, 43], 16: [6, 7, 29, 46]}.items():  # as 0.9.0 reads them
+        assert (reads.counts[step] - reads.counts[step - 1]).nonzero().flatten().tolist() == samples
 
 
 @pytest.mark.nightly
@@ -181,13 +194,13 @@ def test_a_resume_for_more_workers_than_start_reads_all_samples(cluster, tmp_pat
     assert not any(map(misplaced, reads.counts))
 
 
-def test_an_elastic_run_is_sized_by_the_workers_that_start(cluster):
+def test_an_elastic_run_makes_its_passes_with_the_workers_that_fit(cluster):
     """Three of eight workers fit, so their shards would differ in size."""
     cpus, reads = ray.cluster_resources()["CPU"] // 3, Reads()
     keys = {"engine": "ray", "workers": {"min": 2, "max": 8}, "ray": {"cpus_per_worker": cpus}}
     result = decentral.run(CONFIG | keys, epochs=2, callbacks=[reads])
-    assert (result.config.steps, result.summary.get("warnings")) == (22, None)
-    assert result.summary["passes"] == 22 * 3 * BATCH / SAMPLES
+    assert (len(result.metrics), result.summary.get("warnings")) == (21, None)
+    assert result.summary["passes"] == 21 * 3 * BATCH / SAMPLES
     assert not any(map(misplaced, reads.counts))
 
 

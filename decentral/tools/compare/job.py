@@ -149,4 +149,4 @@ def _fraction_done(job: Job) -> float:
             steps = re.findall(rb'"step": (\d{1,18}),', file.read())
     except OSError:
         return 0.0
-    return int(steps[-1]) / job.point.config.steps if steps else 0.0
+    return min(1.0, int(steps[-1]) / job.point.config.steps) if steps else 0.0

@@ -40,7 +40,8 @@ from decentral.tools.compare.shared_options import SharedOptions
 EVALUATIONS = 10  # the default of `record.evaluations` in a new sweep
 COMPUTE = "network.compute_ms"
 PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
-NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray"}
+# `scale_lr` is already part of the optimizer's options.
+NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray", "scale_lr"}
 OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
 MAX_NAME_CHARS = 120  # in the name of a point's directory, not counting the identity
 DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")

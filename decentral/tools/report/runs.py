@@ -173,10 +173,11 @@ def read(path: Path) -> Run:
     derived = workers.columns([*initial_worker_rows, *worker_rows], columns["step"], directions)
     summary = records.read_summary(path)
     derived |= _of_best_model(summary.get("best"), columns)
+    has_changed = bool((columns["workers"] != config.workers).any() or summary.get("failures"))
     if config.steps_per_epoch is not None and config.steps_per_epoch <= MAX_MAGNITUDE:
-        columns.setdefault("epoch", columns["step"] / float(config.steps_per_epoch))
+        columns.setdefault("epoch", _epochs(columns, config.steps_per_epoch, has_changed))
     optional = derived.keys() - columns.keys()
-    if (columns["workers"] != config.workers).any() or summary.get("failures"):
+    if has_changed:
         optional |= {records.PASSES} & columns.keys()  # otherwise it is a user's column
     run = Run(
         path,
@@ -194,11 +195,25 @@ def read(path: Path) -> Run:
         directions=directions,
         worker_test=_worker_test(summary),
     )
-    if run.finished and run.steps != config.steps and "stopped_early" not in summary:
+    steps = config.steps
+    if config.epochs is not None and isinstance(summary.get("final"), dict):
+        steps = summary["final"].get("step")  # it depends on the workers that were present
+    if run.finished and run.steps != steps and "stopped_early" not in summary:
         raise UserError(
-            f"summary.json says done, but metrics.jsonl ends at step {run.steps} of {config.steps}"
+            f"summary.json says done, but metrics.jsonl ends at step {run.steps} of {steps}"
         )
     return run
+
+
+def _epochs(
+    columns: Mapping[str, np.ndarray], steps_per_epoch: int, has_changed: bool
+) -> np.ndarray:
+    """Return the epoch of each record. If the workers have changed, the passes give it."""
+    steps = columns["step"]
+    if not has_changed or records.PASSES not in columns:
+        return steps / float(steps_per_epoch)
+    known = np.isfinite(columns[records.PASSES])  # from the first change on
+    return np.interp(steps, [0, *steps[known]], [0, *columns[records.PASSES][known]])
 
 
 def _worker_test(summary: Mapping[str, Any]) -> tuple[int, int] | None:
