@@ -35,6 +35,10 @@ class EvaluationError(RunError):
     """An evaluation has failed. The workers and their models are intact."""
 
 
+class EvaluationInterrupted(Exception):
+    """A request to stop the run has ended an evaluation early. A resume repeats the evaluation."""
+
+
 class NodeError(RunError):
     """A worker's machine lacks a requirement. Raised on that worker; another machine may work."""
 

@@ -15,6 +15,7 @@ the remaining workers finish the segments together.
     poison_samples.py  finds samples that kill every process that reads them
 """
 
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -30,6 +31,7 @@ from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster import placement
 from decentral.cluster.actor import ProcessActor
 from decentral.cluster.capacity import live_addresses, workers_to_start
+from decentral.cluster.evaluation_suspects import Position, position_key
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
@@ -113,7 +115,9 @@ class RayEngine(Engine):
             raise
         experiment = self.experiment
         self._poison_samples = PoisonSamples(experiment)
-        self._evaluation = SharedEvaluation(experiment, self._call_evaluation, lambda: self.members)
+        self._evaluation = SharedEvaluation(
+            experiment, self._call_evaluation, lambda: self.machines, self._last_positions
+        )
 
     @property
     def members(self) -> tuple[int, ...]:
@@ -157,7 +161,8 @@ class RayEngine(Engine):
     @property
     def is_at_risk(self) -> bool:
         """Whether a sample may have killed the other workers, and only one worker is left."""
-        return self._poison_samples.suspicion is not None and len(self.members) == 1
+        suspicion = self._poison_samples.suspicion or self._evaluation.suspects.suspicion
+        return suspicion is not None and len(self.members) == 1
 
     @property
     def is_ahead(self) -> bool:
@@ -224,7 +229,8 @@ class RayEngine(Engine):
                 raise
             orders = self._orders(segments, members, known)
             self._note_deaths(group.take_lost(), segments, orders, machines)
-            raise WorkerError("; ".join(filter(None, [str(error), poison.suspicion]))) from None
+            parts = [str(error), poison.suspicion, self._evaluation.suspects.suspicion]
+            raise WorkerError("; ".join(filter(None, parts))) from None
         lost = group.take_lost()
         self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
         orders = self._orders(segments, members, known)
@@ -316,19 +322,29 @@ class RayEngine(Engine):
                 self._worker_group.start(worker)
         return [worker for worker in absent if worker in workers and workers[worker].is_idle]
 
-    def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
+    def evaluate(
+        self, grace_s: float = math.inf
+    ) -> tuple[dict[str, float], dict[str, list[float]]]:
         """Return the averaged model's metrics, and per-worker lists of local model metrics."""
-        return self._evaluation.evaluate()
+        return self._evaluation.evaluate(grace_s)
 
-    def evaluate_workers(self) -> dict[str, list[float]]:
+    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
         """Return per-worker lists of local model metrics, without averaging the models."""
-        return self._evaluation.evaluate_workers()
+        return self._evaluation.evaluate_workers(grace_s)
 
     def _call_evaluation(
         self, method: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
     ) -> dict[int, list[T]]:
         """Call an evaluation method on all members."""
         return self._call_members(method, *arguments, phase="the evaluation")
+
+    def _last_positions(self, worker: int, machine: str) -> list[Position]:
+        """Return what a failed worker's processes were evaluating, unless `machine` is lost."""
+        if machine not in live_addresses():
+            return []
+        processes = range(self.experiment.config.ray.processes_per_worker)
+        notes = [self._worker_group.read_note(position_key(worker, each)) for each in processes]
+        return [Position.decode(note) for note in notes if note]
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""

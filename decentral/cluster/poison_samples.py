@@ -5,6 +5,7 @@ same samples too, so a sample is blamed only if chance cannot explain the repeat
 """
 
 from collections.abc import Mapping, Sequence
+from itertools import pairwise
 
 import torch
 from torch import Tensor
@@ -58,7 +59,9 @@ class PoisonSamples:
             return  # full batches repeat all samples, and a stream repeats no index
         steps = self._last_steps(missed, segments)
         batches, members = [], None
-        for (start, order), stop in zip(orders.items(), [*[*orders][1:], steps.stop], strict=True):
+        boundaries = [*orders, steps.stop]
+        for start, stop in pairwise(boundaries):
+            order = orders[start]
             own = range(max(start, steps.start), min(stop, steps.stop))
             if own and worker in order.members:
                 members = order.members
@@ -96,9 +99,7 @@ class PoisonSamples:
         if (deaths := int(counts.max())) == 1:
             self.suspicion = None
             return
-        suspects = samples[counts == deaths].tolist()
-        more = f" and {len(suspects) - MAX_LISTED} more" if len(suspects) > MAX_LISTED else ""
-        names = ", ".join(map(str, suspects[:MAX_LISTED])) + more
+        names = list_samples(samples[counts == deaths].tolist())
         self.suspicion = f"{deaths} workers died in steps with the same training samples: {names}"
         self.is_certain = total * self._chance[deaths] < MAX_CHANCE_TO_STOP
         if self.is_certain:
@@ -107,3 +108,11 @@ class PoisonSamples:
         self.suspicion += ". This may be a coincidence; check whether reading them kills a process"
         if total * self._chance[deaths] < MAX_CHANCE_TO_WARN:
             warn(self.suspicion)
+
+
+def list_samples(samples: Sequence[int]) -> str:
+    """Format the sorted indices `samples` for a message."""
+    names = ", ".join(map(str, samples[:MAX_LISTED]))
+    if len(samples) > MAX_LISTED:
+        names += f" and {len(samples) - MAX_LISTED} more, up to {samples[-1]}"
+    return names

@@ -3,8 +3,12 @@
 Workers average once, and hold the mean until training continues. They then claim batches from a
 shared counter, so a slow worker gets fewer. The averaged model has the first worker's integer
 buffers, attributes and data, so only workers that equal the first one in these take part.
+
+A sample may kill its reader. So workers read the same test samples simultaneously only after these
+have been read safely, and a sample that has killed two workers is not evaluated again.
 """
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
@@ -12,11 +16,16 @@ from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
 from torch import Tensor
 
+from decentral.cluster.evaluation_suspects import TEST, TRAIN, EvaluationSuspects, Position
 from decentral.cluster.worker import ClusterWorker
-from decentral.errors import EvaluationError
+from decentral.cluster.worker_evaluation import Request
+from decentral.errors import EvaluationError, EvaluationInterrupted, WorkerError
 from decentral.evaluation.averaged_model import columns_of
+from decentral.evaluation.own_models import count_test_parts
 from decentral.experiment import Experiment
-from decentral.messages import say_once
+from decentral.messages import say_once, warn_once
+from decentral.records.run_directory import TRAIN_LOSS
+from decentral.tasks.data import tensors_of
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -44,10 +53,22 @@ class SharedEvaluation:
     Args:
         experiment: The experiment to run.
         call: Calls the workers.
-        members: Returns the sorted numbers of the current workers.
+        members: Returns the machine of each current worker, in the order of the workers.
+        last_positions: Returns what a failed worker on a given machine was evaluating.
+
+    Attributes:
+        suspects: The samples on which workers have died.
     """
 
-    def __init__(self, experiment: Experiment, call: Call, members: Callable[[], Sequence[int]]):
+    def __init__(
+        self,
+        experiment: Experiment,
+        call: Call,
+        members: Callable[[], Mapping[int, str]],
+        last_positions: Callable[[int, str], list[Position]],
+    ):
+        self.suspects = EvaluationSuspects(experiment)
+        self._last_positions = last_positions
         self._experiment = experiment
         self._call = call
         self._members = members
@@ -58,39 +79,122 @@ class SharedEvaluation:
         """Note that the workers' models change, so that the next call averages again."""
         self._states = None
 
-    def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
+    def evaluate(
+        self, grace_s: float = math.inf
+    ) -> tuple[dict[str, float], dict[str, list[float]]]:
         """Return the averaged model's metrics, and per-worker lists of local model metrics.
 
         If a worker fails, the remaining workers evaluate the same averaged model again.
 
         Raises:
-            EvaluationError: If the user's code fails, or if a worker fails in each attempt.
+            EvaluationError: If the user's code fails, if a worker fails in each attempt, or if
+                a held-out sample kills workers.
+            EvaluationInterrupted: If the run stops, after at least `grace_s` seconds.
         """
         for _ in range(MAX_ATTEMPTS):
+            self._refuse_poison()
             evaluators = self._evaluators()
-            answers = self._evaluate(evaluators, self._processes())
+            defers_own_models = self._is_test_set_risky
+            own_models = [] if defers_own_models else [*self._members()]
+            answers = self._evaluate(own_models, evaluators, grace_s)
             if answers.keys() >= {*evaluators}:
                 break
         else:
-            raise EvaluationError(f"a worker has failed in each of {MAX_ATTEMPTS} attempts")
+            raise EvaluationError(
+                self._with_suspicion(f"a worker has failed in each of {MAX_ATTEMPTS} attempts")
+            )
         of_processes = (share for results in answers.values() for share in reversed(results))
         claims = {index: claim for share in of_processes for index, claim in share.scores.items()}
         scores = defaultdict(list)
         for name, part in (claims[index] for index in range(len(claims))):
             scores[name].append(part)
+        for name in scores:
+            self.suspects.note_complete(name)
+        if defers_own_models:
+            answers = self._evaluate([*self._members()], [], grace_s)
         return columns_of(self._experiment.task, scores), _own_metrics(answers)
 
-    def evaluate_workers(self) -> dict[str, list[float]]:
-        """Return per-worker lists of local model metrics, without averaging the models."""
-        return _own_metrics(self._evaluate([], 1))
+    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+        """Return per-worker lists of local model metrics like `evaluate`, without averaging."""
+        if not self._is_test_set_risky:
+            return _own_metrics(self._evaluate([*self._members()], [], grace_s))
+        # One worker for each part of the test set goes first.
+        parts = count_test_parts(self._experiment)
+        first = {worker % parts: worker for worker in self._members()}.values()
+        others = [worker for worker in self._members() if worker not in first]
+        answers: Answers = {}
+        for workers in filter(None, [[*first], others]):
+            if TEST in self.suspects.samples:
+                raise EvaluationError(self.suspects.describe(TEST))
+            results = self._evaluate(workers, [], grace_s)
+            answers |= {worker: results[worker] for worker in workers if worker in results}
+        return _own_metrics(dict(sorted(answers.items())))
 
-    def _evaluate(self, evaluators: Sequence[int], processes: int) -> Answers:
-        """Call `ClusterWorker.evaluate`. Raise EvaluationError if the user's code fails."""
-        answers = self._call(ClusterWorker.evaluate, evaluators, processes, next(self._counters))
+    @property
+    def _is_test_set_risky(self) -> bool:
+        """Whether the test set may have a sample that would kill all workers at once."""
+        test = self._experiment.task.test
+        if test is None or tensors_of(test) is not None:
+            return False
+        return TEST not in self.suspects.completed or TEST in self.suspects.samples
+
+    def _refuse_poison(self) -> None:
+        """Raise EvaluationError if a test or validation sample has killed two workers."""
+        for name in sorted(self.suspects.confirmed - {TRAIN}):
+            raise EvaluationError(self.suspects.describe(name))
+
+    @property
+    def _skips_training_loss(self) -> bool:
+        """Whether a training sample kills workers, or checking a suspect could end the run."""
+        suspects = self.suspects
+        if TRAIN in suspects.confirmed:
+            return True
+        has_spare_worker = len(self._members()) > (self._experiment.config.min_workers or 1)
+        return TRAIN in suspects.samples and not has_spare_worker
+
+    def _evaluate(
+        self, own_models: Sequence[int], evaluators: Sequence[int], grace_s: float
+    ) -> Answers:
+        """Send a `Request` to the workers. Raise EvaluationError if the user's code fails."""
+        skipped = []
+        if evaluators and self._skips_training_loss:
+            warn_once(f"evaluations omit {TRAIN_LOSS}, because {self.suspects.describe(TRAIN)}")
+            skipped.append(TRAIN)
+        request = Request(
+            number=next(self._counters),
+            own_models=own_models,
+            evaluators=evaluators,
+            processes=self._processes() if evaluators else 1,
+            skipped=skipped,
+            suspects=self.suspects.samples,
+            grace_s=grace_s,
+        )
+        machines = self._members()
+        try:
+            answers = self._call(ClusterWorker.evaluate, request)
+        except WorkerError as error:
+            self._note_deaths(request, machines)
+            if self.suspects.suspicion is None:
+                raise
+            raise WorkerError(self._with_suspicion(str(error))) from None
+        self._note_deaths(request, machines)
         for worker, results in answers.items():
-            for error in (each for each in results if isinstance(each, EvaluationError)):
-                raise EvaluationError(f"worker {worker}: {error}")
+            for result in results:
+                if isinstance(result, EvaluationError):
+                    raise EvaluationError(f"worker {worker}: {result}")
+                if isinstance(result, EvaluationInterrupted):
+                    raise result
         return answers
+
+    def _note_deaths(self, request: Request, machines: Mapping[int, str]) -> None:
+        """Suspect the last samples of the workers on `machines` that have failed in `request`."""
+        positions = []
+        for worker in machines.keys() - self._members().keys():
+            positions += self._last_positions(worker, machines[worker])
+        self.suspects.note_deaths(each for each in positions if each.request == request.number)
+
+    def _with_suspicion(self, message: str) -> str:
+        return "; ".join(filter(None, [message, self.suspects.suspicion]))
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""

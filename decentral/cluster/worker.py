@@ -16,13 +16,20 @@ import torch.distributed as dist
 
 from decentral.cluster.asynchronous_peer import PeerReplica
 from decentral.cluster.stream_replay import NEXT_BATCH, catch_up
-from decentral.cluster.worker_evaluation import Share, WorkerEvaluation
+from decentral.cluster.worker_evaluation import Request, Share, WorkerEvaluation
 from decentral.cluster.worker_files import WorkerFiles
 from decentral.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
 from decentral.config.user_code import user_traceback
 from decentral.elastic.group import ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
-from decentral.errors import EvaluationError, StepError, UserError, WorkerError, is_connection_loss
+from decentral.errors import (
+    EvaluationError,
+    EvaluationInterrupted,
+    StepError,
+    UserError,
+    WorkerError,
+    is_connection_loss,
+)
 from decentral.evaluation.averaged_model import mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.experiment import Experiment
@@ -252,30 +259,18 @@ class ClusterWorker:
         self._evaluation.hold(mean)
         return None if mean is None else self._evaluation.private_state()
 
-    def evaluate(
-        self, evaluators: Sequence[int], processes: int, counter: int
-    ) -> Share | EvaluationError:
-        """Evaluate the local model, and help to evaluate the averaged model.
-
-        Args:
-            evaluators: The workers that share the batches of the averaged model.
-            processes: The number of processes of each that claim batches independently.
-            counter: The number of an unused counter, from which they claim batches.
-        """
+    def evaluate(self, request: Request) -> Share | EvaluationError | EvaluationInterrupted:
+        """Evaluate the local model, and help to evaluate the averaged model."""
         uses_fsdp = self._experiment.config.ray.uses_fsdp
-        is_claiming = self._local_rank < processes
-
-        def claim() -> int:
-            index = self._rendezvous.count(f"evaluation/{counter}") if is_claiming else 0
-            # Under FSDP, all processes run the same batches.
-            return int(self._model.sum_shards(torch.tensor(index))) if uses_fsdp else index
-
-        local = self._model.gather(self._trained.x), self._trained.buffers
-        claims = claim if self._number in evaluators and (is_claiming or uses_fsdp) else None
+        local = None
+        if self._number in request.own_models:
+            local = self._model.gather(self._trained.x), self._trained.buffers
         try:
             return self._evaluation.evaluate(
-                local if self._answers else None, claims, len(evaluators) * processes
+                request, local if self._answers else None, self._rendezvous
             )
+        except EvaluationInterrupted:
+            return EvaluationInterrupted()
         except Exception as error:
             if uses_fsdp:
                 raise  # the worker's other processes may be waiting for this one

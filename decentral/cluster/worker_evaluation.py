@@ -1,21 +1,53 @@
 """A worker's part of an evaluation on a cluster. shared_evaluation.py is the driver's part."""
 
 import math
-from collections.abc import Callable
+import time
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from typing import Any, NamedTuple
 
+import torch
+import torch.distributed as dist
 from torch import Tensor
 
+from decentral.cluster.evaluation_suspects import TEST, Position, position_key
+from decentral.elastic.rendezvous import RendezvousClient
+from decentral.errors import EvaluationInterrupted
 from decentral.evaluation.averaged_model import averaged_buffers, scorings_of
 from decentral.evaluation.own_models import own_metrics
 from decentral.evaluation.probe import try_batch
-from decentral.evaluation.scoring import Scores
+from decentral.evaluation.scoring import Scores, Scoring
 from decentral.experiment import Experiment
 from decentral.network.checksums import BLOCK_SIZE, digest
+from decentral.tasks import Data
+from decentral.tasks.data import samples_at, tensors_of
+from decentral.tasks.reads import note_read
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import FlatModel, local
 
 CLAIMS_PER_WORKER = 8  # of each set. More balance the load better, but each costs a round trip.
+
+
+class Request(NamedTuple):
+    """What the driver asks the workers to evaluate.
+
+    Attributes:
+        number: Identifies the request, and the counter from which workers claim batches.
+        own_models: The workers that evaluate their local models.
+        evaluators: The workers that share the batches of the averaged model.
+        processes: The number of processes of each that claim batches independently.
+        skipped: The sets on which the averaged model is not evaluated.
+        suspects: The samples that may have killed a worker, by set.
+        grace_s: The time after which a request to stop the run interrupts the evaluation.
+    """
+
+    number: int
+    own_models: Sequence[int]
+    evaluators: Sequence[int]
+    processes: int
+    skipped: Collection[str]
+    suspects: Mapping[str, set[int]]
+    grace_s: float
 
 
 class Share(NamedTuple):
@@ -89,31 +121,98 @@ class WorkerEvaluation:
         }
 
     def evaluate(
-        self, model: tuple[Tensor, Tensor] | None, claim: Callable[[], int] | None, workers: int
+        self, request: Request, model: tuple[Tensor, Tensor] | None, driver: RendezvousClient
     ) -> Share:
         """Evaluate the local model, and then the averaged model on as many batches as are left.
 
         Args:
-            model: The local parameters, [D], and buffers, [B]. None if another process has them.
-            claim: Returns the next value of a counter that the workers share. None if this worker
-                does not evaluate the averaged model.
-            workers: The number of workers, or of their processes, that claim batches of
-                the averaged model.
+            request: What to evaluate.
+            model: The local parameters, [D], and buffers, [B], if this process evaluates them.
+            driver: The connection to the driver's store.
+
+        Raises:
+            EvaluationInterrupted: If the run stops.
         """
+        uses_fsdp = self._experiment.config.ray.uses_fsdp
+        is_claiming = self._process < request.processes
+        reporter = _PositionReporter(request, driver, position_key(self._number, self._process))
+        deadline = time.monotonic() + request.grace_s
+        own_processes = dist.group.WORLD  # `Scoring` replaces the default group while it runs
+
+        def sum_if_sharded(value: int) -> int:
+            if not uses_fsdp:
+                return value
+            total = torch.tensor(int(value))  # under FSDP, all processes must run the same batches
+            dist.all_reduce(total, group=own_processes)
+            return int(total)
+
+        def before_batch(data: Data, indices: Tensor) -> None:
+            if sum_if_sharded(driver.is_stopping and time.monotonic() >= deadline):
+                raise EvaluationInterrupted
+            reporter.begin_batch(data, indices)
+
+        def claim() -> int:
+            index = driver.count(f"evaluation/{request.number}") if is_claiming else 0
+            return sum_if_sharded(index)
+
         own = {}
         if model is not None:
             x, buffers = (tensor.unsqueeze(0) for tensor in model)
-            own = own_metrics(self._model, self._experiment, x, buffers, [self._number])
-        if claim is None:
-            return Share({}, own)
-        averaged = self.averaged()
-        claims = []
-        for name, scoring in scorings_of(self._experiment).items():
+            with reporter.reading(TEST):
+                own = own_metrics(
+                    self._model, self._experiment, x, buffers, [self._number], before_batch
+                )
+        scores = {}
+        if self._number in request.evaluators and (is_claiming or uses_fsdp):
+            averaged = self.averaged()
+            claims = _claims(request, scorings_of(self._experiment, before_batch))
+            while (index := claim()) < len(claims):
+                name, scoring, batches = claims[index]
+                with reporter.reading(name):
+                    scores[index] = name, scoring.run(self._model, *averaged, batches)
+        return Share(scores, own)
+
+
+def _claims(request: Request, scorings: Mapping[str, Scoring]) -> list[tuple[str, Scoring, range]]:
+    """Divide the batches of each requested set into the portions that workers claim."""
+    workers = len(request.evaluators) * request.processes
+    claims = []
+    for name, scoring in scorings.items():
+        if name not in request.skipped:
             batches = scoring.batches
             size = math.ceil(len(batches) / (CLAIMS_PER_WORKER * workers if workers > 1 else 1))
             claims += [(name, scoring, batches[i : i + size]) for i in batches[::size]]
-        scores = {}
-        while (index := claim()) < len(claims):
-            name, scoring, batches = claims[index]
-            scores[index] = name, scoring.run(self._model, *averaged, batches)
-        return Share(scores, own)
+    return claims
+
+
+class _PositionReporter:
+    """Tells the driver which samples this process evaluates. See evaluation_suspects.py."""
+
+    def __init__(self, request: Request, driver: RendezvousClient, key: str):
+        self._request = request
+        self._driver = driver
+        self._key = key
+        self._name = ""
+
+    @contextmanager
+    def reading(self, name: str) -> Iterator[None]:
+        """Attribute the batches within the context to the set `name`."""
+        self._name = name
+        yield
+        self._driver.write_note(self._key, "")
+
+    def begin_batch(self, data: Data, indices: Tensor) -> None:
+        """Report the batch. First read its suspects singly, so that a death identifies one."""
+        if tensors_of(data) is not None:  # indexing a tensor kills no process
+            return
+        samples = indices.flatten().tolist()
+        suspects = self._request.suspects.get(self._name, set())
+        for sample in sorted(suspects.intersection(samples)):
+            self._report([sample])
+            note_read()
+            samples_at(data, [sample])
+        self._report(samples)
+
+    def _report(self, samples: list[int]) -> None:
+        position = Position(self._request.number, self._name, samples)
+        self._driver.write_note(self._key, position.encode())

@@ -224,6 +224,10 @@ class WorkerGroup:
         """Set a value that workers read with `RendezvousClient.peek`."""
         self._store.set(name, str(value))
 
+    def read_note(self, key: str) -> str:
+        """Return the text of `RendezvousClient.write_note`, or "" if there is none."""
+        return self._store.get(key).decode() if self._store.check([key]) else ""
+
     def _send(self, command: heartbeat.Command) -> None:
         self._command = command
         heartbeat.send_command(self._store, command)

@@ -242,6 +242,10 @@ class RendezvousClient:
         """Return the value of the shared counter `name` without changing it."""
         return self._store.add(name, 0)
 
+    def write_note(self, key: str, text: str) -> None:
+        """Store a text that the driver can read even after this process has died."""
+        self._store.set(key, text)
+
     def report_joined(self) -> None:
         """Notify the driver that this worker has received its state. Only local rank 0 sends."""
         if self._local_rank == 0:

@@ -11,7 +11,7 @@ from torch.optim.swa_utils import update_bn
 from decentral.averaging.models import mean_model
 from decentral.counter_random import hash64, shuffled
 from decentral.errors import UserError
-from decentral.evaluation.scoring import Scores, Scoring, named_total
+from decentral.evaluation.scoring import BeforeBatch, Scores, Scoring, named_total
 from decentral.evaluation.single_process import single_process
 from decentral.experiment import Experiment
 from decentral.network.checksums import is_equal
@@ -65,15 +65,18 @@ def mean_of_workers(
     return x, replica.buffer_averages.mean(replica.buffers, mean, comm.n)
 
 
-def scorings_of(experiment: Experiment) -> dict[str, Scoring]:
+def scorings_of(
+    experiment: Experiment, before_batch: BeforeBatch | None = None
+) -> dict[str, Scoring]:
     """Return the sets on which the averaged model is evaluated, by the prefix of their columns."""
     task, plan = experiment.task, experiment.evaluation
-    scorings = {prefix: Scoring(task, plan, *each) for prefix, each in experiment.held_out.items()}
+    scoring_of = partial(Scoring, task, plan, before_batch=before_batch)
+    scorings = {prefix: scoring_of(*each) for prefix, each in experiment.held_out.items()}
     samples = experiment.train_samples
     if plan.drops_last:
         samples = samples[: len(samples) - len(samples) % plan.batch_size]
     if len(samples):
-        scorings["train"] = Scoring(task, plan, task.evaluated_train, samples, with_metrics=False)
+        scorings["train"] = scoring_of(task.evaluated_train, samples, with_metrics=False)
     return scorings
 
 
@@ -87,10 +90,14 @@ def columns_of(task: Task, scores: Mapping[str, Sequence[Scores]]) -> dict[str, 
 
 
 def averaged_metrics(
-    model: FlatModel, experiment: Experiment, x: Tensor, buffers: Tensor
+    model: FlatModel,
+    experiment: Experiment,
+    x: Tensor,
+    buffers: Tensor,
+    before_batch: BeforeBatch | None = None,
 ) -> dict[str, float]:
     """Evaluate the averaged model, `x` [D] and `buffers` [B], and return a record's columns."""
-    scorings = scorings_of(experiment).items()
+    scorings = scorings_of(experiment, before_batch).items()
     scores = {prefix: [each.run(model, x, buffers, each.batches)] for prefix, each in scorings}
     return columns_of(experiment.task, scores)
 

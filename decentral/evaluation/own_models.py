@@ -6,11 +6,12 @@ worker's training data. Papers on heterogeneous data report both.
 
 import math
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 import torch
 from torch import Tensor
 
-from decentral.evaluation.scoring import EvaluationPlan, Scoring
+from decentral.evaluation.scoring import BeforeBatch, EvaluationPlan, Scoring
 from decentral.experiment import Experiment
 from decentral.records.directions import Directions, direction_of
 from decentral.records.run_directory import BEFORE_AVERAGE
@@ -21,7 +22,12 @@ LOSSES = ("_loss", f"_loss{BEFORE_AVERAGE}")  # the suffixes of their names
 
 
 def own_metrics(
-    model: FlatModel, experiment: Experiment, x: Tensor, buffers: Tensor, workers: Sequence[int]
+    model: FlatModel,
+    experiment: Experiment,
+    x: Tensor,
+    buffers: Tensor,
+    workers: Sequence[int],
+    before_batch: BeforeBatch | None = None,
 ) -> dict[str, list[float]]:
     """Evaluate the local models of `workers`, with parameters `x` [m, D] and `buffers` [m, B].
 
@@ -37,15 +43,21 @@ def own_metrics(
         return {}
     plan = experiment.evaluation
     names = plan.names
-    every = math.ceil(length(task.test) / experiment.worker_test_size)
-    values = evaluate_workers(model, task, plan, x, buffers, workers, every)
+    every = count_test_parts(experiment)
+    values = evaluate_workers(model, task, plan, x, buffers, workers, every, before_batch)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     if experiment.own_test is not None:
         parts = [experiment.own_test[worker] for worker in workers]
-        values = _evaluate_on_local_tests(model, task, plan, parts, x, buffers)
+        values = _evaluate_on_local_tests(model, task, plan, parts, x, buffers, before_batch)
         metrics |= {f"own_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     return metrics
+
+
+def count_test_parts(experiment: Experiment) -> int:
+    """Return the number n of parts of the test set. Worker i evaluates its model on part i % n."""
+    assert experiment.task.test is not None, "the caller has checked it"
+    return math.ceil(length(experiment.task.test) / experiment.worker_test_size)
 
 
 def columns(
@@ -75,6 +87,7 @@ def evaluate_workers(
     buffers: Tensor,
     workers: Sequence[int],
     every: int = 1,
+    before_batch: BeforeBatch | None = None,
 ) -> Tensor:
     """Return the test loss and metrics of m local models, as float64 [1 + metrics, m].
 
@@ -89,7 +102,8 @@ def evaluate_workers(
         rows = (first == start).nonzero().flatten().to(x.device)
         models = (x, buffers) if len(rows) == len(x) else (x[rows], buffers[rows])
         part = torch.arange(start, samples, every)
-        values[:, rows.cpu()] = Scoring(task, plan, task.test, part).of_models(model, *models)
+        scoring = Scoring(task, plan, task.test, part, before_batch=before_batch)
+        values[:, rows.cpu()] = scoring.of_models(model, *models)
     return values
 
 
@@ -100,16 +114,18 @@ def _evaluate_on_local_tests(
     parts: Sequence[Tensor],
     x: Tensor,
     buffers: Tensor,
+    before_batch: BeforeBatch | None = None,
 ) -> Tensor:
     """Evaluate each of m models on its own test samples, and return float64 [names, m].
 
     Model i has the parameters `x[i]` and `buffers[i]`, and uses the test indices `parts[i]`.
     """
     assert task.test is not None, "`parts` index the test set"
+    scoring_of = partial(Scoring, task, plan, task.test, before_batch=before_batch)
     if len({len(part) for part in parts}) == 1:
-        return Scoring(task, plan, task.test, torch.stack([*parts])).of_models(model, x, buffers)
+        return scoring_of(torch.stack([*parts])).of_models(model, x, buffers)
     per_worker = zip(parts, x.split(1), buffers.split(1), strict=True)
     return torch.cat(
-        [Scoring(task, plan, task.test, part).of_models(model, *own) for part, *own in per_worker],
+        [scoring_of(part).of_models(model, *own) for part, *own in per_worker],
         dim=1,
     )

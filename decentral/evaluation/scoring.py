@@ -40,6 +40,8 @@ from decentral.training.flat_model import FlatModel
 PASS_BYTES = 2**28
 MAX_PASS_SIZE = 2**18
 
+BeforeBatch = Callable[[Data, Tensor], None]
+
 
 @dataclass(frozen=True)
 class EvaluationPlan:
@@ -119,6 +121,8 @@ class Scoring:
         data: The data set that `samples` index.
         samples: Indices shared by all models, [s], or separate indices per model, [m, s].
         with_metrics: If False, only the loss is computed.
+        before_batch: Called with `data` and the indices before each pass. It may raise an
+            exception to end the evaluation.
     """
 
     def __init__(
@@ -128,7 +132,9 @@ class Scoring:
         data: Data,
         samples: Tensor,
         with_metrics: bool = True,
+        before_batch: BeforeBatch | None = None,
     ):
+        self._before_batch = before_batch
         self._task = with_cpu_metrics(task, plan.on_cpu) if plan.on_cpu else task
         self._plan = plan
         self._data = data
@@ -193,6 +199,8 @@ class Scoring:
                 batch = ()
                 for first in range(0, len(x), at_once):
                     rows = slice(first, first + at_once)
+                    if self._before_batch is not None:
+                        self._before_batch(self._data, indices)
                     if not (batch and is_shared):
                         seed_generators(number, model.device)  # a collator may mask at random
                         batch = model.cast(fetch(self._data, indices[... if is_shared else rows]))

@@ -18,7 +18,7 @@ from decentral.clock.event_heap import EventHeap
 from decentral.clock.timeline import Timeline
 from decentral.config.schema import Config, DiagnosticsConfig
 from decentral.config.user_code import user_traceback
-from decentral.errors import RunError, WorkerError
+from decentral.errors import EvaluationInterrupted, RunError, WorkerError
 from decentral.evaluation import own_models
 from decentral.evaluation.directions import directions_of
 from decentral.evaluation.optimality import optimality_of
@@ -66,6 +66,8 @@ class Coordinator:
         worker_metrics: The per-worker metrics of the last evaluation, or None.
         not_finite: Description of the first non-finite loss or model, or None.
         evaluation_error: Why the last evaluation has failed, or None.
+        evaluation_grace_s: The duration after which a stop interrupts an evaluation of `run`,
+            which then raises EvaluationInterrupted.
         unwritten: The record of this step without its evaluation, until `mark_written` is
             called. A checkpoint stores it, and a resumed run completes it.
     """
@@ -83,6 +85,7 @@ class Coordinator:
         self._now = self.times.now
         self.step = 0
         self.evaluation_error: str | None = None
+        self.evaluation_grace_s = math.inf
         self.unwritten: Record | None = None
         self.worker_metrics: dict[str, Any] | None = None
         self._on_evaluation = on_evaluation
@@ -332,7 +335,7 @@ class Coordinator:
         if self.evaluates or diagnoses:
             before_evaluation()
         if self.evaluates:
-            self.evaluate(record)
+            self.evaluate(record, self.evaluation_grace_s)
         if diagnoses:
             with self.evaluation():
                 record.update(self._engine.diagnose(self.step))
@@ -357,16 +360,18 @@ class Coordinator:
         per_worker, self.worker_metrics = self.worker_metrics, None
         return record, per_worker
 
-    def evaluate(self, record: Record) -> None:
+    def evaluate(self, record: Record, grace_s: float = math.inf) -> None:
         """Evaluate the workers' models, and add the results to the record of this step.
 
         If that fails while there is a trained model to keep, warn and set `evaluation_error`.
         """
         try:
             with self.evaluation():
-                columns, per_worker = self._engine.evaluate()
+                columns, per_worker = self._engine.evaluate(grace_s)
                 if self._optimality is not None:
                     columns |= self._optimality.columns(self._engine.average_model(), columns)
+        except EvaluationInterrupted:
+            raise
         except Exception as error:
             if self.step == 0 or (isinstance(error, WorkerError) and not self.is_last_step):
                 raise
@@ -387,8 +392,9 @@ class Coordinator:
         """Evaluate the workers' own models before an average. If the task fails, only warn."""
         try:
             with self.outside_training("evaluation"):
-                self._before_average.add_metrics(self.step, self._engine.evaluate_workers())
-        except WorkerError:
+                metrics = self._engine.evaluate_workers(self.evaluation_grace_s)
+                self._before_average.add_metrics(self.step, metrics)
+        except (WorkerError, EvaluationInterrupted):
             raise
         except Exception as error:
             warn(

@@ -1,5 +1,6 @@
 """The interface of the two engines: simulator/engine.py and cluster/engine.py."""
 
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
@@ -113,12 +114,19 @@ class Engine(Protocol):
         """
         return []
 
-    def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
-        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
+    def evaluate(
+        self, grace_s: float = math.inf
+    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+        """Return the averaged model's metrics, and per-worker lists of local model metrics.
+
+        Raises:
+            EvaluationInterrupted: Between two batches, if the evaluation has taken `grace_s`
+                seconds and a stop is requested. See `stop_when`.
+        """
         ...
 
-    def evaluate_workers(self) -> dict[str, list[float]]:
-        """Return per-worker lists of local model metrics, without averaging the models."""
+    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+        """Return per-worker lists of local model metrics like `evaluate`, without averaging."""
         ...
 
     def diagnose(self, step: int) -> dict[str, float]:

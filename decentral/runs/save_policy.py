@@ -55,6 +55,7 @@ class SavePolicy:
         self._is_resumable = is_resumable
         self._attempted_step = coordinator.step  # the initial step needs no checkpoint
         self._attempting_workers = 0
+        self._was_attempt_final = True
         self._is_at_risk = False
         self._risk_step: int | None = None  # the step at which the latest risk began
 
@@ -83,16 +84,20 @@ class SavePolicy:
             self._risk_step = self._coordinator.step
         self._is_at_risk = self._engine.is_at_risk
 
-    def note_attempt(self) -> None:
+    def note_attempt(self, reason: Reason) -> None:
         """Note that the current workers are about to write the checkpoint of this step."""
         self._attempted_step = self._coordinator.step
         self._attempting_workers = len(self._engine.members)
+        self._was_attempt_final = reason.is_final
 
     def _repeats_attempt(self, state: State) -> bool:
-        """Return whether the run's last checkpoint has lost a worker, and others can repeat it."""
+        """Return whether a run that ends repeats the failed checkpoint of its current step."""
         if state is State.TRAINING or self._writer.has_checkpoint(self._attempted_step):
             return False
-        return 0 < len(self._engine.members) < self._attempting_workers
+        workers = len(self._engine.members)
+        has_lost_worker = workers < self._attempting_workers
+        # An attempt before a long evaluation may have failed minutes ago.
+        return workers > 0 and (has_lost_worker or not self._was_attempt_final)
 
     @property
     def _saves_when_finished(self) -> bool:

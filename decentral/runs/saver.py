@@ -60,7 +60,7 @@ class Saver:
         """Write the last checkpoint of a run that ends in `state`, and wait for its upload."""
         self._begin_if_due(state)
         self.finish()
-        while self._begin_if_due(state) is not None:  # a worker has failed while writing
+        while self._begin_if_due(state) is not None:  # the policy repeats a failed attempt
             self.finish()
 
     def poll(self) -> None:
@@ -81,10 +81,10 @@ class Saver:
         with self._times.counting("checkpoints"):
             if reason is Reason.STOP:  # a scheduler may kill the process in 30 s
                 self._writer.finish_soon(self._engine)
-                self._begin(is_prepared=False)
+                self._begin(reason, is_prepared=False)
             elif reason.is_final or not self._writer.is_external:
                 self._writer.wait_for_upload(self._engine, self._wants_stop)
-                self._begin(is_prepared=False)
+                self._begin(reason, is_prepared=False)
             else:
                 self._begin_or_postpone(reason)
         return reason
@@ -94,12 +94,12 @@ class Saver:
         is_outage_known = reason is Reason.RETRY or self._writer.is_postponed
         obstacle = self._writer.prepare(self._engine, self._wants_stop, wait=not is_outage_known)
         if obstacle is None:
-            self._begin(is_prepared=True)
+            self._begin(reason, is_prepared=True)
         elif self._wants_stop():  # the request has ended the wait, and this checkpoint is the last
-            self._begin(is_prepared=False)
+            self._begin(Reason.STOP, is_prepared=False)
         elif reason is not Reason.RETRY:
             self._writer.postpone(self._coordinator.step, obstacle)
 
-    def _begin(self, is_prepared: bool) -> None:
-        self._policy.note_attempt()
+    def _begin(self, reason: Reason, is_prepared: bool) -> None:
+        self._policy.note_attempt(reason)
         self._output.save_checkpoint(self._coordinator, self._engine, is_prepared)

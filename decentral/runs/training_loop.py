@@ -10,7 +10,7 @@ from contextlib import suppress
 from torch import nn
 
 from decentral.compat import programs
-from decentral.errors import RunError, WorkerError
+from decentral.errors import EvaluationInterrupted, RunError, WorkerError
 from decentral.messages import say
 from decentral.optim.lr_schedules import early_end
 from decentral.records.progress import Watcher
@@ -27,6 +27,8 @@ from decentral.runs.save_policy import saves_after_worker_failure
 from decentral.runs.saver import Saver
 from decentral.runs.threads import in_callback
 from decentral.tasks.task import model_and_loss
+
+EVALUATION_GRACE_S = 3.0  # an evaluation of at most this duration finishes despite a stop
 
 
 class TrainingLoop:
@@ -68,6 +70,8 @@ class TrainingLoop:
             self._coordinator.pause_at_records()
         if self._saver is not None and saves_after_worker_failure(self._config):
             self._coordinator.defer_stops()
+        if self._saver is not None:  # otherwise, no resume could repeat the evaluation
+            self._coordinator.evaluation_grace_s = EVALUATION_GRACE_S
         self._engine.stop_when(self._wants_stop)
         try:
             self._train()
@@ -86,17 +90,27 @@ class TrainingLoop:
         try:
             self._check_early_stopping()  # the run may have been killed before it could finish
             if lifecycle.state is State.TRAINING:
-                for record in self._coordinator.run(self._before_evaluation):
-                    self._after_segment(record)
-                    if lifecycle.state is not State.TRAINING:
-                        return
-            lifecycle.end(State.DONE)
+                self._run_segments()
         except Exception as error:
             if self._saver is not None and not isinstance(error, WorkerError):
                 self._saver.finish()
             raise
         finally:
             self._times.reassign(self._uploads.seconds(), "checkpoints")
+
+    def _run_segments(self) -> None:
+        try:
+            for record in self._coordinator.run(self._before_evaluation):
+                self._after_segment(record)
+                if self._lifecycle.state is not State.TRAINING:
+                    return
+        except EvaluationInterrupted:
+            say(f"interrupted the evaluation at step {self._coordinator.step}; a resume repeats it")
+            self._check_divergence()
+            self._check_failures()
+            self._lifecycle.end(State.STOPPED)
+        else:
+            self._lifecycle.end(State.DONE)
 
     def _after_segment(self, record: Record | None) -> None:
         """Write the `record`, if there is one, update the run's state, and save if that is due."""
@@ -111,8 +125,7 @@ class TrainingLoop:
         self._show_progress(record)
         if self._saver is not None:
             self._saver.poll()
-        if self._has_diverged:
-            raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
+        self._check_divergence()
         self._wants_stop()  # the watcher is asked after each call of `advance`
         if coordinator.is_last_step:
             lifecycle.end(State.DONE)
@@ -142,6 +155,11 @@ class TrainingLoop:
         if self._watcher.wants_stop():
             self._is_stop_requested = True
         return self._is_stop_requested
+
+    def _check_divergence(self) -> None:
+        coordinator = self._coordinator
+        if self._has_diverged:
+            raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
 
     def _check_early_stopping(self) -> None:
         """Finish the run if `record.early_stopping_patience` says so."""

@@ -1,6 +1,7 @@
 """The simulator: all workers in one process, stacked along the first axis of every tensor."""
 
 import logging
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -15,9 +16,11 @@ from torch import Tensor
 
 from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
+from decentral.errors import EvaluationInterrupted
 from decentral.evaluation.averaged_model import averaged_buffers, averaged_metrics, mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
 from decentral.evaluation.own_models import own_metrics
+from decentral.evaluation.scoring import BeforeBatch
 from decentral.experiment import Experiment
 from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
@@ -186,15 +189,33 @@ class Simulator(Engine):
         self._members = tuple(members)
         self.replica = self._replicas(self._gradient.modules)
 
-    def evaluate(self) -> tuple[dict[str, float], dict[str, list[float]]]:
+    def evaluate(
+        self, grace_s: float = math.inf
+    ) -> tuple[dict[str, float], dict[str, list[float]]]:
         """Return the averaged model's metrics, and per-worker lists of local model metrics."""
+        check_stop = self._stop_check(grace_s)
         with self._using_threads():
             mean = self._mean()
-            values = averaged_metrics(self._gradient.model_of(0), self.experiment, *mean)
-        return values, self.evaluate_workers()
+            values = averaged_metrics(
+                self._gradient.model_of(0), self.experiment, *mean, check_stop
+            )
+        return values, self._own_metrics(check_stop)
 
-    def evaluate_workers(self) -> dict[str, list[float]]:
+    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
         """Evaluate each worker's local model, and return one list of values per metric."""
+        return self._own_metrics(self._stop_check(grace_s))
+
+    def _stop_check(self, grace_s: float) -> BeforeBatch:
+        """Return a function that lets a stop interrupt an evaluation, from `grace_s` seconds on."""
+        deadline = time.monotonic() + grace_s
+
+        def check_stop(*_: object) -> None:
+            if time.monotonic() >= deadline and self._wants_stop():
+                raise EvaluationInterrupted
+
+        return check_stop
+
+    def _own_metrics(self, check_stop: BeforeBatch) -> dict[str, list[float]]:
         n = len(self.members)
         metrics = defaultdict(list)
         chunk = n if self._gradient.is_uniform else 1
@@ -203,7 +224,7 @@ class Simulator(Engine):
                 model = self._gradient.model_of(row)
                 rows = slice(row, row + chunk)
                 local = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
-                for name, values in own_metrics(model, self.experiment, *local).items():
+                for name, values in own_metrics(model, self.experiment, *local, check_stop).items():
                     metrics[name] += values
         return dict(metrics)
 

@@ -90,10 +90,10 @@ class Scripted(Engine):
             next_lr=0.1,
         )
 
-    def evaluate(self):
+    def evaluate(self, grace_s):
         return {"eval_loss": 1.0}, {}
 
-    def evaluate_workers(self):
+    def evaluate_workers(self, grace_s):
         return {}
 
     def diagnose(self, step):

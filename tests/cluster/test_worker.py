@@ -10,6 +10,7 @@ import torch
 from decentral import UserError
 from decentral.cluster.capacity import check_resources
 from decentral.cluster.ray_cluster import check_addresses
+from decentral.cluster.worker_evaluation import Request
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
 from decentral.config.user_code import user_traceback
@@ -112,7 +113,9 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
     for row, number in enumerate(simulator.members):
         with alone(config, number) as worker:
             worker._trained.x.copy_(x[row])
-            [own[number]] = worker.evaluate([], 1, 0).own["eval_accuracy"]
+            [own[number]] = worker.evaluate(Request(0, [number], [], 1, [], {}, 0)).own[
+                "eval_accuracy"
+            ]
         task, model = worker._experiment.task, worker._model
         assert task.test is not None
         inputs, target = fetch(task.test, torch.arange(number % 4, 360, 4))

@@ -177,11 +177,11 @@ def test_only_the_averages_that_records_show_are_measured(monkeypatch):
     run, evaluate = simulator.run, simulator.evaluate_workers
     monkeypatch.setattr(simulator, "run", lambda each, _: segments.append(each) or run(each))
     monkeypatch.setattr(
-        simulator, "evaluate_workers", lambda: evaluated.append(segments[-1].stop) or evaluate()
+        simulator, "evaluate_workers", lambda _: evaluated.append(segments[-1].stop) or evaluate()
     )
     list(Coordinator(experiment, simulator).run())
     assert [segment.stop for segment in segments if segment.before_average] == [9, 18, 21]
-    assert evaluated == [17, 20, 20, STEPS]
+    assert evaluated == [17, 20]
 
 
 @pytest.mark.parametrize("steps", [96, 100, 103])
@@ -255,7 +255,7 @@ def test_a_failed_evaluation_before_an_average_leaves_out_its_columns(monkeypatc
     monkeypatch.setattr(
         Simulator,
         "evaluate_workers",
-        lambda self: evaluate(self) if self.replica.step != 13 else 1 / 0,
+        lambda self, _: evaluate(self) if self.replica.step != 13 else 1 / 0,
     )
     result = decentral.run(config_of("local_sgd"), watcher=(diary := Diary()))
     assert [*result.metrics.dropna(subset=f"{LOSS}_worst").step] == [8, STEPS]
