@@ -326,14 +326,14 @@ def far_from_the_bucket(workers, seed):
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.nightly)])
 def test_a_slow_worker_stores_its_piece_of_the_anchor(cluster, tmp_path, monkeypatch, processes):
     """No single call may wait for the transfer, or its deadline would drop the worker."""
-    ask, answers = engine.RayEngine._ask, []
+    ask, answers = engine.WorkerGroup.ask, []
 
     def noting(self, workers, function, *arguments, **limits):
         result = ask(self, workers, function, *arguments, **limits)
         answers.extend(result[1] if arguments[:1] == (engine.ClusterWorker.transferred,) else ())
         return result
 
-    monkeypatch.setattr(engine.RayEngine, "_ask", noting)
+    monkeypatch.setattr(engine.WorkerGroup, "ask", noting)
     config = bucketed_task.CONFIG | {"engine": "ray", "workers": 2, "checkpoint": {"every": 6}}
     config["ray"] = {"processes_per_worker": processes, "fsdp": False}
     keys = {"task.name": f"{__name__}:far_from_the_bucket", "algorithm.bits": 4}
