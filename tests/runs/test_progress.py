@@ -76,7 +76,7 @@ def assert_follows_samples(result, planned_per_epoch, accumulate=1, scales=False
     assert not {"warnings", "stopped_early"} & result.summary.keys()
 
 
-@pytest.mark.nightly_except("0", "1", "2", "3")
+@pytest.mark.nightly_except("0", "1")
 @pytest.mark.parametrize("seed", range(30))
 def test_the_end_the_schedule_and_the_evaluations_follow_the_samples(tmp_path, seed):
     rng = random.Random(seed)
@@ -134,6 +134,7 @@ def test_a_resume_may_name_the_steps_of_a_pass_of_the_new_workers(tmp_path, repe
     assert_follows_samples(result, 6)
 
 
+@pytest.mark.nightly_except("11")
 @pytest.mark.parametrize("workers", [1, 11])
 def test_a_resized_run_that_has_finished_can_be_read_and_extended(tmp_path, workers):
     decentral.run(CONFIG, out=tmp_path, watcher=Diary(5))
@@ -192,6 +193,7 @@ def test_an_elastic_run_scales_its_rate_by_the_present_workers(tmp_path, workers
     assert_follows_samples(decentral.resume(tmp_path), 6, scales=True)
 
 
+@pytest.mark.nightly_except("adamw")
 @pytest.mark.parametrize("name", ["adamw", "rmsprop"])
 def test_two_of_four_workers_have_the_optimizer_of_two_workers(name):
     keys = {
