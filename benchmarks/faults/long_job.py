@@ -119,7 +119,8 @@ class Job:
             "optimizer": {"name": "sgd", "lr": 0.01},
             "algorithm": {"name": "gossip_pga", "period": PERIOD},
             "topology": "ring",
-            "record": {"evaluate_every": "epoch"},
+            # The tiny model would otherwise be evaluated in a few huge batches.
+            "record": {"evaluate_every": "epoch", "batch_size": 128},
         }
         if self._kind is Kind.LOCAL_SGD:
             config |= {"algorithm": {"name": "local_sgd", "period": 100}, "topology": None}

@@ -19,7 +19,7 @@ SILENT_S = 5.0  # a process without a heartbeat for this long may be frozen
 # If nobody waits for a stalled worker, dropping it frees nobody. It gets this multiple of the
 # timeout, for example while the file server of all workers is down.
 STALL_FACTOR = 6
-MAX_NAMED = 3  # workers in one message
+MAX_NAMED = 2  # workers in one message
 
 
 @dataclass
@@ -177,5 +177,5 @@ class Watchdog:
             return
         self._reported.add(key)
         if len(causes) > MAX_NAMED:
-            causes[MAX_NAMED:] = [f"{len(causes) - MAX_NAMED} more are busy"]
+            causes[MAX_NAMED:] = [f"and {len(causes) - MAX_NAMED} more"]
         say(f"{phase} has waited for {waited_s:.0f} s: {'; '.join(causes)}. {advice}")
