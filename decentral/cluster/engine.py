@@ -20,6 +20,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
 
@@ -115,8 +116,9 @@ class RayEngine(Engine):
             raise
         experiment = self.experiment
         self._poison_samples = PoisonSamples(experiment)
+        call = partial(self._call_members, phase="the evaluation")
         self._evaluation = SharedEvaluation(
-            experiment, self._call_evaluation, lambda: self.machines, self._last_positions
+            experiment, call, lambda: self.machines, self._last_positions
         )
 
     @property
@@ -332,12 +334,6 @@ class RayEngine(Engine):
         """Return per-worker lists of local model metrics, without averaging the models."""
         return self._evaluation.evaluate_workers(grace_s)
 
-    def _call_evaluation(
-        self, method: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
-    ) -> dict[int, list[T]]:
-        """Call an evaluation method on all members."""
-        return self._call_members(method, *arguments, phase="the evaluation")
-
     def _last_positions(self, worker: int, machine: str) -> list[Position]:
         """Return what a failed worker's processes were evaluating, unless `machine` is lost."""
         if machine not in live_addresses():
@@ -525,6 +521,7 @@ class RayEngine(Engine):
         *arguments: "Unpack[Ts]",
         phase: str = "the run",
         earliest_stop: int | None = None,
+        only: int | None = None,
     ) -> dict[int, list[T]]:
         """Call a method of `ClusterWorker` on all training workers, and wait for them.
 
@@ -533,6 +530,7 @@ class RayEngine(Engine):
             *arguments: Its arguments.
             phase: Names the work in the message about a long wait.
             earliest_stop: If the call takes steps, the first step count at which it may end.
+            only: The single member to call, if the others have nothing to do.
 
         Returns:
             The return values of the processes of each surviving worker.
@@ -550,9 +548,8 @@ class RayEngine(Engine):
             if earliest_stop is not None:
                 group.decide_stop(earliest_stop)
 
-        return group.ask(
-            self.members, on_worker, method, *arguments, phase=phase, on_poll=forward_stop
-        )
+        workers = [worker for worker in self.members if only in (None, worker)]
+        return group.ask(workers, on_worker, method, *arguments, phase=phase, on_poll=forward_stop)
 
     def _stop_message(self) -> str:
         """Return the end of the error message for a worker failure that stops the run."""

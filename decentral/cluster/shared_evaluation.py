@@ -40,10 +40,13 @@ Answers = dict[int, list[Any]]  # by worker, with one value per process
 
 
 class Call(Protocol):
-    """Calls a method of `ClusterWorker` on all members, and returns the survivors' answers."""
+    """Calls a method of `ClusterWorker` on all members, or `only` on one, and returns answers."""
 
     def __call__(
-        self, method: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
+        self,
+        method: "Callable[[ClusterWorker, Unpack[Ts]], T]",
+        *arguments: "Unpack[Ts]",
+        only: int | None = None,
     ) -> dict[int, list[T]]: ...
 
 
@@ -206,7 +209,7 @@ class SharedEvaluation:
 
     def _from_one(
         self,
-        method: "Callable[[ClusterWorker, int, Unpack[Ts]], Any]",
+        method: "Callable[[ClusterWorker, Unpack[Ts]], Any]",
         preferred: Sequence[int],
         *arguments: "Unpack[Ts]",
     ) -> Any:
@@ -214,7 +217,8 @@ class SharedEvaluation:
         while True:
             equal = [worker for worker, names in self._differences().items() if not names]
             chosen = next((worker for worker in equal if worker in preferred), equal[0])
-            if results := self._call(method, chosen, *arguments).get(chosen):
+            # If no other worker is waiting, a large model gets a longer timeout for its transfer.
+            if results := self._call(method, *arguments, only=chosen).get(chosen):
                 return results[0]
 
     def _differences(self) -> dict[int, list[str]]:

@@ -276,16 +276,16 @@ class ClusterWorker:
                 raise  # the worker's other processes may be waiting for this one
             return EvaluationError(user_traceback(error))
 
-    def diagnose(self, worker: int, step: int) -> dict[str, float] | None:
-        """Return the diagnostics of the averaged model on `worker`, and None elsewhere."""
-        if worker != self._number or not self._answers:
+    def diagnose(self, step: int) -> dict[str, float] | None:
+        """Return the diagnostics of the averaged model, or None if another process does."""
+        if not self._answers:
             return None
         assert self._diagnostics is not None, "called only if diagnostics are configured"
         return self._diagnostics.measure(step, *self._evaluation.averaged())
 
-    def model_for_driver(self, worker: int) -> Any:
-        """On `worker`, return an object that unpickles as the averaged model's state_dict."""
-        if worker != self._number or not self._answers:
+    def model_for_driver(self) -> Any:
+        """Return an object that unpickles as the averaged model's state_dict."""
+        if not self._answers:
             return None
         averaged = self._evaluation.averaged()
         release_freed_memory()  # Ray copies the result to shared memory

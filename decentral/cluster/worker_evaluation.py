@@ -116,9 +116,9 @@ class WorkerEvaluation:
     def _changed_attributes(self) -> dict[str, Any]:
         """Return the Python attributes that passes have changed. Only flags can compare equal."""
         flags = self._initial.changed_flags()
-        return {
-            name: flags.get(name, [self._number, self._process]) for name in self._initial.changes()
-        }
+        # FSDP registers these hooks in its first pass. They cannot affect an evaluation.
+        names = [name for name in self._initial.changes() if "state_dict_pre_hooks." not in name]
+        return {name: flags.get(name, [self._number, self._process]) for name in names}
 
     def evaluate(
         self, request: Request, model: tuple[Tensor, Tensor] | None, driver: RendezvousClient

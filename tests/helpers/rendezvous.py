@@ -109,7 +109,7 @@ class OneProcess:
         dist.all_gather_object(reports, self._worker.run([segment])[0][0])
         return joined(reports)
 
-    def _call(self, method, *arguments):
+    def _call(self, method, *arguments, only=None):
         answers = [None] * len(self.members)
         dist.all_gather_object(answers, [method(self._worker, *arguments)])
         return dict(enumerate(answers))
