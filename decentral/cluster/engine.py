@@ -61,6 +61,7 @@ from decentral.runs.engine import STOP_DELAY_S, Engine
 from decentral.runs.preflight import tried
 from decentral.runs.shared_tensors import Digests, in_common
 from decentral.states import pickled_as_arrays
+from decentral.tasks import Stream
 from decentral.tasks.data_order import DataOrder
 from decentral.training.segment import Report, Segment, joined, of_worker
 
@@ -219,9 +220,9 @@ class RayEngine(Engine):
         poison = self._poison_samples
         members, machines, known = self.members, self.machines, len(self.failures)
         stop = segments[-1].stop
-        if len(members) < self.experiment.config.workers:
+        if isinstance(self.experiment.task.train, Stream):
             accumulate = self.experiment.config.gradient.accumulate
-            group.set_counter(NEXT_BATCH, segments[-1].batches_of(stop, accumulate).start)
+            group.write_note(NEXT_BATCH, str(segments[-1].batches_of(stop, accumulate).start))
         try:
             answers = self._call_members(
                 ClusterWorker.run, segments, phase="training", earliest_stop=segments[0].start + 1

@@ -5,7 +5,7 @@ from collections.abc import Callable
 from decentral.messages import warn
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
-NEXT_BATCH = "next batch"  # the driver's counter: the first batch after the steps that are running
+NEXT_BATCH = "next batch"  # the driver's note: the first batch after the steps that are running
 MAX_PAUSE_S = 60.0  # how long peers may have to wait for a worker that cannot catch up
 
 

@@ -7,7 +7,6 @@ workers hold a rendezvous (elastic/group.py) and finish the call together.
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -149,8 +148,11 @@ class ClusterWorker:
             self._build(self._parts.sampler(), comm, None)
             if self._has_stream:
                 self._rewind_data()
-                next_batch = partial(self._rendezvous.peek, NEXT_BATCH)
-                catch_up(self._number, self._gradient.skip_to, next_batch)
+                catch_up(self._number, self._gradient.skip_to, self._next_batch)
+
+    def _next_batch(self) -> int:
+        """Return the first batch at which a new worker could join the run."""
+        return int(self._rendezvous.read_note(NEXT_BATCH) or 0)
 
     def _rewind_data(self) -> None:
         """Undo the trial reads of the data sets, unless that has already been done."""

@@ -220,9 +220,9 @@ class WorkerGroup:
         self.server.admits = False  # a later worker might pass the step before it learns of it
         self._send(heartbeat.Command(is_stopping=True, stop_step=step))
 
-    def set_counter(self, name: str, value: int) -> None:
-        """Set a value that workers read with `RendezvousClient.peek`."""
-        self._store.set(name, str(value))
+    def write_note(self, key: str, text: str) -> None:
+        """Leave `text` for `RendezvousClient.read_note`, replacing the previous note of `key`."""
+        self._store.set(key, text)
 
     def read_note(self, key: str) -> str:
         """Return the text of `RendezvousClient.write_note`, or "" if there is none."""

@@ -238,9 +238,9 @@ class RendezvousClient:
         """Return the next value, from 0, of the counter `name`, which all workers share."""
         return self._store.add(name, 1) - 1
 
-    def peek(self, name: str) -> int:
-        """Return the value of the shared counter `name` without changing it."""
-        return self._store.add(name, 0)
+    def read_note(self, key: str) -> str:
+        """Return the text of the driver's last `write_note` for `key`, or an empty string."""
+        return self._store.get(key).decode() if self._store.check([key]) else ""
 
     def write_note(self, key: str, text: str) -> None:
         """Store a text that the driver can read even after this process has died."""

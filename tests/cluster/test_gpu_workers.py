@@ -47,6 +47,7 @@ def gpus(alone):
 @pytest.mark.nightly
 def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path, changes):
     config = load(ON_GPUS, changes | {"optimizer.lr": 0, "on_worker_failure": "shrink"})
+    config = load(config, {"ray.timeout_s": 3600})  # the driver's abort must end each wait
     result = decentral.run(config, **{"task.flag": f"{tmp_path}/killed"})
     assert [each["lost"] for each in result.summary["failures"]] == [[1]]
     assert_same_weights(result, decentral.run(config, engine="sim", **{"task.at": 0}))

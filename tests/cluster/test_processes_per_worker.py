@@ -48,9 +48,10 @@ def several(config, **overrides):
 @pytest.mark.system
 @pytest.mark.parametrize("more", [{}, TEXT], ids=["gossip_pga", "diloco"])
 @pytest.mark.nightly_except("gossip_pga")
-def test_several_processes_train_a_worker_as_one_does(cluster, quick, more):
+def test_several_processes_train_a_worker_as_one_does(cluster, quick, more, capsys):
     config = quick | {"workers": 2, "steps": 12} | more
     one, shared = decentral.run(config), several(config)
+    assert "evaluations use only" not in capsys.readouterr().err
     assert_same_records(*(run.metrics.drop(columns="sim_time_s") for run in (shared, one)))
     whole = shared.model.state_dict()
     for name, tensor in one.model.state_dict().items():

@@ -75,7 +75,7 @@ class Creates(Diary):
     [(3, r"same training samples: 377\."), (2, "370, .* 379.* coincidence")],
     ids=["confirmed", "no spare worker"],
 )
-@pytest.mark.nightly_except("confirmed")
+@pytest.mark.nightly_except("no spare worker")
 def test_a_poison_training_sample_costs_only_the_training_loss(cluster, tmp_path, workers, named):
     config = config_of(tmp_path, workers=workers)
     result = decentral.run(config, watcher=Creates(tmp_path / "train kills"))
