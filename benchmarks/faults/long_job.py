@@ -34,7 +34,7 @@ WORKERS, WORKERS_PER_HOST = 5, 2
 EPOCHS, LAUNCH_STEPS, PERIOD = 2, 100, 6
 KILLS = 2
 TIMEOUT_S = 1800  # for each event
-START_INTERVAL_S = 60  # between two jobs, because starting Ray needs the cores
+START_INTERVAL_S = 120  # between two jobs, because starting Ray needs the cores
 
 
 class Kind(str, Enum):

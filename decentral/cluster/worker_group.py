@@ -21,7 +21,7 @@ from decentral.cluster.worker_handle import WorkerHandle
 from decentral.config.schema import Config
 from decentral.elastic import heartbeat
 from decentral.elastic.rendezvous_server import RendezvousResult, RendezvousServer
-from decentral.errors import WorkerError
+from decentral.errors import StepError, WorkerError
 from decentral.messages import receiver, say, say_once, warn
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.failures import Failure
@@ -398,11 +398,8 @@ class WorkerGroup:
                 handle.answers[process] = answer
                 handle.has_finished = handle.is_last and handle.has_answered
                 handle.is_idle = handle.has_answered and not handle.is_last
-                has_peers = sum(each.has_state for each in self.workers.values()) > 1
-                if self._defers_stops and has_peers and (error := handle.step_error):
-                    description = f"failed at step {error.step}: {error.reason}"
-                    self.stop_reason = self.stop_reason or f"worker {handle.worker} {description}"
-                    self.drop(handle, "has raised an error")
+                if handle.step_error is not None:
+                    self._on_step_error(handle, handle.step_error)
                     return
             elif handle.failure is None:
                 handle.failure = self._clock.now(), answer
@@ -424,6 +421,20 @@ class WorkerGroup:
             else:
                 subject = handle if failure.is_node_specific else f"worker {handle.worker}"
                 raise WorkerError(f"{subject} {failure.description}")
+
+    def _on_step_error(self, handle: WorkerHandle, error: StepError) -> None:
+        """Keep other workers from waiting for a worker whose step has raised `error`.
+
+        A worker with one process has closed its connections, so its peers can end their call.
+        """
+        if len(self.members) <= 1:
+            return
+        reason = f"worker {handle.worker} failed at step {error.step}: {error.reason}"
+        if self._defers_stops:
+            self.stop_reason = self.stop_reason or reason
+            self.drop(handle, "has raised an error")
+        elif len(handle.actors) > 1:  # its other processes are blocked on the failed one
+            raise WorkerError(reason)
 
     def drop(self, handle: WorkerHandle, description: str, has_died: bool = False) -> None:
         """Stop a failed worker, then replace it or continue without it, as the policy says.
