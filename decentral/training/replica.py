@@ -444,6 +444,8 @@ class Replica:
         encoded = self._averages.get(self.averaging)
         if encoded is not None or not everyone:  # an exact mean gives the distance for free
             self.record(x)
+        elif not x.numel():  # an empty shard must report the same measurements as the other shards
+            self.record(x, x)
         finish_buffers = self._start_buffers(self.averaging)
         if encoded is not None:
             self._run_average(encoded)

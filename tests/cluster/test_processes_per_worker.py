@@ -58,6 +58,18 @@ def test_several_processes_train_a_worker_as_one_does(cluster, quick, more, caps
         np.testing.assert_allclose(whole[name], tensor, rtol=1e-9, atol=1e-12, err_msg=name)
 
 
+def one_output(workers, seed):
+    x = torch.randn(64, 5, generator=torch.Generator().manual_seed(0))
+    return decentral.Task(nn.Linear(5, 1), nn.functional.mse_loss, (x, x[:, :1]))
+
+
+@pytest.mark.nightly
+def test_a_process_may_have_an_empty_shard(cluster, quick):
+    config = quick | {"workers": 2, "steps": 12, "task": {"name": one_output, "batch_size": 4}}
+    runs = several(config), decentral.run(config)
+    assert_same_records(*(run.metrics.drop(columns="sim_time_s") for run in runs))
+
+
 class Stages(nn.Module):
     """Lists of blocks in a list. One block is in both, and two blocks share a layer."""
 
