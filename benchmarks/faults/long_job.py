@@ -17,7 +17,6 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from enum import Enum
 from pathlib import Path
 from typing import Annotated, Any
@@ -34,7 +33,6 @@ WORKERS, WORKERS_PER_HOST = 5, 2
 EPOCHS, LAUNCH_STEPS, PERIOD = 2, 100, 6
 KILLS = 2
 TIMEOUT_S = 1800  # for each event
-START_INTERVAL_S = 120  # between two jobs, because starting Ray needs the cores
 
 
 class Kind(str, Enum):
@@ -45,30 +43,20 @@ class Kind(str, Enum):
 
 
 def run(
-    job: Annotated[
-        list[Kind] | None, typer.Option(help="Can be repeated. By default all run side by side.")
-    ] = None,
+    job: Annotated[Kind, typer.Option(help="The job to run.")] = Kind.GOSSIP_PGA,
     scale: Annotated[float, typer.Option(min=0, help="Multiplies all durations.")] = 1.0,
 ) -> Report:
-    """Run jobs with real durations through a series of faults, and check their results."""
+    """Run a job with real durations through a series of faults, and check its results."""
     ranks.check_hosts()
-    kinds = job or [*Kind]
-
-    def run_job(kind: Kind) -> dict[str, Any]:
-        time.sleep(START_INTERVAL_S * kinds.index(kind))
-        with tempfile.TemporaryDirectory(prefix="long") as folder:
-            try:
-                result = Job(kind, Path(folder), scale).run()
-            finally:
-                for log in Path(folder).glob("run.log"):
-                    console.print(log.read_text(), markup=False, soft_wrap=True)
-        console.print(result)
-        return result
-
-    with ThreadPoolExecutor(len(kinds)) as pool:
-        jobs = [*pool.map(run_job, kinds)]
-    passed = not any(each["wrong"] for each in jobs)
-    return Report({"settings": {"scale": scale, "epochs": EPOCHS}, "jobs": jobs}, passed=passed)
+    with tempfile.TemporaryDirectory(prefix="long") as folder:
+        try:
+            result = Job(job, Path(folder), scale).run()
+        finally:
+            for log in Path(folder).glob("run.log"):
+                console.print(log.read_text(), markup=False, soft_wrap=True)
+    console.print(result)
+    settings = {"scale": scale, "epochs": EPOCHS}
+    return Report({"settings": settings, "jobs": [result]}, passed=not result["wrong"])
 
 
 class Job:
