@@ -1,6 +1,7 @@
 """`Segment`, a range of steps for workers to run, and `Report`, their measurements of it."""
 
 import math
+from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from fractions import Fraction
@@ -204,8 +205,6 @@ def of_worker(parts: Sequence[Report]) -> Report:
     """Merge the reports of a worker's processes, which cover the same steps, into one report."""
 
     def merge(one: Report, other: Report) -> Report:
-        # One process may have completed an exchange that failed for the other.
-        events = zip(one.events, other.events, strict=False)
         sums = {name: getattr(one, name) for name in (*SQUARES, "target_loss")}
         return replace(
             one,
@@ -213,7 +212,7 @@ def of_worker(parts: Sequence[Report]) -> Report:
             not_finite_at=np.minimum(one.not_finite_at, other.not_finite_at),
             bytes_sent=one.bytes_sent + other.bytes_sent,
             gpu_bytes=max(one.gpu_bytes, other.gpu_bytes),
-            events=[mine._replace(size=mine.size + theirs.size) for mine, theirs in events],
+            events=_with_sizes_of(one.events, other.events),
             **{name: v + getattr(other, name) for name, v in sums.items() if v is not None},
         )
 
@@ -222,3 +221,18 @@ def of_worker(parts: Sequence[Report]) -> Report:
     sketch = np.hstack(sketches) if sketches else None
     target_loss = None if merged.target_loss is None else merged.target_loss / len(parts)
     return replace(merged, loss=merged.loss / len(parts), target_loss=target_loss, sketch=sketch)
+
+
+def _with_sizes_of(events: Sequence[Event], others: Sequence[Event]) -> list[Event]:
+    """Add to `events` the sizes of the same events in another process.
+
+    That process lacks an exchange if it has failed there, or if its shard is empty.
+    """
+    sizes = defaultdict(list)
+    for event in others:
+        sizes[event.step, event.kind].append(event.size)
+    merged = []
+    for event in events:
+        remaining = sizes[event.step, event.kind]
+        merged.append(event._replace(size=event.size + (remaining.pop(0) if remaining else 0)))
+    return merged
