@@ -14,13 +14,13 @@ if TYPE_CHECKING:
     from decentral.comm_hook import compress_gradients
     from decentral.config.schema import Config
     from decentral.launcher import launch
+    from decentral.reports.figure import figure
     from decentral.runner import Result, resume, run
     from decentral.runs.callbacks import Progress
     from decentral.sites import Bucket
+    from decentral.sweeps.driver import Comparison, compare
     from decentral.tasks import Stream, Task
     from decentral.tasks.weights import mean_over_targets
-    from decentral.tools.compare.driver import Comparison, compare
-    from decentral.tools.figure import figure
     from decentral.wrapper import wrap
     from decentral.wrapper.checkpoint import load, save
 
@@ -54,15 +54,15 @@ add_old_modules()
 
 _MODULES = {
     "Bucket": "sites",
-    "Comparison": "tools.compare.driver",
+    "Comparison": "sweeps.driver",
     "Config": "config.schema",
     "Progress": "runs.callbacks",
     "Result": "runner",
     "Stream": "tasks",
     "Task": "tasks",
-    "compare": "tools.compare.driver",
+    "compare": "sweeps.driver",
     "compress_gradients": "comm_hook",
-    "figure": "tools.figure",
+    "figure": "reports.figure",
     "launch": "launcher",
     "load": "wrapper.checkpoint",
     "mean_over_targets": "tasks.weights",

@@ -29,12 +29,12 @@ from decentral.config.keys import section_of
 from decentral.config.schema import Config, OptimizerPart
 from decentral.config.types import Component
 from decentral.optim.lr_schedules import LR_SCHEDULES
+from decentral.results.sweep_config import CompareConfig
 from decentral.tasks import MODELS, PARTITIONS, TASKS
 from decentral.tasks.image_data import IMAGES
 from decentral.tasks.table import TABLE_MODELS
 from decentral.tasks.text import MODELS as TEXT_MODELS
 from decentral.tasks.text import TEXTS
-from decentral.tools.compare.schema import CompareConfig
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
 

@@ -16,9 +16,9 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS, typical
 from decentral.cli import app
 from decentral.config.schema import MAX_WORKERS, Config
+from decentral.results.sweep_config import MAX_POINTS, CompareConfig
 from decentral.tasks.table_reader import files as table_files
 from decentral.tasks.text import MAX_BYTES as MAX_TEXT
-from decentral.tools.compare.schema import MAX_POINTS, CompareConfig
 from decentral.topology import GENERATORS
 from decentral.topology.files import MAX_BYTES, MAX_NODES
 from decentral.topology.random_graphs import MAX_LINKS

@@ -243,7 +243,7 @@ def test_a_sweep_keeps_runs_for_which_an_earlier_release_derived_other_values(
 ):
     sweep = QUICK | {"compare": {"grid": {"gradient.accumulate": [1, 2]}, "processes": 1}}
     with monkeypatch.context() as earlier:
-        earlier.setattr("decentral.tools.compare.spec.with_step_time", lambda _, keys, __: keys)
+        earlier.setattr("decentral.sweeps.spec.with_step_time", lambda _, keys, __: keys)
         decentral.compare(sweep, out=tmp_path)
     before = contents(tmp_path / "points")
     for seeds in (1, 2):

@@ -8,7 +8,7 @@ from decentral import resources
 from decentral.cluster.capacity import warn_about_memory
 from decentral.config.schema import RayConfig
 from decentral.messages import sent_to
-from decentral.tools.compare.processes import Processes
+from decentral.sweeps.processes import Processes
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from rich.table import Table
 import decentral
 from benchmarks.common import machine
 from decentral.records.run_directory import read
-from decentral.tools.report.comparison import compare as compared
+from decentral.results.statistics import compare as compared
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "paper"
 SWEEPS = ("deep_digits", "deep_text", "momentum", "invariant", "generalisation")

@@ -25,7 +25,7 @@ from benchmarks.methods.race_map import (
     steps_that_fit,
     worth_after,
 )
-from decentral.tools.compare.one_machine import NAME
+from decentral.sweeps.one_machine import NAME
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.options import checked_options
 from decentral.tools.plan.planning import Plan, plan

@@ -117,8 +117,8 @@ def report(
     out: Annotated[Path | None, Option(help="Folder to write to; default: DIR/report.")] = None,
 ) -> None:
     """Compare runs on one page, with figures and with tables for papers."""
-    from decentral.tools.report import write
-    from decentral.tools.watch import is_bucket
+    from decentral.records.run_directory import is_bucket
+    from decentral.reports import write
 
     is_folder = len(directories) == 1 and not is_bucket(directories[0])
     out = out or Path(directories[0] if is_folder else "") / "report"
@@ -241,7 +241,7 @@ def figure(
     ] = None,
 ) -> None:
     """Draw a figure for a paper from finished runs, or make a table."""
-    from decentral.tools.figure import write
+    from decentral.reports.figure import write
 
     write(
         directories,

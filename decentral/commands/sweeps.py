@@ -61,10 +61,10 @@ def compare(
     if ray is not None:
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
     with without_garbage_collection():
-        from decentral.tools.compare import driver, show_sweep
-        from decentral.tools.compare.show_results import failures_table, results_table
-        from decentral.tools.compare.spec import read_sweep
-        from decentral.tools.compare.winners import conclusion
+        from decentral.sweeps import driver, show_sweep
+        from decentral.sweeps.show_results import failures_table, results_table
+        from decentral.sweeps.spec import read_sweep
+        from decentral.sweeps.winners import conclusion
 
     assert config is not None
     sweep = read_sweep(config, changes, out)
@@ -103,7 +103,7 @@ def watch(
     ],
 ) -> None:
     """Follow runs or a sweep from another terminal or machine. Ctrl-C does not stop them."""
-    from decentral.tools.watch import is_bucket
+    from decentral.records.run_directory import is_bucket
     from decentral.tools.watch import watch as follow
     from decentral.tools.watch_sweep import watch_sweep
 

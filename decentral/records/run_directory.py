@@ -39,6 +39,7 @@ import psutil
 
 from decentral.compat import data
 from decentral.config import own_code
+from decentral.config.paths import expand_home
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
@@ -147,6 +148,11 @@ def read_summary(path: Path) -> dict[str, Any]:
 def is_run(path: Path) -> bool:
     """Return whether `path` is a run directory."""
     return os.path.isfile(path / "config.yaml") or data.is_launched(path)
+
+
+def is_bucket(place: str) -> bool:
+    """Return whether `place` is the bucket of a run with sites, rather than a run directory."""
+    return "://" in place or (expand_home(place) / "run.json").is_file()
 
 
 def read_config(path: Path) -> Config:

@@ -1,1 +1,1 @@
-"""The implementations of the commands other than `run` and `launch`, such as plan and report."""
+"""The implementations of the smaller commands, such as plan, doctor and watch."""

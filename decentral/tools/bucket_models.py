@@ -23,7 +23,7 @@ from decentral.sites.fragment import Fragment
 from decentral.sites.manifests import FORMAT, Buffers, Head
 from decentral.sites.model_file import state_dict_key, write_model
 from decentral.sites.store import BucketStore, RetryingStore
-from decentral.tools.units import written
+from decentral.units import written
 from decentral.validation import refuse, site_errors
 
 MODEL_COPIES = 4  # in memory: the outer model, its momentum, a round's mean, and the result

@@ -9,7 +9,6 @@ from typing import Any
 
 from rich.console import Console
 
-from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.records.progress import Bars, RunDisplay
 from decentral.records.run_directory import (
@@ -22,11 +21,6 @@ from decentral.records.run_directory import (
 )
 
 POLL_S = 0.5
-
-
-def is_bucket(place: str) -> bool:
-    """Return whether `place` is the bucket of a run with sites, rather than a run directory."""
-    return "://" in place or (expand_home(place) / "run.json").is_file()
 
 
 def watch(

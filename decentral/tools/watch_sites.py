@@ -8,7 +8,7 @@ from decentral.messages import say, warn
 from decentral.records.storage import StorageError
 from decentral.sites.manifests import Closed
 from decentral.sites.overview import Overview, mean_loss
-from decentral.tools.site_table import HEAD, reported_errors, rows_of
+from decentral.sites.site_table import HEAD, reported_errors, rows_of
 
 POLL_S = 2.0
 SITES_EVERY = 15  # polls between two reads of the sites' heartbeats

@@ -9,8 +9,8 @@ from rich.console import Console
 
 from decentral.records.progress import print_message
 from decentral.records.run_directory import has_ended, open_file
-from decentral.tools.compare.observer import PROGRESS
-from decentral.tools.compare.show_sweep import Terminal
+from decentral.sweeps.observer import PROGRESS
+from decentral.sweeps.show_sweep import Terminal
 from decentral.tools.watch import POLL_S
 
 

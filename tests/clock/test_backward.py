@@ -11,8 +11,8 @@ from decentral.clock.clock import Clock
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network.comm import Event
-from decentral.tools.compare.places import has_old_clock
-from decentral.tools.compare.spec import identify
+from decentral.sweeps.places import has_old_clock
+from decentral.sweeps.spec import identify
 from tests.helpers.command_line import call
 from tests.helpers.layered import LAYERED, as_format
 from tests.helpers.runs import rows_of

@@ -27,10 +27,10 @@ from decentral.cli import app
 from decentral.records import progress
 from decentral.records.progress import Terminal
 from decentral.records.signals import Interruptible
+from decentral.reports import write
+from decentral.reports.figure import figure
 from decentral.tools.connectivity import connectivity
-from decentral.tools.figure import figure
 from decentral.tools.plan.options import PlanOptions
-from decentral.tools.report import write
 from tests.helpers.command_line import ROOT, call
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.runs import command

@@ -15,8 +15,8 @@ import decentral
 from decentral import UserError
 from decentral.config.reading import dump, load, parse_overrides, read
 from decentral.experiment import build
+from decentral.sweeps.spec import read_sweep
 from decentral.tasks import image_data
-from decentral.tools.compare.spec import read_sweep
 
 ROOT = Path(__file__).parents[2]
 CONFIGS = sorted((ROOT / "configs").rglob("*.yaml"))

@@ -10,8 +10,8 @@ import decentral
 from decentral.config import own_code
 from decentral.config.reading import load
 from decentral.records.run_directory import read_code
-from decentral.tools.compare import driver
-from decentral.tools.compare.job import Outcome, run
+from decentral.sweeps import driver
+from decentral.sweeps.job import Outcome, run
 
 RULES = '''
 """Rules."""

@@ -12,8 +12,8 @@ import decentral
 from decentral import Task, UserError
 from decentral.compat import data
 from decentral.runs import best_model
+from decentral.sweeps.spec import read_sweep
 from decentral.tools import report
-from decentral.tools.compare.spec import read_sweep
 
 pytestmark = pytest.mark.slow
 

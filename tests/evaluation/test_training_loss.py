@@ -9,9 +9,9 @@ from torch import nn
 
 import decentral
 from decentral import UserError
+from decentral.results import curves, groups, runs
 from decentral.tasks.logistic import logistic
 from decentral.tasks.quadratic import quadratic
-from decentral.tools.report import curves, groups, runs
 
 CONFIG = {
     "workers": 3,

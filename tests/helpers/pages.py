@@ -21,7 +21,7 @@ from decentral import topology
 from decentral.cli import main
 from decentral.config.reading import load, read
 from decentral.experiment import build
-from decentral.tools.compare.spec import read_sweep
+from decentral.sweeps.spec import read_sweep
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"

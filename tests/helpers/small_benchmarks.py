@@ -97,7 +97,7 @@ MORE_RESULTS = {
     "bad_days_launch",
     "bad_days_spot",
     "beside_ray_train_transformer",
-    "equal_steps",  # of the sweeps that tests/tools/test_worth.py loads, and `lora.py --quantized`
+    "equal_steps",  # of the sweeps that tests/sweeps/test_worth.py loads, and `lora.py --quantized`
     *(f"exchange_100ms_{n}_{settings}" for n in (2, 4) for settings in ("default", "advised")),
     "exchange_1ms",
     "language_models_larger",

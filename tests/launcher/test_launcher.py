@@ -28,7 +28,7 @@ import decentral
 from decentral.cli import main
 from decentral.errors import UserError, WorkerError
 from decentral.launcher.batches import samples_of_batches
-from decentral.tools.report import runs
+from decentral.results import runs
 from decentral.wrapper import checkpoint
 from decentral.wrapper.core.loaders import Data
 from decentral.wrapper.elastic import Launched

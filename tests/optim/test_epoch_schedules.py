@@ -11,7 +11,7 @@ from decentral.experiment import build
 from decentral.optim import lr_schedules
 from decentral.optim.lr_schedules import check_schedule
 from decentral.optim.schedule_preview import preview
-from decentral.tools.compare.spec import read_sweep
+from decentral.sweeps.spec import read_sweep
 from tests.helpers.runs import Diary, same_model
 
 pytestmark = pytest.mark.slow

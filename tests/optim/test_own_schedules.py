@@ -9,7 +9,7 @@ from torch.optim import lr_scheduler
 import decentral
 from decentral import UserError
 from decentral.optim.lr_schedules import check_schedule, lr_schedule, stretch_options
-from decentral.tools.compare.spec import read_sweep
+from decentral.sweeps.spec import read_sweep
 
 
 def sgd(parameters):

@@ -30,11 +30,11 @@ from decentral.experiment import build
 from decentral.records import run_directory as records
 from decentral.records.progress import Watcher
 from decentral.records.storage import Storage
+from decentral.results.runs import read as read_run
 from decentral.runs.checkpoints import FORMAT, Checkpoints
 from decentral.runs.resuming import MAY_CHANGE
 from decentral.simulator.engine import Simulator
 from decentral.tasks import labels
-from decentral.tools.report.runs import read as read_run
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
 from tests.helpers.runs import (
     CrashAt,

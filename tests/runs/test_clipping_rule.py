@@ -11,9 +11,9 @@ from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import Parallel
 from decentral.errors import UserError
 from decentral.records.clipping_rule import KEY
-from decentral.tools.compare.spec import read_sweep
-from decentral.tools.report.groups import group
-from decentral.tools.report.runs import read_all
+from decentral.results.groups import group
+from decentral.results.runs import read_all
+from decentral.sweeps.spec import read_sweep
 from tests.helpers.runs import crash, same_model, sign, small_config
 
 pytestmark = pytest.mark.slow

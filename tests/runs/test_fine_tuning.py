@@ -13,7 +13,7 @@ import decentral
 from decentral import Task, UserError
 from decentral.config.reading import load
 from decentral.experiment import build
-from decentral.tools.compare.spec import read_sweep
+from decentral.sweeps.spec import read_sweep
 from tests.helpers import bucketed_task
 from tests.helpers.own_optimizers import Distributed, Lookahead, Noisy, OldStyle, Secretive
 from tests.helpers.runs import CrashAt, Diary, PowerCut

@@ -8,9 +8,10 @@ import torch
 import decentral
 from decentral.config.reading import load
 from decentral.experiment import build
-from decentral.tools.report import curves, tables
-from decentral.tools.report.groups import group
-from decentral.tools.report.runs import read_all
+from decentral.results import curves
+from decentral.results.final_results import final_results
+from decentral.results.groups import group
+from decentral.results.runs import read_all
 from decentral.training.module_gradient import ModuleGradient
 
 pytestmark = pytest.mark.slow
@@ -58,5 +59,5 @@ def test_a_report_has_their_charts_but_no_results_of_them(small, tmp_path):
     charts = {chart.column: chart for chart in curves.charts(groups)}
     assert [curve.group for curve in charts["gradient_norm"].curves] == [0]
     assert all(map(math.isfinite, charts["sim_samples_per_s"].curves[1].mean))
-    results = {column.name for column in tables.final_results(groups, groups[0], ()).columns}
+    results = {column.name for column in final_results(groups, groups[0], ()).columns}
     assert not results & {"gradient_norm", "sim_samples_per_s"}

@@ -10,7 +10,7 @@ import torch
 
 import decentral
 from decentral import UserError
-from decentral.tools.report import runs
+from decentral.results import runs
 from tests.helpers.running import running
 from tests.helpers.runs import Diary, assert_same_records, same_model, stop_at
 

@@ -14,8 +14,8 @@ from torch import nn
 
 import decentral
 from decentral import Bucket, RunError, UserError
+from decentral.records.run_directory import is_bucket
 from decentral.sites.overview import Overview
-from decentral.tools.watch import is_bucket
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.site_processes import Site, check_rounds, train
 

@@ -20,10 +20,10 @@ from decentral.errors import RunError, UserError
 from decentral.messages import say
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record, read_summary
-from decentral.tools.compare.job import Job, run_jobs
-from decentral.tools.compare.observer import Observer
-from decentral.tools.compare.processes import Processes
-from decentral.tools.compare.spec import Point
+from decentral.sweeps.job import Job, run_jobs
+from decentral.sweeps.observer import Observer
+from decentral.sweeps.processes import Processes
+from decentral.sweeps.spec import Point
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.estimate import Estimate
 from decentral.tools.plan.options import PlanOptions

@@ -12,7 +12,7 @@ from decentral.tools.plan.planning import HostPlan
 from decentral.tools.plan.quality import DELAY_COSTS, evidence_in_words
 from decentral.tools.plan.show_plan import CODEC_IS_FREE, empty_table, one_machine_notice, wrapped
 from decentral.tools.plan.worth import Range, kept, steps_over_one_machine
-from decentral.tools.units import written
+from decentral.units import written
 
 COLUMNS = (
     "method",

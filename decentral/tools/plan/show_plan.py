@@ -14,7 +14,7 @@ from decentral.tools.plan.estimate import Estimate
 from decentral.tools.plan.planning import Plan
 from decentral.tools.plan.quality import evidence_in_words
 from decentral.tools.plan.worth import Range, one_machine_is_as_good, steps_over_one_machine
-from decentral.tools.units import written
+from decentral.units import written
 
 WIDTH = 80
 SIMILAR = 0.05  # relative difference in time below which a variant of a method gets no row

@@ -14,7 +14,7 @@ from decentral.tools.plan.worth import one_machine_is_as_good
 from decentral.tools.profile.loops import changes, name_of_wrapped
 from decentral.tools.profile.measurements import Loop, Measurements
 from decentral.tools.profile.verdict import MIN_WAITING_SHARE, Option, Verdict
-from decentral.tools.units import written
+from decentral.units import written
 
 WIDTH = 80
 MAX_PATHS = 6  # in one list

@@ -1,0 +1,133 @@
+"""Finds which groups of a report compete: those on the same network, task and budget."""
+
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from decentral.results.groups import Group, by_method, differing, label_words, name, without
+
+SECTIONS = ("network", "task", "workers", "faults", "participation", "budget", "steps", "epochs")
+TUNABLE = ("task.batch_size", "task.model")  # not conditions if there is only one method
+
+
+class Contest(NamedTuple):
+    """The indices of the groups that ran under the same conditions, and a name for these."""
+
+    name: str
+    rows: list[int]
+
+
+def contests(groups: Sequence[Group], picked: Collection[str]) -> list[Contest]:
+    """Divide `groups` by the conditions that vary within a method, in the order of their values.
+
+    A run of `compare.one_machine` has no network, and is part of each contest on its task.
+    """
+    configs, keys = [_conditions(group, picked) for group in groups], _varied(groups, picked)
+    found = {}
+    for config in sorted(configs, key=lambda config: [_order(config.get(key)) for key in keys]):
+        if "workers" in config:
+            rows = [row for row, other in enumerate(configs) if _matches(other, config, keys)]
+            found[tuple(rows)] = Contest(", ".join(label_words(config, keys)), rows)
+    return [*found.values()] or [Contest("", [*range(len(groups))])]
+
+
+def panels(groups: Sequence[Group], picked: Collection[str]) -> list[Contest]:
+    """Return the groups that are shown together: the contests, unless each has only one group."""
+    found = contests(groups, picked)
+    if all(len(rows) == 1 for _, rows in found):
+        return [Contest("", [*range(len(groups))])]
+    return found
+
+
+def variants(groups: Sequence[Group], picked: Collection[str]) -> list[str]:
+    """Return each group's label without the conditions of its panel."""
+    shown = panels(groups, picked)
+    omitted = {*_varied(groups, picked), "steps"}
+    settings = [
+        (g.method, {k: v for k, v in without(g.config, picked).items() if k not in omitted})
+        for g in groups
+    ]
+    distinct = {repr(setting): setting for setting in settings}
+    known = dict(zip(distinct, name([*distinct.values()]), strict=True))
+    labels = [known[repr(setting)] for setting in settings]
+    is_ambiguous = any(len({labels[row] for row in rows}) < len(rows) for _, rows in shown)
+    return [group.label for group in groups] if len(shown) == 1 or is_ambiguous else labels
+
+
+def among_finalists(all_contests: Sequence[Contest], groups: Sequence[Group]) -> list[Contest]:
+    """Limit each contest to its finalists, if at least two of them may win.
+
+    The other groups have lost on the seeds that all share. They must not win because the additional
+    seeds of the finalists happen to be harder.
+    """
+    additional = _additional_seeds(groups)
+    limited = []
+    for title, rows in all_contests:
+        finalists = [row for row in rows if additional[row] and groups[row].may_win]
+        limited.append(Contest(title, finalists if len(finalists) > 1 else rows))
+    return limited
+
+
+def on_common_seeds(groups: Sequence[Group]) -> list[Group]:
+    """Return `groups` without the additional seeds of finalists, unless all groups have them."""
+    common = set.intersection(*({run.config.seed for run in group.runs} for group in groups))
+    return [
+        replace(g, runs=[run for run in g.runs if run.config.seed not in seeds - common] or g.runs)
+        for g, seeds in zip(groups, _additional_seeds(groups), strict=True)
+    ]
+
+
+def baselines(groups: Sequence[Group], chosen: Group, picked: Collection[str]) -> list[int | None]:
+    """Return for each group the index of its baseline: the method of `chosen`, in its conditions.
+
+    None means that this method has run under several conditions, but not under those of the group.
+    """
+    configs = [_conditions(group, picked) for group in groups]
+    candidates = [row for row, group in enumerate(groups) if group.method == chosen.method]
+    candidates.sort(key=lambda row: len(differing([groups[row].config, chosen.config])))
+    keys = differing([configs[row] for row in candidates])
+    if len(candidates) == len(groups):
+        keys = _varied(groups, picked) if len(panels(groups, picked)) > 1 else []
+    return [
+        next((row for row in candidates if _matches(config, configs[row], keys)), None)
+        for config in configs
+    ]
+
+
+def _additional_seeds(groups: Sequence[Group]) -> list[set[int]]:
+    """Return the seeds that each group has only because it is a finalist."""
+    return [{run.config.seed for run in group.runs if run.is_additional} for group in groups]
+
+
+def _varied(groups: Sequence[Group], picked: Collection[str]) -> list[str]:
+    """Return the keys of the conditions that vary within a method."""
+    methods = by_method(groups)
+    tuned = [*picked, *TUNABLE] if len(methods) == 1 else picked
+    configs = [_conditions(group, tuned) for group in groups]
+    varied = {key for rows in methods for key in differing([configs[row] for row in rows])}
+    return [key for key in differing(configs) if key in varied]
+
+
+def _order(value: Any) -> tuple[bool, float, str]:
+    """Return a sort key that puts numbers first, by value."""
+    return (False, value, "") if isinstance(value, int | float) else (True, 0, str(value))
+
+
+def _conditions(group: Group, picked: Collection[str]) -> dict[str, Any]:
+    """Return the keys of a group's config that describe its conditions rather than its method."""
+    keys = {
+        key: value
+        for key, value in group.config.items()
+        if key.partition(".")[0] in SECTIONS
+        and (key == "workers" or not any(f"{key}.".startswith(f"{each}.") for each in picked))
+    }
+    if "network.compute_ms" in keys:
+        batches = group.config.get("gradient.accumulate", 1)
+        keys["network.compute_ms"] = round(keys["network.compute_ms"] / batches, 9)
+    return keys
+
+
+def _matches(config: dict[str, Any], other: dict[str, Any], keys: Sequence[str]) -> bool:
+    """Return whether `config` has the values of `other`. One machine matches what it lacks."""
+    compared = [key for key in keys if key in config or "workers" in config]
+    return all(config.get(key) == other.get(key) for key in compared)

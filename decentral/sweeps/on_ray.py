@@ -1,0 +1,96 @@
+"""Run the points of a sweep as tasks on a Ray cluster.
+
+Each task runs its point in a temporary directory on its node and returns the files. The driver
+writes them to the directory of the sweep.
+"""
+
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray.exceptions import RayError
+
+from decentral.cluster.ray_cluster import connect
+from decentral.cluster.shipping import DriverContext
+from decentral.config.schema import RayConfig
+from decentral.records.run_directory import remove, write_atomically
+from decentral.sweeps.job import Job, Outcome, record_failure, run
+from decentral.sweeps.spec import Point
+from decentral.training.freed_memory import keep_freed_memory
+
+
+class Cluster:
+    """Runs jobs as Ray tasks. It has the same interface as `Processes`.
+
+    Args:
+        config: Identifies the Ray cluster.
+        processes: The number of concurrent jobs; None for as many as the cluster's CPUs allow.
+        threads: The number of CPUs and threads per job.
+    """
+
+    def __init__(self, config: RayConfig, processes: int | None, threads: int):
+        self._processes = processes
+        self._threads = threads
+        self._cluster = connect(config, (processes or 1) * threads)
+        self._run = ray.remote(_run).options(num_cpus=threads, max_retries=0)
+        self._driver = DriverContext.of_this_process(config.env or ())
+        self._busy: dict[Any, tuple[Job, float]] = {}  # job and start time, by Ray object ref
+
+    @property
+    def slots(self) -> int:
+        """The maximum number of concurrent jobs."""
+        cores = int(ray.cluster_resources().get("CPU", 0) / self._threads)
+        return max(1, cores if self._processes is None else self._processes)
+
+    def start(self, job: Job) -> None:
+        """Submit a job as a Ray task without waiting for it."""
+        task = self._run.remote(self._driver, job.point, self._threads)
+        self._busy[task] = job, time.perf_counter()
+
+    def wait(self, timeout_s: float) -> list[Outcome]:
+        """Wait up to `timeout_s` for a job to end. Return its outcome in a list, or `[]`."""
+        done, _ = ray.wait(list(self._busy), timeout=timeout_s)
+        return [self._outcome(task, *self._busy.pop(task)) for task in done]
+
+    def _outcome(self, task: Any, job: Job, started: float) -> Outcome:
+        """Fetch the result of an ended Ray task and write its files to the job's directory.
+
+        `started` is the job's start time according to `time.perf_counter`.
+        """
+        try:
+            error, files = ray.get(task)
+        except RayError as failure:  # its process or its node died
+            error = " ".join(str(failure).split())
+            record_failure(job, error, started)
+            return Outcome(job, error)
+        remove(job.directory)
+        # Write the summary last, because its presence marks the other files as complete.
+        for name in sorted(files, key=lambda name: name == "summary.json"):
+            path = job.directory / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(path, files[name])
+        return Outcome(job, error)
+
+    def close(self) -> None:
+        for task in self._busy:
+            ray.cancel(task, force=True)
+        self._busy = {}
+        self._cluster.close()
+
+
+def _run(driver: DriverContext, point: Point, threads: int) -> tuple[str | None, dict[str, bytes]]:
+    """Execute one run of a sweep in a temporary directory, with the driver's paths and variables.
+
+    Returns:
+        The error message (None on success), and the contents of the run's files by relative path.
+    """
+    driver.use()
+    keep_freed_memory()
+    with tempfile.TemporaryDirectory() as scratch:
+        directory = Path(scratch) / "point"
+        error = run(Job(point, directory), threads)
+        paths = [path for path in directory.rglob("*") if path.is_file()]
+        files = {str(path.relative_to(directory)): path.read_bytes() for path in paths}
+    return error, files

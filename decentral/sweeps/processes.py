@@ -1,0 +1,118 @@
+"""Run the points of a sweep in processes on this machine.
+
+Each process runs many points in turn, so that it imports torch only once. If a process dies, only
+its current point is lost. All processes exit with the driver, even if the driver is killed.
+"""
+
+import contextlib
+import multiprocessing
+import multiprocessing.connection
+import os
+import signal
+import threading
+import time
+from multiprocessing.connection import Connection
+
+from decentral.records.signals import ignoring_interrupts
+from decentral.resources import allowed_cores
+from decentral.sweeps.job import Job, Outcome, record_failure, run
+from decentral.training.freed_memory import keep_freed_memory
+
+
+class Processes:
+    """Runs jobs in local processes. A job that fails or crashes does not affect others.
+
+    Args:
+        processes: The number of concurrent jobs; None for as many as the CPU cores allow.
+        threads: The number of threads per job.
+    """
+
+    def __init__(self, processes: int | None, threads: int):
+        self.slots = processes or max(1, allowed_cores() // threads)
+        self._threads = threads
+        self._idle: list[_Process] = []
+        self._busy: dict[Connection, tuple[_Process, Job, float]] = {}
+
+    def start(self, job: Job) -> None:
+        """Start a job without waiting for it."""
+        process = self._idle.pop() if self._idle else _Process(self._threads)
+        self._busy[process.connection] = process, job, time.perf_counter()
+        with contextlib.suppress(OSError):  # the process died while idle; `wait` reports that
+            process.connection.send(job)
+
+    def wait(self, timeout_s: float) -> list[Outcome]:
+        """Wait up to `timeout_s` for a job to end. Return all outcomes since the last call."""
+        outcomes = []
+        for ready in multiprocessing.connection.wait(list(self._busy), timeout_s):
+            assert isinstance(ready, Connection)
+            process, job, started = self._busy.pop(ready)
+            try:
+                error = ready.recv()
+                self._idle.append(process)
+            except (EOFError, OSError):
+                error = f"its process died ({process.end()})"
+                record_failure(job, error, started)
+            outcomes.append(Outcome(job, error))
+        return outcomes
+
+    def close(self) -> None:
+        """Stop all running jobs and processes."""
+        for process in [*self._idle, *(process for process, *_ in self._busy.values())]:
+            process.kill()
+        self._idle, self._busy = [], {}
+
+
+class _Process:
+    """A child process that runs jobs with `threads` threads.
+
+    It receives each job through `connection`, and replies with an error message or None.
+    """
+
+    def __init__(self, threads: int):
+        context = multiprocessing.get_context("spawn")
+        self.connection, child_connection = context.Pipe()
+        self._process = context.Process(
+            target=_serve, args=(child_connection, threads), daemon=True
+        )
+        with ignoring_interrupts():
+            self._process.start()
+        child_connection.close()
+
+    def end(self) -> str:
+        """Join a process that has closed its connection, and describe how it exited."""
+        self.connection.close()
+        self._process.join()
+        code = self._process.exitcode
+        assert code is not None
+        if code >= 0:
+            return f"exit code {code}"
+        why = ", perhaps because memory ran out" if code == -signal.SIGKILL else ""
+        return f"killed by {signal.Signals(-code).name}{why}"
+
+    def kill(self) -> None:
+        self._process.kill()
+        self._process.join()
+        self.connection.close()
+
+
+def _serve(connection: Connection, threads: int) -> None:
+    """Run each job received on `connection` and send back its error or None, until it closes."""
+    threading.Thread(target=_end_with_driver, daemon=True).start()
+    keep_freed_memory()
+    while True:
+        try:
+            job: Job = connection.recv()
+        except EOFError:
+            return
+        connection.send(run(job, threads))
+
+
+def _end_with_driver() -> None:
+    """Wait until the parent process dies, and then exit this process.
+
+    Otherwise a restarted sweep could write to the same run directory as this process.
+    """
+    driver = multiprocessing.parent_process()
+    assert driver is not None
+    multiprocessing.connection.wait([driver.sentinel])
+    os._exit(1)
