@@ -100,11 +100,3 @@ def without_folders(texts: Sequence[str]) -> list[str]:
     """Shorten absolute paths in `texts` to file names, unless that makes different texts equal."""
     names = [Path(text).name if os.path.isabs(text) else text for text in texts]
     return names if len(set(names)) == len(set(texts)) else list(texts)
-
-
-def written_worth(worth: float, bound: str | None) -> str:
-    """Format `worth`, a speed-up over one machine, with two decimal places.
-
-    If `worth` is not finite, return `bound` (a text such as `> 8`), or a dash if there is none.
-    """
-    return f"{worth:.2f}" if math.isfinite(worth) else bound or "–"

@@ -22,7 +22,7 @@ def screenshot(page: Path, out: Path) -> None:
     """Save the top of an HTML page as a picture."""
     flags = "--headless --disable-gpu --disable-quic --no-first-run --disable-sync"
     flags += " --disable-background-networking --disable-component-update"
-    flags += " --hide-scrollbars --window-size=1300,1000"
+    flags += " --hide-scrollbars --window-size=1300,1250"
     flags += " --no-sandbox" * (os.geteuid() == 0)  # Chromium's sandbox refuses root
     files = f"--user-data-dir={page.parent / 'browser'}", f"--screenshot={out}", page.as_uri()
     subprocess.run(["chromium", *flags.split(), *files], check=True, capture_output=True)

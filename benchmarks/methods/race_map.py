@@ -35,9 +35,9 @@ from decentral.clock.clock import Clock
 from decentral.config.reading import load
 from decentral.experiment import Experiment, build
 from decentral.records.budget import Budget
+from decentral.results.worth import length_for
 from decentral.sweeps.budget import estimate_steps
 from decentral.sweeps.one_machine import NAME
-from decentral.sweeps.worth import length_for
 from decentral.tools.plan.traffic import Traffic
 from decentral.training.gradient_buckets import equal_buckets
 

@@ -22,11 +22,11 @@ from benchmarks.methods.tuning import images_from, tuned
 from decentral.config.reading import load, override, read
 from decentral.experiment import build
 from decentral.records.budget import Budget
+from decentral.results.worth import length_for
 from decentral.sweeps.budget import probe_steps
 from decentral.sweeps.length import with_steps
 from decentral.sweeps.one_machine import method_name, without_other_workers
 from decentral.sweeps.spec import with_step_time
-from decentral.sweeps.worth import length_for
 
 SWEEP = Path(__file__).parents[2] / "configs" / "compare" / "slow_link.yaml"
 SENDING_STEPS = 16

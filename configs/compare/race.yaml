@@ -1,7 +1,7 @@
 # A race in equal simulated time, without a download. Eight workers learn digits, on links where
 # sending the model takes as long as 10 steps of computing.
 #   decentral compare compare/race
-# Expect: about two minutes on two cores. Gossip-PGA and Local SGD tie, and are worth about 4
+# Expect: about two minutes on two cores. Gossip-PGA and Local SGD are close, and worth about 4
 # machines; 2-bit DDP is worth 3. Their lead depends on the optimizer: try optimizer.momentum=0.
 name: race
 workers: 8

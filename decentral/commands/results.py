@@ -158,7 +158,7 @@ def figure(
         str | None,
         Option(
             help="Vertical axis: any column of the records, or bytes, time, wall; by default"
-            " eval_accuracy, and loss for the buckets of sites."
+            " eval_accuracy, or else eval_loss, or else loss."
         ),
     ] = None,
     group: Annotated[

@@ -17,6 +17,7 @@ from decentral.commands.shared import (
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.imports import without_garbage_collection
+from decentral.messages import receiver, sent_to
 from decentral.records.progress import print_line, print_message
 from decentral.records.signals import ignoring_closed_output
 
@@ -62,7 +63,7 @@ def compare(
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
     with without_garbage_collection():
         from decentral.sweeps import driver, show_sweep
-        from decentral.sweeps.show_results import failures_table, results_table
+        from decentral.sweeps.show_results import failures_table, result_lines
         from decentral.sweeps.spec import read_sweep
         from decentral.sweeps.winners import conclusion
 
@@ -71,7 +72,8 @@ def compare(
     if resume is not None and sweep.compare.on == "ray":
         check_cluster(sweep.points[0].config.ray.address, changes)
     try:
-        comparison = driver.conduct(sweep, show_sweep.Terminal(console))
+        with sent_to(receiver().say, receiver().warn) as received:
+            comparison = driver.conduct(sweep, show_sweep.Terminal(console))
     except KeyboardInterrupt:
         print_line(console, "stopped; the same command continues, and keeps the finished runs")
         if sweep.points[0].config.checkpoint.every is None and sweep.resumes_runs:
@@ -79,15 +81,18 @@ def compare(
         raise typer.Exit(130) from None
     if len(comparison.failed):
         print_result(False, None, failures_table(comparison))
-    try:
-        if comparison.results is not None:
-            print_result(False, None, results_table(comparison, console.width))
-            page = comparison.report(figures=figures, say=print_to_stderr)
-            print_line(console, f"report in {page}")
-    finally:  # also after Ctrl-C, which skips the remaining figures
-        print_line(console, f"written to {comparison.directory}")
-        for line in conclusion(comparison, console.width):
-            print_message(console, line)
+    for line in *result_lines(comparison, console.width), *conclusion(comparison, console.width):
+        print_message(console, line)
+    print_line(console, f"written to {comparison.directory}")
+    shown = {f"warning: {warning}" for warning in received.warnings}
+
+    def say_if_new(line: str) -> None:
+        if line not in shown:
+            print_to_stderr(line)
+
+    if comparison.results is not None:
+        page = comparison.report(figures=figures, say=say_if_new)
+        print_line(console, f"report in {page}")
     if len(comparison.failed):
         raise typer.Exit(1)
 

@@ -16,8 +16,8 @@ from decentral.messages import Receiver, sent_to
 from decentral.records.run_directory import write_atomically
 from decentral.reports import answer, grids, looks, networks, page, run_warnings, tables
 from decentral.results import conditions, curves, phases, transient, worker_noise
-from decentral.results.contents import read_contents
-from decentral.results.runs import BEST
+from decentral.results.contents import contents_of
+from decentral.results.runs import BEST, read_all
 
 __all__ = ["write"]
 
@@ -58,7 +58,7 @@ def write(
         columns: The results to put in `table.tex`, such as `eval_accuracy` and `bytes`. Defaults to
             the main result and its costs.
         figures: Whether to also write PNG and SVG files, which takes most of the time. They are
-            written last, with their progress on stderr.
+            written last, on all allowed cores, with their progress on stderr.
         say: Called with a message for everything that the report leaves out, and with each warning
             of the runs and their sweeps.
         runs_code: Whether to call the topology functions that the configs name, in order to draw
@@ -79,8 +79,13 @@ def write(
 
     show_warning = Receiver(say).warn
     with sent_to(note, show_warning):
-        results, references, picked, filters = read_contents(
-            directories, only=only, where=where, baseline=baseline, targets=targets, columns=columns
+        results, filters = contents_of(
+            read_all(directories),
+            only=only,
+            where=where,
+            baseline=baseline,
+            targets=targets,
+            columns=columns,
         )
     ranked = results.groups
     shown = [column.name for column in results.columns]
@@ -111,16 +116,16 @@ def write(
             f"PNG and SVG files need matplotlib, which is not installed; {install_command('plot')}"
         )
     panels = _drawn_panels(results.panels, note) if figures else []
-    grid_tables = grids.method_grid(paired, picked, results.main)
+    grid_tables = grids.method_grid(results)
     stages = tables.transient_stages(results)
-    crossed = [*grid_tables, *tables.one_machine(references)]
+    crossed = [*grid_tables, *tables.one_machine(results)]
     texts = {
         "table.md": tables.markdown(
             [
                 tables.finals(results),
                 *crossed,
                 tables.differences(results, results.main),
-                *answer.winners(results),
+                *answer.standings(results),
                 *stages,
             ]
         ),
@@ -141,7 +146,7 @@ def write(
         if figures:
             from decentral.reports import figure_files
 
-            figure_files.write(out / PAGE, results, panels, picked, charts, axes, topologies)
+            figure_files.write(out / PAGE, results, panels, charts, axes, topologies)
     except OSError as error:
         reason = error.strerror or error
         raise UserError(f"cannot write {out}: {reason}; choose another folder", "--out") from None

@@ -1,139 +1,106 @@
-"""The first lines of a report: which group is best, and whether its seeds show that."""
+"""The first lines of a report: which method is best, and what the seeds show about the others."""
 
 import math
 from collections.abc import Iterator, Sequence
-from enum import Enum
-from typing import NamedTuple
 
-from decentral.reports.tables import Table, format_column, worth_columns
-from decentral.results.final_results import Results, best_first
-from decentral.results.statistics import LEVEL, compare
+from decentral.reports.tables import Table, format_column, headings_of
+from decentral.results import conditions
+from decentral.results.final_results import Results
+from decentral.results.groups import Group, by_method
+from decentral.results.verdicts import Answer, Standing, Verdict
 from decentral.units import written
 
-MAX_NAMED = 3  # groups in one cell
-
-
-class Lead(Enum):
-    """What the seeds show about the lead of the best group, as a table cell and as a sentence."""
-
-    SIGNIFICANT = "significant", "The difference is significant."
-    CHANCE = "may be chance", "With these seeds, the difference may be chance."
-    ONE_SEED = "in one seed", "With one seed, the difference may be chance."
-    NO_TEST = "no test", "These seeds allow no test of that difference."
-    UNCONFIRMED = "not on test set", "The test set does not confirm this lead."
-    TIE = "tie", "There is no winner."
-    ALONE = "no rival", ""
-
-    def __init__(self, cell: str, sentence: str):
-        self.cell, self.sentence = cell, sentence
-
-
-UNCERTAIN = frozenset([Lead.CHANCE, Lead.UNCONFIRMED])
-
-
-class Ranking(NamedTuple):
-    """The groups that may win under one set of conditions.
-
-    Attributes:
-        conditions: A description of the conditions. Empty if all groups share them.
-        rows: The indices of the groups, the best first.
-        leaders: The best of `rows`. If there are several, they tie.
-    """
-
-    conditions: str
-    rows: list[int]
-    leaders: list[int]
-
-
-def rankings(results: Results) -> Iterator[Ranking]:
-    """Yield a ranking for each set of conditions under which a group may win."""
-    for name, rows in results.contests:
-        ranking = Ranking(name, *best_first(results, results.criterion, rows))
-        if ranking.rows:
-            yield ranking
-
-
-def lead(results: Results, ranking: Ranking, place: int = 1) -> Lead:
-    """Judge by the main metric whether the first group of `ranking` beats the one at `place`."""
-    if len(ranking.rows) == 1:
-        return Lead.ALONE
-    if len(ranking.leaders) > 1:
-        return Lead.TIE
-    best, second = ranking.rows[0], ranking.rows[place]
-    if best_first(results, results.main, [best, second])[1] != [best]:
-        return Lead.CHANCE if results.criterion is results.main else Lead.UNCONFIRMED
-    cells = results.cells_of(results.main.name)
-    if (test := compare(cells[best].values, cells[second].values)) is None:
-        seeds = min(len(cells[row].values) for row in (best, second))
-        return Lead.ONE_SEED if seeds == 1 else Lead.NO_TEST
-    p = _corrected(results, test.p, ranking.rows, place)
-    return Lead.SIGNIFICANT if p < LEVEL else Lead.CHANCE
-
-
-def _corrected(results: Results, p: float, rows: Sequence[int], place: int) -> float:
-    """Return a corrected p-value for the lead that does not contradict the report's table."""
-    best, second = rows[0], rows[place]
-    cells = results.cells_of(results.main.name)
-    for row, other in (best, second), (second, best):
-        if results.baselines[row] == other and (holm := cells[row].holm) is not None:
-            return holm
-    over_baseline = cells[best].holm if results.baselines[best] in rows[place:] else None
-    return max(p * (len(rows) - 1), over_baseline or 0)  # any other could have come second
-
-
-def described(results: Results, row: int) -> str:
-    """Describe the result of a group: its main metric, its worth, its bytes and its time."""
-    main = results.main
-    values = [[*cell.values.values()] for cell in results.cells_of(main.name)]
-    value = format_column(main, values)[row]
-    words = [value if results.criterion is main else f"{main.title} {value}"]
-    if (worth := worth_columns(results).get("worth", ["–"] * len(results.groups))[row]) != "–":
-        words.append(f"worth {worth}")
-    sent, seconds = (results.cells_of(name)[row].mean for name in ("bytes_sent", "sim_time_s"))
-    if math.isfinite(sent):
-        words.append(f"{written(sent, 'bytes', 3)} sent")
-    if math.isfinite(seconds):
-        words.append(f"{written(seconds, 'seconds', 3)} simulated")
-    return ", ".join(words)
+MAX_SETTINGS = 12  # rows of a single method under one condition
+MAX_NAMED = 3  # groups in one sentence
+MAX_STATED_SEEDS = 1000
+OPEN = (Verdict.UNDECIDED, Verdict.AHEAD)
 
 
 def paragraph(results: Results) -> str:
-    """Name the two best groups, or return "" unless all groups share their conditions."""
-    ranking = next(rankings(results), None)
-    if len(results.contests) > 1 or ranking is None or len(ranking.rows) == 1:
+    """Name the best method, or return "" if it has no rival or there are several conditions."""
+    answer = results.answers[0]
+    if len(results.answers) > 1 or not answer.ranked or len(answer.standings) == 1:
         return ""
-    title, verdict = results.criterion.title, lead(results, ranking)
-    if verdict is Lead.TIE:
-        tied = "; ".join(results.groups[row].legend for row in ranking.leaders)
-        return f"Tied for the best {title}: {tied}. {verdict.sentence}"
-    best, second = (
-        f"{results.groups[row].legend} ({described(results, row)})" for row in ranking.rows[:2]
-    )
-    return f"The best {title} is that of {best}, followed by {second}. {verdict.sentence}"
+
+    def named(rows: Sequence[int]) -> str:
+        rest = [f"{len(rows) - MAX_NAMED} more"] if len(rows) > MAX_NAMED else []
+        return "; ".join([*map(results.legend, rows[:MAX_NAMED]), *rest])
+
+    best = answer.rows_with(Verdict.BEST, Verdict.EQUAL)
+    title = results.criterion.title
+    text = f"Best {title}: {named(best)}."
+    if len(best) > 1:
+        text = f"Tied for the best {title}: {named(best)}. There is no winner."
+    if undecided := answer.rows_with(*OPEN):
+        return f"{text} Undecided against {named(undecided)}."
+    return f"{text} All others are behind." if answer.rows_with(Verdict.BEHIND) else text
 
 
-def winners(results: Results) -> list[Table]:
-    """Tabulate each of `rankings`, if there are several sets of conditions and any rivals."""
-    ranked = [*rankings(results)]
-    if len(results.contests) == 1 or all(len(ranking.rows) == 1 for ranking in ranked):
+def standings(results: Results) -> list[Table]:
+    """Tabulate the methods under each condition, or return [] if no group has a rival."""
+    answers = results.answers
+    if not any(answer.ranked and len(answer.standings) > 1 for answer in answers):
         return []
+    main = results.main
+    cells = results.cells_of(main.name)
+    has_methods = len(by_method(results.groups)) > 1
+    sections = [(each.conditions, each.standings) for each in answers]
+    if not has_methods:
+        sections = [(name, listed[:MAX_SETTINGS]) for name, listed in sections]
     rows = []
-    for ranking in ranked:
-        names = [", ".join([results.variants[r], *results.groups[r].picked]) for r in ranking.rows]
-        verdict, close = lead(results, ranking), _count_close(results, ranking)
-        if verdict is Lead.ONE_SEED:
-            rows.append([ranking.conditions, "undecided", "–", f"{names[0]}, {verdict.cell}"])
-            continue
-        best = names[: min(close, MAX_NAMED)] + [f"{close - MAX_NAMED} more"] * (close > MAX_NAMED)
-        sign = " = " if verdict is Lead.TIE else " ≈ "
-        rows.append([ranking.conditions, sign.join(best), [*names, "–"][close], verdict.cell])
-    caption = f"The best final {results.criterion.title} under each condition."
-    return [Table(caption, ["condition", "best", "next", "lead"], rows)]
+    bold = set()
+    for answer, (_, listed) in zip(answers, sections, strict=True):
+        values = format_column(main, [[*cells[each.row].values.values()] for each in listed])
+        for standing, value in zip(listed, values, strict=True):
+            if standing.verdict in (Verdict.BEST, Verdict.EQUAL):
+                bold.add((len(rows), 3))
+            verdict = _verdict(standing, answer, results.groups[standing.row])
+            rows.append([results.legend(standing.row), value, _difference(standing), verdict])
+    subject = "Each method at its best" if has_methods else "The best settings"
+    where = " under each condition" if len(answers) > 1 else ""
+    caption = [f"{subject}{where}, ranked by {results.criterion.title}.", *_remarks(results)]
+    head = ["method" if has_methods else "settings", main.title, "difference from best", "verdict"]
+    headings = headings_of(sections)
+    return [Table(" ".join(caption), head, rows, frozenset(bold), headings, words=(0, 3))]
 
 
-def _count_close(results: Results, ranking: Ranking) -> int:
-    """Return how many of the first groups tie, or differ from the best only by possible chance."""
-    count = len(ranking.leaders)
-    while count < len(ranking.rows) and lead(results, ranking, count) in UNCERTAIN:
-        count += 1
-    return count
+def _remarks(results: Results) -> Iterator[str]:
+    """Yield the sentences that qualify the table of standings."""
+    if any(each.interval for answer in results.answers for each in answer.standings):
+        yield "Differences use the shared seeds, with 95% intervals corrected for all rivals."
+    if keys := conditions.set_by_methods(results.groups, results.picked):
+        yield f"The methods also differ in {', '.join(keys)}."
+    if keys := conditions.model_options(results.groups, results.picked):
+        yield f"This assumes that {', '.join(keys)} changes the model, and not the loss function."
+
+
+def _difference(standing: Standing) -> str:
+    """Format a difference with its interval, such as `+0.12 [-0.03, 0.27]`."""
+    difference = standing.difference
+    if difference is None:
+        return ""
+    if standing.interval is None:
+        return f"{difference:+.3g}" if difference else "0"
+    low, high = standing.interval
+    size = max(abs(low), abs(high))
+    if not 1e-3 <= size < 1e5:
+        return f"{difference:+.1e} [{low:.1e}, {high:.1e}]"
+    places = max(0, 1 - math.floor(math.log10(max((high - low) / 2, size / 100))))
+    return f"{difference:+.{places}f} [{low:.{places}f}, {high:.{places}f}]"
+
+
+def _verdict(standing: Standing, answer: Answer, group: Group) -> str:
+    """Return the text of the column `verdict`."""
+    if standing.verdict is Verdict.BEST and len(answer.standings) == 1:
+        return "no rival"
+    if standing.verdict is Verdict.BEST and answer.rows_with(*OPEN):
+        return "best so far"
+    if standing.verdict is Verdict.OUT and group.flaw:
+        return group.flaw
+    if standing.verdict is not Verdict.UNDECIDED:
+        return standing.verdict.value
+    if standing.needed is None:
+        return "undecided, only one seed"
+    if standing.needed > MAX_STATED_SEEDS:
+        return f"undecided, over {MAX_STATED_SEEDS} seeds needed"
+    return f"undecided, about {written(standing.needed)} seeds needed"

@@ -1,18 +1,23 @@
 """Write the charts and topologies of a report as PNG and SVG files."""
 
+import io
 import re
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
+from contextlib import closing
 from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
+from typing import Any, NamedTuple
 
+import matplotlib
 from rich.progress import track
 
 from decentral.records.progress import SafeConsole, print_line
-from decentral.records.run_directory import atomic
-from decentral.reports.looks import looks_of
+from decentral.records.run_directory import write_atomically
+from decentral.reports.looks import Look, looks_of
 from decentral.reports.networks import Network
+from decentral.reports.on_cores import map_on_cores
 from decentral.reports.plot import Scale, StyledFigure, draw, mark_level
 from decentral.results import transient
 from decentral.results.columns import Axis
@@ -23,13 +28,23 @@ from decentral.results.groups import by_method, picked_words
 from decentral.topology.draw import draw as draw_network
 
 LINES = 4  # progress lines, if stderr is not a terminal
+MIN_FIGURES_PER_CORE = 6  # starting a process takes as long as drawing a few figures
+
+
+class Layout(NamedTuple):
+    """What all charts of a report share. `entries` maps each group to that of its legend entry."""
+
+    panels: Sequence[Contest]
+    entries: list[int]
+    legends: list[str]
+    looks: list[Look]
+    methods: list[list[int]]
 
 
 def write(
     page: Path,
     results: Results,
     panels: Sequence[Contest],
-    picked: Collection[str],
     charts: Sequence[Chart],
     axes: Sequence[Axis],
     networks: Sequence[Network],
@@ -37,15 +52,16 @@ def write(
     """Write the figures of the report `page` to the folder `figures` beside it, and show progress.
 
     The files are named COLUMN-AXIS for charts and topology-N for topologies. Each chart has the
-    given `panels`, and its legend names the values of the `picked` keys.
+    given `panels`.
     """
     figures: dict[str, Callable[[], StyledFigure]] = {}
+    layout = _layout(results, panels)
     drawn = {row for _, rows in panels for row in rows}
     for chart, axis in product(charts, axes):
         if curves := [c for c in chart.curves if c.group in drawn and axis.name in c.x]:
             column = re.sub(r"[^\w]", "-", chart.column)[:80]
             figures[f"{column}-{axis.name}"] = partial(
-                _chart, replace(chart, curves=curves), axis, results, panels, picked
+                _chart, replace(chart, curves=curves), axis, layout
             )
     for number, network in enumerate(networks, 1):
         figures[f"topology-{number}"] = partial(_topology, network)
@@ -53,47 +69,63 @@ def write(
     folder.mkdir(exist_ok=True)
     console = SafeConsole(stderr=True)
     print_line(console, f"{page} is ready; drawing {len(figures)} figures")
-    names = [*figures]
-    if console.is_terminal:
-        names = track(names, "figures", console=console, transient=True)
-    for count, name in enumerate(names, 1):
-        figure = figures[name]()
+    # Other processes lack the settings that the caller has changed.
+    settings = {key: matplotlib.rcParams[key] for key in matplotlib.rcParams if key != "backend"}
+    render = partial(_files, settings)
+    with closing(map_on_cores(render, [*figures.items()], MIN_FIGURES_PER_CORE)) as rendered:
+        if console.is_terminal:
+            rendered = track(rendered, "figures", len(figures), console=console, transient=True)
+        for count, files in enumerate(rendered, 1):
+            for name, content in files.items():
+                write_atomically(folder / name, content)
+            if not console.is_terminal and count % -(-len(figures) // LINES) == 0:
+                print_line(console, f"{count}/{len(figures)} figures")
+
+
+def _files(
+    settings: dict[Any, Any], job: tuple[str, Callable[[], StyledFigure]]
+) -> dict[str, bytes]:
+    """Draw a named figure with matplotlib's `settings`, and return its files by name."""
+    name, make_figure = job
+    files = {}
+    with matplotlib.rc_context(settings):
+        figure = make_figure()
         for suffix in ("png", "svg"):
-            with atomic(folder / f"{name}.{suffix}") as file:
-                figure.savefig(file, format=suffix)
+            content = io.BytesIO()
+            figure.savefig(content, format=suffix)
+            files[f"{name}.{suffix}"] = content.getvalue()
             figure.set_layout_engine("none")  # the layout takes half the time: do it once
-        if not console.is_terminal and count % -(-len(figures) // LINES) == 0:
-            print_line(console, f"{count}/{len(figures)} figures")
+    return files
 
 
-def _chart(
-    chart: Chart, axis: Axis, results: Results, panels: Sequence[Contest], picked: Collection[str]
-) -> StyledFigure:
-    """Draw a chart against the horizontal `axis`. All panels share one legend."""
+def _layout(results: Results, panels: Sequence[Contest]) -> Layout:
+    """Give the groups that differ only in their panel one legend entry, with all picked values."""
     groups, variants = results.groups, results.variants
-    curves = [
-        [
-            replace(c, group=variants.index(variants[c.group]))
-            for c in chart.curves
-            if c.group in rows
-        ]
-        for _, rows in panels
-    ]
     legends = []
     for group, variant in zip(groups, variants, strict=True):
         configs = [groups[r].config for _, rows in panels for r in rows if variants[r] == variant]
-        values = picked_words(configs, picked, group.method) if group.picked else ()
+        values = picked_words(configs, results.picked, group.method) if group.picked else ()
         legends.append(", ".join([variant, *values]))
+    entries = [variants.index(variant) for variant in variants]
+    return Layout(panels, entries, legends, looks_of(results), by_method(groups))
+
+
+def _chart(chart: Chart, axis: Axis, layout: Layout) -> StyledFigure:
+    """Draw a chart against the horizontal `axis`. All panels share one legend."""
+    curves = [
+        [replace(c, group=layout.entries[c.group]) for c in chart.curves if c.group in rows]
+        for _, rows in layout.panels
+    ]
     y_axis = Axis(chart.column, chart.column, chart.title, "number")
     figure = draw(
-        [panel.name for panel in panels],
+        [panel.name for panel in layout.panels],
         curves,
-        legends,
-        looks_of(results),
+        layout.legends,
+        layout.looks,
         Scale(axis),
         Scale(y_axis, chart.log, limits=_limits(chart.curves)),
         kind="steps" if chart.steps else "line",
-        together=by_method(groups),
+        together=layout.methods,
     )
     if chart.column == transient.NAME:
         for area in figure.axes:

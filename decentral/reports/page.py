@@ -15,10 +15,17 @@ from importlib import resources
 import jinja2
 from markupsafe import Markup
 
-from decentral.reports.answer import paragraph, winners
+from decentral.reports.answer import paragraph, standings
 from decentral.reports.looks import DASHES, looks_of
 from decentral.reports.networks import Network
-from decentral.reports.tables import Table, attendance, differences, for_page, transient_stages
+from decentral.reports.tables import (
+    DEFAULT_CONDITIONS,
+    Table,
+    attendance,
+    differences,
+    for_page,
+    transient_stages,
+)
 from decentral.results.columns import Axis
 from decentral.results.curves import Chart
 from decentral.results.final_results import Results
@@ -68,8 +75,8 @@ def html(
     keys = differing([group.config for group in groups])
     others = [column for column in results.columns if column is not results.main]
     changed = [
-        [group.label, *(short(group.config[key]) if key in group.config else "–" for key in keys)]
-        for group in groups
+        [variant, *(short(group.config[key]) if key in group.config else "–" for key in keys)]
+        for group, variant in zip(groups, results.variants, strict=True)
     ]
     return environment.get_template("page.html").render(
         script=Markup(script),
@@ -78,8 +85,7 @@ def html(
         data=Markup(_data(results, charts, axes, visible, x)),
         results=results,
         answer=paragraph(results),
-        verdicts=[*transient_stages(results), *winners(results)],
-        baselines={*map(results.baseline_label, range(len(groups)))},
+        verdicts=[*standings(results), *transient_stages(results)],
         charts=charts,
         axes=axes,
         x=x,
@@ -91,6 +97,7 @@ def html(
         methods=by_method(groups),
         differences=[differences(results, column) for column in (results.main, *others)],
         networks=networks,
+        default_conditions=DEFAULT_CONDITIONS,
         frame=FRAME,
         changed=Table("", ["", *keys], changed),
         common=[(key, short(value)) for key, value in groups[0].config.items() if key not in keys],
@@ -116,12 +123,12 @@ def _data(
     looks = looks_of(results)
     groups = [
         {
-            "label": group.legend,
+            "label": results.legend(place),
             "shown": place in visible,
             "colour": looks[place].colour,
             "dash": " ".join(map(str, DASHES[looks[place].dash])),
         }
-        for place, group in enumerate(results.groups)
+        for place in range(len(results.groups))
     ]
     drawn = {"axes": [*map(asdict, axes)], "charts": [*map(asdict, charts)]}
     text = json.dumps(

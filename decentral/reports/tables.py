@@ -4,9 +4,9 @@ import html
 import math
 import re
 import textwrap
-from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
-from functools import partial
+from collections import defaultdict
+from collections.abc import Callable, Collection, Mapping, Sequence, Sized
+from dataclasses import dataclass, field, replace
 from itertools import groupby
 
 import numpy as np
@@ -15,7 +15,7 @@ import pandas as pd
 from decentral.config.options import choose
 from decentral.results import columns as names
 from decentral.results import transient, worker_noise
-from decentral.results.final_results import Results, best_first
+from decentral.results.final_results import Cell, Results
 from decentral.results.groups import Group, short, value_of
 from decentral.results.runs import Run, listed_methods
 from decentral.results.scores import Column
@@ -23,6 +23,7 @@ from decentral.results.statistics import MAX_SEEDS
 from decentral.units import Precision, scale, written_with_spread
 
 MAX_HEADER_CHARS = 16  # per line of a column title in LaTeX
+DEFAULT_CONDITIONS = "default conditions"  # the heading of groups without the varied keys
 MAX_ROWS = 500  # in the attendance table of sites
 
 
@@ -30,22 +31,43 @@ MAX_ROWS = 500  # in the attendance table of sites
 class Table:
     """A table of strings.
 
-    `best` holds the (row, column) indices of the cells to highlight, and `starts` the rows that
-    begin another set of conditions.
+    Attributes:
+        caption: The explanation of the table.
+        head: The titles of the columns.
+        rows: The cells.
+        best: The (row, column) indices of the cells to highlight.
+        headings: The conditions, by the index of their first row.
+        baselines: The rows to mark as a baseline.
+        words: The columns that hold words. They are aligned to the left, and may wrap.
     """
 
     caption: str
     head: list[str]
     rows: list[list[str]]
     best: frozenset[tuple[int, int]] = frozenset()
-    starts: frozenset[int] = frozenset()
+    headings: Mapping[int, str] = field(default_factory=dict)
+    baselines: Collection[int] = ()
+    words: Collection[int] = (0,)
+
+
+def headings_of(sections: Sequence[tuple[str, Sized]]) -> dict[int, str]:
+    """Return `Table.headings`, given the name and the rows of each condition."""
+    if len(sections) == 1 and not sections[0][0]:
+        return {}
+    headings = {}
+    start = 0
+    for name, rows in sections:
+        if len(rows):
+            headings[start] = name or DEFAULT_CONDITIONS
+        start += len(rows)
+    return headings
 
 
 def settings_columns(results: Results) -> dict[str, list[str]]:
     """Format each group's picked values, and the steps that fit into its budget, by title."""
     groups = results.groups
     columns = {
-        f"picked {key.removeprefix('optimizer.')}": [_value(group, key) for group in groups]
+        f"picked {key.removeprefix('optimizer.')}": [value_text(group, key) for group in groups]
         for key in sorted(results.picked)
     }
     if any(run.budget for group in groups for run in group.runs):
@@ -55,11 +77,11 @@ def settings_columns(results: Results) -> dict[str, list[str]]:
 
 def worth_columns(results: Results) -> dict[str, list[str]]:
     """Format each group's worth under the title `worth`, or return {} if no group has one."""
-    worths = [group.runs[0].point.worth for group in results.groups]
+    worths = [str(results.worths.of(group)) for group in results.groups]
     return {"worth": worths} if {*worths} != {"–"} else {}
 
 
-def _value(group: Group, key: str) -> str:
+def value_text(group: Group, key: str) -> str:
     """Format the runs' value of the config `key` for a table cell, or a dash if it is missing."""
     value = value_of(group.config, key)
     return "–" if value is None else short(value)
@@ -91,7 +113,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         columns = sorted(results.columns, key=lambda column: column is not results.main)
     pairs = [(column, results.cells[results.columns.index(column)]) for column in columns]
     shown = [(column, cells) for column, cells in pairs if any(cell.values for cell in cells)]
-    texts = {"": [group.label for group in results.groups]}
+    texts = {"": [*results.variants]}
     texts["runs"] = [group.status for group in results.groups]
     is_main_shown = any(column is results.main for column, _ in shown)
     table = [*texts.items(), *settings_columns(results).items()]
@@ -102,30 +124,36 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         is_ranked = column.name != "loss" or column is results.main
         is_noisy = worker_noise.explanation(results.groups, [column.name])
         is_ranked = is_ranked and column.name not in budgeted and not is_noisy
-        for _, rows in results.contests if is_ranked else ():
-            rows, leaders = best_first(results, column, rows)
-            if leaders != rows:
-                best |= {(row, len(table)) for row in leaders}
+        start = 0
+        for _, rows in results.panels if is_ranked else ():
+            best |= {(start + rows.index(row), len(table)) for row in results.best(rows, column)}
+            start += len(rows)
         table.append(
             (column.title, format_column(column, [[*cell.values.values()] for cell in cells]))
         )
         if column is results.main:
             table += worth_columns(results).items()
     caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
-    if len({row for _, rows in results.contests for row in rows}) < len(results.groups):
+    if is_main_shown and results.criterion is not results.main:
+        caption.append(f"The {results.criterion.title} selects the winner, and orders the rows.")
+    if 1 < sum(group.is_finalist for group in results.groups) < len(results.groups):
         caption.append(
             "Only the finalists compete for that. They have more seeds, so compare them with other"
             " rows by the differences or the curves, which use the shared seeds."
         )
+    elif len({(*cell.values,) for cell in results.cells_of(results.main.name) if cell.values}) > 1:
+        caption.append("Groups are compared on the seeds that they share.")
     if is_main_shown and worth_columns(results):
-        loss = names.title(_worth_column(results.groups))
+        loss = results.worths.loss.title
         caption.append(f"Worth: the speed-up over one machine, in time to reach the same {loss}.")
+    order = [row for _, rows in results.panels for row in rows]
     return Table(
         " ".join([*caption, *_moments([column for column, _ in shown], results)]),
         [title for title, _ in table],
-        [[*row] for row in zip(*(cells for _, cells in table), strict=True)],
+        [[cells[row] for _, cells in table] for row in order],
         frozenset(best),
-        frozenset(max(rows) + 1 for _, rows in results.panels),
+        headings_of(results.panels),
+        [place for place, row in enumerate(order) if results.baselines[row] == row],
     )
 
 
@@ -145,25 +173,16 @@ def transient_stages(results: Results) -> list[Table]:
     return [Table(transient.explanation([*results.stages.values()]), head, rows)]
 
 
-def _worth_column(groups: Sequence[Group]) -> str:
-    """Return the name of the loss by which the runs were compared with one machine, or `loss`."""
-    return next(filter(None, (group.runs[0].point.worth_by for group in groups)), "loss")
-
-
-def one_machine(groups: Sequence[Group]) -> list[Table]:
-    """Tabulate the steps and final loss of the one-machine reference runs in `groups`.
-
-    Return a list with the table, or an empty list if there are no groups.
-    """
-    name = _worth_column(groups)
-    loss = Column(name, names.title(name), partial(Run.final, column=name))
+def one_machine(results: Results) -> list[Table]:
+    """Tabulate the steps and the loss of `results.references`, or return [] if there are none."""
+    loss = results.worths.loss
     rows = [
         [
             group.label,
             _range([run.steps for run in group.shown]),
             format_cell(loss, [loss.value(run) for run in group.finished]),
         ]
-        for group in groups
+        for group in results.references
     ]
     caption = "One machine with less and more time. The worth is interpolated between these runs."
     return [Table(caption, ["", "steps", loss.title], rows)] if rows else []
@@ -236,29 +255,48 @@ def format_cell(column: Column, values: Sequence[float], like: Precision | None 
 def differences(results: Results, column: Column) -> Table:
     """Tabulate each group's difference from the baseline in `column`, with significance tests."""
     cells = results.cells[results.columns.index(column)]
-    rows = []
-    for number, (group, cell) in enumerate(zip(results.groups, cells, strict=True)):
-        if (baseline := results.baselines[number]) == number:
-            continue
-        comparison = cell.comparison
-        row = ["–"] * 6
-        if comparison is not None and cell.holm is not None:
-            factor, unit = scale(max(abs(comparison.low), abs(comparison.high)), column.unit)
-            numbers = (comparison.difference, comparison.low, comparison.high)
-            difference, low, high = (f"{number / factor:+.3g}" for number in numbers)
-            row = [f"{difference} {unit}".strip(), f"{low} to {high} {unit}".strip()]
-            row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (comparison.p, cell.holm)]
-            row.append("paired" if comparison.paired else "Welch")
-            row.append(f"> {MAX_SEEDS}" if comparison.needed is None else str(comparison.needed))
-        elif cell.difference is not None and baseline is not None:
-            factor, unit = scale(abs(cell.difference), column.unit)
-            row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"
-            seeds = min(len(cell.values), len(cells[baseline].values))
-            row[1] = "the same in each seed" if seeds > 1 else "one seed"
-        rows.append([group.label, *row])
+    sections: dict[str, list[list[str]]] = defaultdict(list)
+    listed = set()  # one machine may be in several panels
+    for name, numbers in results.panels:
+        for number in numbers:
+            baseline = results.baselines[number]
+            is_elsewhere = baseline not in numbers and results.groups[number].runs[0].point.length
+            if baseline == number or number in listed or is_elsewhere:
+                continue
+            listed.add(number)
+            against = "no baseline" if baseline is None else f"from {results.legend(baseline)}"
+            other = Cell({}) if baseline is None else cells[baseline]
+            row = [results.variants[number], *_difference_texts(cells[number], other, column)]
+            sections[f"{name or DEFAULT_CONDITIONS}: {against}"].append(row)
     title = f"{column.title[0].upper()}{column.title[1:]}"
-    head = ["", "difference", "95% interval", "p", "p (Holm)", "test", "seeds needed"]
-    return Table(f"{title}: difference from {results.baseline_name}.", head, rows)
+    return Table(
+        f"{title}: difference from {results.baseline_name}.",
+        ["", "difference", "95% interval", "p", "p (Holm)", "test", "seeds needed"],
+        [row for rows in sections.values() for row in rows],
+        headings=headings_of([*sections.items()]) if len(results.panels) > 1 else {},
+    )
+
+
+def _difference_texts(cell: Cell, baseline: Cell, column: Column) -> list[str]:
+    """Format the cells of a row of `differences`."""
+    comparison = cell.comparison
+    row = ["–"] * 6
+    if comparison is not None and cell.holm is not None:
+        factor, unit = scale(max(abs(comparison.low), abs(comparison.high)), column.unit)
+        numbers = (comparison.difference, comparison.low, comparison.high)
+        difference, low, high = (f"{number / factor:+.3g}" for number in numbers)
+        row = [f"{difference} {unit}".strip(), f"{low} to {high} {unit}".strip()]
+        row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (comparison.p, cell.holm)]
+        row.append("paired" if comparison.paired else "Welch")
+        row.append(f"> {MAX_SEEDS}" if comparison.needed is None else str(comparison.needed))
+    elif cell.difference is not None:
+        factor, unit = scale(abs(cell.difference), column.unit)
+        row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"
+        seeds = min(len(cell.values), len(baseline.values))
+        row[1] = "the same in each seed" if seeds > 1 else "one seed"
+        if cell.is_equal and cell.difference:
+            row[1] = "only rounding"
+    return row
 
 
 def attendance(run: Run) -> Table:
@@ -311,7 +349,9 @@ def markdown(tables: Sequence[Table]) -> str:
     lines: list[str] = []
     for table in tables:
         head, *rows = _escaped(table, _escape_markdown, "**{}**")
-        rule = ["---"] + ["---:"] * (len(head) - 1)
+        rule = ["---" if place in table.words else "---:" for place in range(len(head))]
+        for place, heading in sorted(table.headings.items(), reverse=True):
+            rows.insert(place, [f"*{_escape_markdown(heading)}*", *[""] * (len(head) - 1)])
         lines += [_escape_markdown(table.caption), ""]
         lines += [f"| {' | '.join(row)} |" for row in (head, rule, *rows)]
         lines.append("")
@@ -365,6 +405,9 @@ def latex(tables: Sequence[Table]) -> str:
         _, *rows = (
             " & ".join(row) + r" \\" for row in _escaped(table, _escape_latex, r"\textbf{{{}}}")
         )
+        for place, heading in sorted(table.headings.items(), reverse=True):
+            text = rf"\emph{{{_escape_latex(heading)}}}"
+            rows.insert(place, rf"\multicolumn{{{len(table.head)}}}{{l}}{{{text}}} \\")
         lines += [r"\begin{table}", r"\centering", rf"\caption{{{_escape_latex(table.caption)}}}"]
         lines += [r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"]
         lines += [rf"\begin{{tabular}}{{l{'r' * (len(table.head) - 1)}}}", r"\toprule"]

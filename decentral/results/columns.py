@@ -168,10 +168,14 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     over workers, such as `eval_accuracy_worst`, are included only if they are in `asked`.
     """
     runs = [run for group in groups for run in group.runs]
-    columns = [item for run in runs for item in run.columns.items()]
-    names = {name for name, values in columns if np.isfinite(values).any()}
+    names = {
+        name
+        for run in runs
+        for name, values in run.columns.items()
+        if (name in asked or name not in run.asked) and np.isfinite(values).any()
+    }
     names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
-    names -= {*MONITORS, *(name for run in runs for name in run.asked)} - {*asked}
+    names -= {*MONITORS} - {*asked}
     places = {name: place for place, name in enumerate(TITLES)}
     return sorted(names, key=lambda name: (places.get(at_record(name), len(places)), name))
 

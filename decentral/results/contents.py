@@ -1,15 +1,14 @@
-"""Read runs and compute the results of a report. The end of a sweep uses the same results."""
+"""Compute the results of a report. The end of a sweep uses the same results."""
 
 from collections.abc import Sequence
-from dataclasses import replace
-from pathlib import Path
 from typing import NamedTuple
 
+from decentral.errors import UserError
 from decentral.messages import say
-from decentral.results import choice, groups, phases, ranking, runs
+from decentral.results import choice, groups, phases, ranking
 from decentral.results.columns import parse_targets
 from decentral.results.final_results import Results, final_results
-from decentral.results.groups import Group
+from decentral.results.runs import Run, sweeps_of
 
 
 class Contents(NamedTuple):
@@ -17,19 +16,15 @@ class Contents(NamedTuple):
 
     Attributes:
         results: The final results of the groups, in the order of `ranking.ordered`.
-        references: The one-machine runs from which the worth is interpolated.
-        picked: The keys for which a sweep has picked the best value.
         filters: A description of the user's filters. Empty without filters.
     """
 
     results: Results
-    references: list[Group]
-    picked: set[str]
     filters: str
 
 
-def read_contents(
-    directories: Sequence[str | Path],
+def contents_of(
+    all_runs: Sequence[Run],
     *,
     only: Sequence[str] = (),
     where: Sequence[str] = (),
@@ -37,11 +32,11 @@ def read_contents(
     targets: Sequence[str] = (),
     columns: Sequence[str] = (),
 ) -> Contents:
-    """Read, filter, group and compare the runs in `directories`.
+    """Filter, group and compare runs.
 
-    Omitted runs are reported to the user. `report.write` documents the arguments.
+    Omitted runs are reported to the user. `reports.write` documents the arguments.
     """
-    all_runs = choice.in_order(runs.read_all(directories))
+    all_runs = choice.in_order(all_runs)
     selected = choice.choose(all_runs, only, where)
     filters = ", ".join([*only, *where])
     filters = f"{len(selected)} of {len(all_runs)} runs: {filters}" if filters else ""
@@ -50,6 +45,8 @@ def read_contents(
         others = len(selected) - len(best)
         key = min(picked)
         say(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
+    if not best:
+        raise UserError(f"none of these runs was picked; add --where '{min(picked)}=*'", "DIR")
     best, references = choice.split_references(best, only)
     grouped = groups.group(phases.aligned(best), picked=picked)
     # Choose the baseline before ranking. A baseline that was the best by chance would make the
@@ -57,6 +54,15 @@ def read_contents(
     baseline_group = groups.choose_baseline(grouped, baseline)
     ranked = ranking.ordered(grouped, baseline_group, picked)
     goals = parse_targets(targets, ranked)
-    results = final_results(ranked, baseline_group, goals, columns, picked)
-    results = replace(results, all_methods={run.method for run in all_runs})
-    return Contents(results, groups.group(references), picked, filters)
+    named = [sweep.compare.baseline for sweep in sweeps_of(all_runs)]
+    results = final_results(
+        ranked,
+        baseline_group,
+        goals,
+        columns,
+        picked,
+        references=groups.group(references, picked=picked),
+        all_runs=all_runs,
+        is_baseline_named=baseline is not None or baseline_group.method in named,
+    )
+    return Contents(results, filters)

@@ -5,12 +5,14 @@ from dataclasses import dataclass, replace
 
 import numpy as np
 
+from decentral.records.run_directory import DISTANCE, GAP
 from decentral.results import columns as names
 from decentral.results.groups import Group
-from decentral.results.runs import Run
+from decentral.results.runs import MAX_MAGNITUDE, Run
 
 MAX_POINTS = 300  # per curve; a screen cannot show more
 LOG_RATIO = 10.0  # a curve whose maximum / minimum exceeds this gets a logarithmic axis
+MIN_DENSITY = 0.5  # a seed with fewer records per step, relative to another, is not interpolated
 EARLY_SHARE = 0.5  # values in this first fraction of the steps may be outside the y range
 
 
@@ -21,7 +23,7 @@ class Curve:
     Attributes:
         group: Index of the group.
         x: The x coordinates by axis name, averaged over seeds.
-        mean: The mean over seeds, at the steps that all seeds recorded.
+        mean: The mean over seeds. See `over_seeds`.
         low: Lower edge of the band, by default the minimum over seeds.
         high: Upper edge of the band, by default the maximum over seeds.
         floor: The lowest value that the vertical axis must show. None shows all values.
@@ -92,17 +94,19 @@ def is_log(column: str, curves: Sequence[np.ndarray], groups: Sequence[Group]) -
 def curve(number: int, group: Group, column: str) -> Curve | None:
     """Compute the mean and range of the metric `column` over the seeds in `group`.
 
-    `number` is the index of the group in the report. Return None if there is no step at which all
-    runs have a finite value.
+    `number` is the index of the group in the report. Return None if the curve has no point.
     """
     others = {axis.name: axis.column for axis in axes([group])}
     stacked = over_seeds(group.shown, [column], list(others.values()))
     if stacked is None:
         return None
-    x = {name: stacked[other].mean(axis=0) for name, other in others.items() if other in stacked}
-    x = {name: along for name, along in x.items() if np.isfinite(along).all()}
+    x = {
+        name: np.nanmean(stacked[other], axis=0)
+        for name, other in others.items()
+        if np.isfinite(stacked[other]).any(axis=0).all() and not np.isinf(stacked[other]).any()
+    }
     values = stacked[column]
-    line = Curve(number, x, values.mean(axis=0), values.min(axis=0), values.max(axis=0))
+    line = Curve(number, x, np.nanmean(values, 0), np.nanmin(values, 0), np.nanmax(values, 0))
     return _zoomed(line, True) if "accuracy" in column else line
 
 
@@ -115,47 +119,74 @@ def _zoomed(line: Curve, higher_is_better: bool | None) -> Curve:
 
 
 def over_seeds(
-    runs: Sequence[Run],
-    columns: Sequence[str],
-    others: Sequence[str] = (),
-    max_points: int | None = MAX_POINTS,
+    runs: Sequence[Run], columns: Sequence[str], others: Sequence[str] = ()
 ) -> dict[str, np.ndarray] | None:
-    """Stack the columns of several runs at the steps where all runs have finite values.
+    """Stack the columns of several runs at each step where any of them has recorded `columns`.
 
-    Runs with a budget may end at different steps. Their last records then form one extra point.
+    The seeds of a race differ in their steps, so they are aligned by the fraction of these. A seed
+    is interpolated between its records, unless it has far fewer than another seed. If it has
+    finished earlier than the others, it keeps its last metrics. A point is omitted only if a seed
+    has diverged there, or if there are more than MAX_POINTS.
 
     Args:
         runs: The seeds of one group.
         columns: Columns that must be finite.
-        others: Additional columns that need not be finite. They are omitted unless all runs have
-            them.
-        max_points: The maximum number of evenly spaced steps, or None for all.
+        others: Additional columns that need not be finite.
 
     Returns:
-        Arrays of shape [runs, points] by column name, or None if there is no common step.
+        Arrays of shape [runs, points] by column name, with NaN where a run has no value. Runs that
+        lack `columns` are omitted. None if there is no point.
     """
-    if any(column not in run.columns for run in runs for column in columns):
+    runs = [run for run in runs if _is_recorded(run, columns).any()]
+    if not runs:
         return None
-    steps = runs[0].columns["step"]
-    for run in runs:
-        known = np.all([np.isfinite(run.columns[column]) for column in columns], axis=0)
-        steps = np.intersect1d(steps, run.columns["step"][known], assume_unique=True)
-    if max_points and len(steps) > max_points:
-        steps = steps[np.linspace(0, len(steps) - 1, max_points).round().astype(int)]
-    rows = [np.searchsorted(run.columns["step"], steps) for run in runs]
-    if len({run.steps for run in runs}) > 1 and all(run.budget and run.finished for run in runs):
-        ends = [run.columns[column][-1] for run in runs for column in columns]
-        if np.isfinite(ends).all():
-            rows = [np.append(indices, -1) for indices in rows]
-    if not len(rows[0]):
-        return None
-    return {
-        name: np.array(
-            [run.columns[name][indices] for run, indices in zip(runs, rows, strict=True)]
-        )
+    recorded = [_positions(run)[_is_recorded(run, columns)] for run in runs]
+    positions = np.unique(np.concatenate(recorded))
+    densities = [np.count_nonzero(own) / (own[-1] or 1) for own in recorded]
+    stacked = {
+        name: np.array([_values_at(run, name, positions) for run in runs])
         for name in {*columns, *others}
-        if all(name in run.columns for run in runs)
     }
+    for row, own in enumerate(recorded):
+        if densities[row] < MIN_DENSITY * max(densities):
+            for values in stacked.values():
+                values[row, ~np.isin(positions, own) & (positions < own[-1])] = np.nan
+    kept = np.flatnonzero(~np.isinf([stacked[name] for name in columns]).any(axis=(0, 1)))
+    if len(kept) > MAX_POINTS:
+        kept = kept[np.linspace(0, len(kept) - 1, MAX_POINTS).round().astype(int)]
+    return {name: values[:, kept] for name, values in stacked.items()} if len(kept) else None
+
+
+def _is_recorded(run: Run, columns: Sequence[str]) -> np.ndarray:
+    """Return which records of `run` have all `columns`, as bool [records]."""
+    missing = np.full(len(run.columns["step"]), np.nan)
+    return np.logical_and.reduce(~np.isnan([run.columns.get(name, missing) for name in columns]))
+
+
+def _positions(run: Run) -> np.ndarray:
+    """Return the step of each record, in a race as a fraction of the steps that fit."""
+    return run.columns["step"] / (min(run.config.steps, MAX_MAGNITUDE) if run.budget else 1)
+
+
+def _values_at(run: Run, column: str, positions: np.ndarray) -> np.ndarray:
+    """Interpolate a column. The result is NaN outside its records, and inf beside a divergence."""
+    is_known = _is_recorded(run, [column])
+    if not is_known.any():
+        return np.full(len(positions), np.nan)
+    own = _positions(run)[is_known]
+    has_diverged = np.isinf(run.columns[column][is_known])
+    values = np.where(has_diverged, 1.0, run.columns[column][is_known])
+    if column in (GAP, DISTANCE) and (values > 0).all():  # they may fall by decades between records
+        result = np.exp(np.interp(positions, own, np.log(values)))
+        result[np.isin(positions, own)] = values[np.isin(own, positions)]
+    else:
+        result = np.interp(positions, own, values)
+    result[np.interp(positions, own, has_diverged) > 0] = np.inf
+    result[positions < own[0]] = np.nan
+    is_axis = any(column == axis.column for axis in names.AXES)
+    if is_axis or not (run.finished and is_known[-1]):
+        result[positions > own[-1]] = np.nan
+    return result
 
 
 def axes(groups: Sequence[Group]) -> list[names.Axis]:

@@ -3,18 +3,16 @@
 import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
-from functools import partial
-
-import numpy as np
 
 from decentral.results import columns as names
 from decentral.results import conditions, phases, ranking, transient
 from decentral.results.groups import Group
 from decentral.results.runs import BEST, Run
-from decentral.results.scores import Column, cost
+from decentral.results.scores import Column, cost, final_column
 from decentral.results.statistics import Comparison, comparable_means, compare, holm
+from decentral.results.verdicts import Answer, answer_of
+from decentral.results.worth import Worths, worths_of
 
-TIE = 1e-7  # relative; accuracies are computed in float32
 MAIN_WEIGHT = 0.8  # the main column's weight in the Holm correction; the others share the rest
 
 
@@ -28,17 +26,14 @@ class Cell:
         holm: The p-value, corrected for all comparisons in the report.
         difference: The difference of the means on the shared seeds, even without a test. None if it
             is not finite.
+        is_equal: Whether the group equals the baseline in each seed, up to rounding.
     """
 
     values: dict[int, float]
     comparison: Comparison | None = None
     holm: float | None = None
     difference: float | None = None
-
-    @property
-    def mean(self) -> float:
-        """The mean over seeds: NaN without values, inf if any value is not finite."""
-        return float(np.mean(list(self.values.values()))) if self.values else math.nan
+    is_equal: bool = False
 
 
 @dataclass(frozen=True)
@@ -54,9 +49,12 @@ class Results:
         criterion: The column that selects the winner: `main`, or its validation counterpart.
         baselines: For each group, the index of the baseline under the same conditions, or None.
         contests: The groups that compete with each other.
-        panels: The groups that are shown together, including those that are not finalists.
+        panels: The groups that are shown together, in the order of their rows.
         variants: Each group's label without the conditions of its panel.
         stages: The transient stages, by the index of the group.
+        answers: The outcome of each contest.
+        worths: The speed-ups over one machine.
+        references: The one-machine runs that are shorter or longer than those of `groups`.
         picked: The keys for which a sweep has picked the best value.
         all_methods: The methods of all runs that were read, including those that are left out.
         csv_only: Further columns with their cells: the other phase of a quantity that the report
@@ -74,9 +72,12 @@ class Results:
     panels: Sequence[conditions.Contest]
     variants: Sequence[str]
     stages: Mapping[int, transient.Stage]
+    answers: Sequence[Answer]
+    worths: Worths
+    references: Sequence[Group]
     picked: Collection[str]
-    all_methods: Collection[str] = ()
-    csv_only: Sequence[tuple[Column, list[Cell]]] = ()
+    all_methods: Collection[str]
+    csv_only: Sequence[tuple[Column, list[Cell]]]
 
     def cells_of(self, name: str) -> list[Cell]:
         """Return each group's cell in the column called `name`."""
@@ -87,30 +88,23 @@ class Results:
         other = self.baselines[row]
         return "–" if other is None else self.groups[other].label
 
+    def legend(self, row: int) -> str:
+        """Return the method and the settings of a group, without the conditions of its panel."""
+        return ", ".join([self.variants[row], *self.groups[row].picked])
+
+    def best(self, rows: Collection[int], column: Column) -> set[int]:
+        """Return those of `rows` that are the best in `column` under their conditions."""
+        return ranking.best_of(self.groups, self.contests, rows, column)
+
     @property
     def baseline_name(self) -> str:
-        """The baseline's label, or its method if there is a baseline for each set of conditions."""
-        if len({*self.baselines}) == 1:
-            return self.baseline.label
-        return f"{self.baseline.method} under the same conditions"
-
-
-def best_first(
-    results: Results, column: Column, rows: Sequence[int]
-) -> tuple[list[int], list[int]]:
-    """Rank the groups in `rows` that may win by `column`, on the seeds that they share.
-
-    Returns:
-        These rows with the best first, and those that equal the best up to rounding. Both are
-        empty if the column has no direction.
-    """
-    cells = results.cells_of(column.name)
-    rows = [r for r in rows if math.isfinite(cells[r].mean) and results.groups[r].may_win]
-    if column.higher is None:
-        return [], []
-    means = dict(zip(rows, comparable_means([cells[row].values for row in rows]), strict=True))
-    rows.sort(key=lambda row: means[row], reverse=column.higher)
-    return rows, [row for row in rows if math.isclose(means[row], means[rows[0]], rel_tol=TIE)]
+        """The baseline's method and settings."""
+        rows = {row for row in self.baselines if row is not None}
+        if len(rows) == 1:
+            return self.baseline.legend
+        variants = {self.variants[row] for row in rows}
+        name = variants.pop() if len(variants) == 1 else self.baseline.method
+        return f"{name} under the same conditions"
 
 
 def final_results(
@@ -119,6 +113,10 @@ def final_results(
     targets: Sequence[tuple[str, float]],
     asked: Collection[str] = (),
     picked: Collection[str] = (),
+    *,
+    references: Sequence[Group] = (),
+    all_runs: Sequence[Run] = (),
+    is_baseline_named: bool = False,
 ) -> Results:
     """Compute each group's final results and compare them with the baseline.
 
@@ -128,41 +126,50 @@ def final_results(
         targets: (column, value) pairs. Each adds the steps, bytes and simulated time to reach it.
         asked: Optional columns that the user requested.
         picked: The keys for which a sweep has picked the best value.
+        references: See `Results`.
+        all_runs: All runs that were read, before any filter.
+        is_baseline_named: Whether the user has chosen `baseline`.
     """
-
-    def final(column: str, title: str, unit: str = "number") -> Column:
-        higher = names.higher_is_better(column, groups)
-        return Column(column, title, partial(Run.final, column=column), unit, higher)
 
     optional = (name for group in groups for run in group.runs for name in run.asked)
     asked = {*asked, *(name for name in optional if name.startswith(BEST))}
     measured = names.measured(groups, asked)
-    columns = [final(column, names.title(column)) for column in measured]
+    columns = [final_column(column, groups) for column in measured]
     main_name = ranking.main_column(groups)
     main = next((column for column in columns if column.name == main_name), None)
-    columns += [final(axis.column, axis.title, axis.unit) for axis in names.AXES[1:3]]
+    columns += [final_column(axis.column, groups) for axis in names.AXES[1:3]]
     for goal in targets:
         columns += [cost(axis, *goal, groups) for axis in names.AXES[:3]]
     main = main or columns[0]
-    baselines = conditions.baselines(groups, baseline, picked)
+    baselines = conditions.baselines(groups, baseline, picked, is_baseline_named)
     cells = _corrected([_compared(column, groups, baselines) for column in columns], columns, main)
-    contests = conditions.among_finalists(conditions.contests(groups, picked), groups)
+    contests = conditions.contests(groups, picked)
     hidden = *phases.superseded(groups, measured), *names.monitors(groups)
-    others = [final(column, names.title(column)) for column in hidden if column not in measured]
-    criterion = ranking.criterion(groups, main.name)
+    others = [final_column(column, groups) for column in hidden if column not in measured]
+    criterion_name = ranking.criterion(groups, main.name)
+    criterion = next(column for column in columns if column.name == criterion_name)
     panels = conditions.panels(groups, picked)
+    if len(panels) > 1:  # one machine may have another place under each condition
+        panels = [
+            panel._replace(rows=ranking.listed(groups, panel.rows, criterion, baselines))
+            for panel in panels
+        ]
     return Results(
         groups,
         baseline,
         columns,
         cells,
         main=main,
-        criterion=next(column for column in columns if column.name == criterion),
+        criterion=criterion,
         baselines=baselines,
         contests=contests,
         panels=panels,
         variants=conditions.variants(groups, picked),
-        stages=transient.stages(groups),
+        stages=transient.stages(groups, contests),
+        answers=[answer_of(groups, contest, criterion, main) for contest in contests],
+        worths=worths_of(groups, all_runs),
+        references=references,
+        all_methods={run.method for run in all_runs},
         picked=picked,
         csv_only=[(column, _compared(column, groups, baselines)) for column in others],
     )
@@ -172,19 +179,18 @@ def _compared(
     column: Column, groups: Sequence[Group], baselines: Sequence[int | None]
 ) -> list[Cell]:
     """Compute the result `column` for each group of runs, with a t-test against its baseline."""
-    values = [{run.config.seed: column.value(run) for run in group.finished} for group in groups]
-    values = [
-        {s: value for s, value in by_seed.items() if not math.isnan(value)} for by_seed in values
-    ]
+    values = [column.by_seed(group.runs) for group in groups]
     cells = []
-    for by_seed, row in zip(values, baselines, strict=True):
-        baseline_values = {} if row is None else values[row]
-        is_finite = math.isfinite(Cell(by_seed).mean - Cell(baseline_values).mean)
-        if by_seed is baseline_values or not is_finite:
-            cells.append(Cell(by_seed))
-        else:
-            own, other = comparable_means([by_seed, baseline_values])
-            cells.append(Cell(by_seed, compare(by_seed, baseline_values), difference=own - other))
+    for group, own, row in zip(groups, values, baselines, strict=True):
+        other = {} if row is None else values[row]
+        is_finite = own and other and math.isfinite(sum([*own.values(), *other.values()]))
+        if row is None or own is other or not is_finite:
+            cells.append(Cell(own))
+            continue
+        is_equal = ranking.are_equal(group, groups[row], column)
+        test = None if is_equal else compare(own, other)
+        own_mean, other_mean = comparable_means([own, other])
+        cells.append(Cell(own, test, difference=own_mean - other_mean, is_equal=is_equal))
     return cells
 
 

@@ -18,7 +18,7 @@ from decentral.messages import say
 from decentral.records import clipping_rule
 from decentral.records.budget import applies_to_one_machine
 from decentral.results.labels import shortened
-from decentral.results.runs import Run, sweeps_of
+from decentral.results.runs import Run, merged, sweeps_of
 from decentral.units import in_words
 
 # Keys that may differ within a group.
@@ -26,6 +26,7 @@ IGNORED = ("seed", "name", "checkpoint", "loggers", "steps_per_epoch", "ray.time
 OBSERVERS = ("record.", "diagnostics.")  # the sections that measure a run without changing it
 MAX_VALUE_CHARS = 48  # maximum length of a value in a label
 MAX_PICKED = 4  # values of one key in a legend entry
+NEVER_AVERAGED = "never averaged"
 PERIOD = "algorithm.period"
 FIRST = (PERIOD, "topology.name", "optimizer.lr")  # keys that come first in a label
 
@@ -59,14 +60,18 @@ class Group:
         return [run for run in self.runs if run.finished]
 
     @property
-    def may_win(self) -> bool:
-        """Whether no run has failed, diverged, or spent its budget without ever averaging."""
-        return not any(
-            run.status == "failed"
-            or run.diverged
-            or (run.budget and run.config.workers > 1 and run.final("bytes_sent") == 0)
-            for run in self.runs
-        )
+    def flaw(self) -> str | None:
+        """The reason why the group cannot win, or None if it can."""
+        if any(run.status == "failed" for run in self.runs):
+            return "failed"
+        if any(run.diverged for run in self.runs):
+            return "diverged"
+        return NEVER_AVERAGED if any(run.never_averaged for run in self.runs) else None
+
+    @property
+    def is_finalist(self) -> bool:
+        """Whether the group has finished an additional seed of `compare.finalists`."""
+        return any(run.is_additional for run in self.finished)
 
     @property
     def shown(self) -> list[Run]:
@@ -108,21 +113,27 @@ def flat(config: Config, omitted: Collection[str] = ()) -> dict[str, Any]:
 def value_of(config: Mapping[str, Any], key: str) -> Any:
     """Look up `key` in a flat config, and return None if it is missing.
 
-    For a section such as `topology`, return its `name`, or the stem of its `file`.
+    For a section such as `topology`, return its `name`, or the stem of its `file`. Describe a
+    section with a `kind`, such as `task.partition`, in words.
     """
     value = config.get(key, config.get(f"{key}.name"))
     if value is None and f"{key}.file" in config:
         return Path(config[f"{key}.file"]).stem
+    if value is None and f"{key}.kind" in config:
+        prefix = f"{key}."
+        options = {k.removeprefix(prefix): v for k, v in config.items() if k.startswith(prefix)}
+        return in_words(options)
     return value
 
 
 def with_sections(keys: Iterable[str]) -> dict[str, None]:
-    """Return the dotted `keys` as an ordered set, preceded by the sections that have a name.
+    """Return the dotted `keys` as an ordered set, preceded by the sections with a name or kind.
 
     For example, the key `topology.name` also adds `topology`.
     """
     known = dict.fromkeys(keys)
-    return dict.fromkeys(key.rpartition(".")[0] for key in known if key.endswith(".name")) | known
+    named = [key for key in known if key.endswith((".name", ".kind"))]
+    return dict.fromkeys(key.rpartition(".")[0] for key in named) | known
 
 
 def group(
@@ -131,8 +142,8 @@ def group(
     """Group runs by config, in the order in which each config first appears.
 
     Args:
-        runs: The runs to group. If two have the same config and seed, the finished or longer run is
-            kept.
+        runs: The runs to group. Runs with the same config and seed count once, unless they are
+            different methods of one sweep.
         asked: Keys that the groups must keep, such as `steps` in runs that count epochs.
         picked: The keys that a sweep has tuned. Labels omit them, unless they need them to differ.
     """
@@ -142,21 +153,20 @@ def group(
     _shorten_custom_graph_names(configs)
     _drop_clipping_rule(runs, configs)
     _drop_observers(runs, configs, asked)
+    methods: dict[object, set[str]] = defaultdict(set)
     codes: dict[str, set[str | None]] = defaultdict(set)
     for run, config in zip(runs, configs, strict=True):
         codes[_key(config)].add(run.code)
+        methods[run.sweep, _key(config)].add(run.method)
     for run, config in zip(runs, configs, strict=True):
+        has_twin = len(methods[run.sweep, _key(config)]) > 1
         if run.code and len(codes[_key(config)]) > 1:  # add the key only if it separates groups
             config |= {"code": run.code}
-        key = _key(config)
+        key = _key(config | {"name": run.method} if has_twin else config)
         _, _, seeds = by_config.setdefault(key, (run.method, config, {}))
         same = seeds.setdefault(run.config.seed, run)
         if same is not run:
-            worse, better = sorted(
-                (run, same), key=lambda candidate: (candidate.finished, candidate.steps)
-            )
-            seeds[run.config.seed] = better
-            say(f"{worse.path}: left out, because {better.path} has the same config and seed")
+            seeds[run.config.seed] = _as_one_run(same, run)
     variants = [(method, without(config, picked)) for method, config, _ in by_config.values()]
     if len({repr(variant) for variant in variants}) < len(variants):
         variants, picked = [(method, config) for method, config, _ in by_config.values()], ()
@@ -171,6 +181,21 @@ def group(
         )
         for label, (method, config, seeds) in zip(labels, by_config.values(), strict=True)
     ]
+
+
+def _as_one_run(first: Run, second: Run) -> Run:
+    """Return the more complete of two runs with one config and seed, with the records of both."""
+
+    def size(run: Run) -> int:
+        return sum(int((~np.isnan(values)).sum()) for values in run.columns.values())
+
+    worse, better = sorted((second, first), key=lambda run: (run.finished, run.steps, size(run)))
+    both = merged(better, worse) if worse.steps == better.steps else better
+    if size(both) > size(better):
+        say(f"{worse.path}: merged into {better.path}, which has the same config and seed")
+    else:
+        say(f"{worse.path}: left out, because {better.path} has the same config and seed")
+    return both
 
 
 def without(config: Mapping[str, Any], keys: Iterable[str]) -> dict[str, Any]:

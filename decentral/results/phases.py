@@ -44,7 +44,7 @@ def aligned(runs: Sequence[Run]) -> list[Run]:
         for name in fixed & run.columns.keys():
             ordinary = run.columns.get(at_record(name), np.nan)
             columns[name] = np.where(np.isnan(columns[name]), ordinary, columns[name])
-        asked |= {name for name in fixed if at_record(name) in run.asked}
+        asked |= {name for name in fixed if at_record(name) in run.asked or name in lacking}
         return replace(run, columns=columns, workers=workers, asked=asked)
 
     return [*map(align, runs)]

@@ -1,16 +1,26 @@
-"""Chooses the metric that ranks the groups of a report, and puts the groups in order."""
+"""Decides which group is better: by which metric, on which seeds, and what counts as a tie.
+
+Picked values, finalists, winners, bold cells and the order of rows all come from `rank`.
+"""
 
 import math
-from collections.abc import Collection, Sequence
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from itertools import combinations, takewhile
 
-from decentral.records.run_directory import GAP, OF_TRAINING, TRAIN_LOSS
+from decentral.records.run_directory import DISTANCE, GAP, OF_TRAINING, TRAIN_LOSS
 from decentral.results import columns as names
 from decentral.results import conditions
+from decentral.results.conditions import Contest
 from decentral.results.groups import Group
-from decentral.results.runs import BEST, sweeps_of
-from decentral.results.statistics import comparable_means
+from decentral.results.runs import BEST, ROUNDING, Run, sweeps_of
+from decentral.results.scores import Column, final_column
+from decentral.results.statistics import comparable, comparable_means
+from decentral.results.sweep_config import VALIDATION
 
 MAIN = (GAP, "eval_accuracy", "eval_loss", TRAIN_LOSS, "loss")  # see `main_column`
+MIN_ROUNDING = 1e-7  # relative; accuracies are computed in float32
+MIN_GAP = 1e-14  # a gap is the difference of two losses in float64
 
 
 def main_column(groups: Sequence[Group]) -> str | None:
@@ -18,24 +28,40 @@ def main_column(groups: Sequence[Group]) -> str | None:
 
     This is the metric that the sweep tunes for, or else the first recorded metric in MAIN. A
     validation metric is replaced by its test metric, because tuning biases the validation metric.
-    If all runs keep a best model, that model is judged instead of the last one.
     """
-    known = names.measured(groups)
     runs = [run for group in groups for run in group.finished]
-    # Runs of earlier releases lack the columns of OF_TRAINING. Use these only if all runs have
-    # them.
-    in_all_runs = {name for name in OF_TRAINING if all(name in run.columns for run in runs)}
+    known = {*names.measured(groups)}
+    # Runs of earlier releases lack the columns of OF_TRAINING, and some models have no accuracy.
+    known -= {name for name in OF_TRAINING if any(name not in run.columns for run in runs)}
+    evaluated = [run for run in runs if "eval_loss" in run.columns and not run.diverged]
+    if any("eval_accuracy" not in run.columns for run in evaluated):
+        known -= {"eval_accuracy", "validation_accuracy"}
     is_race = any(run.budget for run in runs)  # races compare losses
-    preferred = tuple(name for name in MAIN if not (is_race and name == "eval_accuracy"))
-    if worth_column := next(filter(None, (run.point.worth_by for run in runs)), None):
-        preferred = (worth_column, *preferred)
-    if metric := next((s.compare.pick.by for s in sweeps_of(runs) if s.compare.pick), None):
-        preferred = (metric.replace("validation_", "eval_"), metric, *preferred)
-    main = next(
-        (n for n in preferred if n in known and (n in in_all_runs or n not in OF_TRAINING)), None
-    )
-    have_best = [f"{BEST}{main}" in run.columns for run in runs if not run.diverged]
-    return f"{BEST}{main}" if have_best and all(have_best) else main
+    preferred = [name for name in MAIN if not (is_race and name == "eval_accuracy")]
+    if any(sweep.compare.one_machine for sweep in sweeps_of(runs)):
+        preferred.insert(0, loss_column(runs))
+    if metric := _pick_metric(runs):
+        preferred[:0] = metric.replace(VALIDATION, "eval_"), metric
+    return next((judged(name, runs) for name in preferred if name in known), None)
+
+
+def loss_column(runs: Sequence[Run]) -> str:
+    """Return the name of the loss that compares `runs` where another metric cannot serve."""
+    metric = _pick_metric(runs)
+    if metric is not None and not metric.startswith(VALIDATION):
+        return metric
+    losses = "eval_loss", "validation_loss", GAP, TRAIN_LOSS
+    return next((name for name in losses if any(name in run.columns for run in runs)), "loss")
+
+
+def _pick_metric(runs: Sequence[Run]) -> str | None:
+    return next((sweep.compare.pick.by for sweep in sweeps_of(runs) if sweep.compare.pick), None)
+
+
+def judged(metric: str, runs: Sequence[Run]) -> str:
+    """Return the column of `metric` for the best model if all `runs` keep one, or else `metric`."""
+    have_best = [BEST + metric in run.columns for run in runs if run.finished and not run.diverged]
+    return BEST + metric if have_best and all(have_best) else metric
 
 
 def criterion(groups: Sequence[Group], main: str) -> str:
@@ -49,26 +75,104 @@ def criterion(groups: Sequence[Group], main: str) -> str:
     return name if runs and all(math.isfinite(run.final(name)) for run in runs) else main
 
 
+def rank(
+    groups: Sequence[Group], rows: Iterable[int], column: Column, tolerated: str | None = None
+) -> list[int]:
+    """Return those of the competing `rows` of `groups` that may win, the best in `column` first.
+
+    Each two groups are compared by their means on the seeds that they share, and the group with the
+    fewest defeats comes first. So a third group with fewer seeds cannot reverse their order.
+    Finalists precede the groups that they have eliminated.
+
+    A group may win if its results are finite, and if it has no `flaw` other than the `tolerated`
+    one. No group may win if the column has no direction.
+    """
+    if column.higher is None:
+        return []
+    sign = -1 if column.higher else 1
+    scores = {}
+    for row in rows:
+        values = column.by_seed(groups[row].runs)
+        if values and math.isfinite(sum(values.values())) and groups[row].flaw in (None, tolerated):
+            scores[row] = {seed: sign * value for seed, value in values.items()}
+    finalists = {row for row in scores if groups[row].is_finalist}
+    is_eliminated = {row: len(finalists) > 1 and row not in finalists for row in scores}
+    means = dict(zip(scores, comparable_means([*scores.values()]), strict=True))
+    defeats = Counter[int]()
+    if len({(*values,) for values in scores.values()}) > 1:  # otherwise the means suffice
+        for a, b in combinations(scores, 2):
+            mean_a, mean_b = comparable_means([scores[a], scores[b]])
+            if is_eliminated[a] == is_eliminated[b] and mean_a != mean_b:
+                defeats[a if mean_a > mean_b else b] += 1
+    return sorted(scores, key=lambda r: (is_eliminated[r], defeats[r], means[r], groups[r].label))
+
+
+def leaders(groups: Sequence[Group], ranked: Sequence[int], column: Column) -> list[int]:
+    """Return the first of the `ranked` rows, and those whose mean equals its own up to rounding."""
+
+    def is_tied(row: int) -> bool:
+        pair = groups[ranked[0]], groups[row]
+        best, own = comparable_means([column.by_seed(group.runs) for group in pair])
+        return abs(best - own) <= rounding_error(column.name, best, pair)
+
+    return [*takewhile(is_tied, ranked)]
+
+
+def best_of(
+    groups: Sequence[Group], contests: Sequence[Contest], shown: Collection[int], column: Column
+) -> set[int]:
+    """Return the best of the `shown` rows in each contest, unless all of them tie."""
+    best = set()
+    for contest in contests:
+        if len({*contest.rows} & {*shown}) > 1:
+            ranked = [row for row in rank(groups, contest.rows, column) if row in shown]
+            if (first := leaders(groups, ranked, column)) != ranked:
+                best.update(first)
+    return best
+
+
+def rounding_error(metric: str, value: float, groups: Iterable[Group]) -> float:
+    """Return by how much rounding in the training of `groups` may change a `value` of `metric`."""
+    size = abs(value)
+    if metric.partition(" ")[0] in (axis.column for axis in names.AXES):  # costs are counted
+        return MIN_ROUNDING * size
+    error = max(ROUNDING[group.runs[0].config.dtype] for group in groups)
+    relative = max(error, MIN_ROUNDING) * size
+    # These two metrics approach zero, while the errors of the parameters do not.
+    if metric == DISTANCE:
+        return relative + error
+    if metric == GAP:  # it grows with the square of the distance
+        return relative + error * (math.sqrt(size) + error) + MIN_GAP
+    return relative
+
+
+def are_equal(group: Group, other: Group, column: Column) -> bool:
+    """Return whether two groups share their seeds, and differ in each only by rounding."""
+    own, others = comparable([column.by_seed(group.runs), column.by_seed(other.runs)])
+    if not own or own.keys() != others.keys() or not math.isfinite(sum(own.values())):
+        return False
+    return all(
+        abs(value - others[seed]) <= rounding_error(column.name, value, (group, other))
+        for seed, value in own.items()
+    )
+
+
 def ordered(groups: Sequence[Group], baseline: Group, picked: Collection[str]) -> list[Group]:
     """Sort groups by their conditions, and then with the baseline first, followed by the best.
 
-    Finalists precede the other groups. Groups that have diverged or have no result come last.
+    Groups that cannot win come last.
     """
-    metric = criterion(groups, main_column(groups) or "loss")
-    sign = -1 if names.higher_is_better(metric, groups) else 1
-    baselines = {*conditions.baselines(groups, baseline, picked)}
-
-    def best_first(rows: Sequence[int]) -> list[int]:
-        values = [{r.config.seed: r.final(metric) for r in groups[row].finished} for row in rows]
-        keys = {}
-        for row, mean in zip(rows, comparable_means(values), strict=True):
-            is_valid = math.isfinite(mean) and not any(run.diverged for run in groups[row].runs)
-            keys[row] = sign * mean if is_valid else math.inf, groups[row].label
-        return sorted(rows, key=lambda row: keys[row])
-
-    order: list[int] = []
+    column = final_column(criterion(groups, main_column(groups) or "loss"), groups)
+    baselines = conditions.baselines(groups, baseline, picked)
     contests = conditions.contests(groups, picked)
-    for contest, final in zip(contests, conditions.among_finalists(contests, groups), strict=True):
-        order += [row for row in contest.rows if row in baselines]
-        order += [*best_first(final.rows), *best_first(contest.rows)]
-    return [groups[row] for row in dict.fromkeys([*order, *range(len(groups))])]
+    order = [row for _, rows in contests for row in listed(groups, rows, column, baselines)]
+    return [groups[row] for row in dict.fromkeys(order)]
+
+
+def listed(
+    groups: Sequence[Group], rows: Sequence[int], column: Column, baselines: Sequence[int | None]
+) -> list[int]:
+    """Return all `rows` of one contest in the order of `ordered`."""
+    first = [row for row in rows if baselines[row] == row]
+    by_label = sorted(rows, key=lambda row: groups[row].label)
+    return [*dict.fromkeys([*first, *rank(groups, rows, column), *by_label])]

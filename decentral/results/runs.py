@@ -9,7 +9,7 @@ import math
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cache
+from functools import cache, cached_property
 from pathlib import Path
 from typing import Any
 
@@ -118,7 +118,13 @@ class Run:
         """Whether the run has completed successfully."""
         return self.status == "done"
 
-    @property
+    @cached_property
+    def never_averaged(self) -> bool:
+        """Whether the workers have spent the budget of a race without sending anything."""
+        is_race = self.finished and self.budget is not None
+        return is_race and self.config.workers > 1 and self.final("bytes_sent") == 0
+
+    @cached_property
     def diverged(self) -> bool:
         """Whether the run has ended with a model whose loss is not finite."""
         finals = {name: self.final(name) for name in (*LOSSES_OF_MEAN, "loss")}
@@ -259,6 +265,34 @@ def _epochs(
         return steps / float(steps_per_epoch)
     known = np.isfinite(columns[records.PASSES])  # from the first change on
     return np.interp(steps, [0, *steps[known]], [0, *columns[records.PASSES][known]])
+
+
+def merged(run: Run, repeat: Run) -> Run:
+    """Return `run` with the records that only its `repeat` has, such as added diagnostics.
+
+    A column is left as it is if the two runs disagree on any of its values.
+    """
+    steps = np.union1d(run.columns["step"], repeat.columns["step"])
+
+    def at_all_steps(source: Run, name: str) -> np.ndarray:
+        values = np.full(len(steps), np.nan)
+        values[np.searchsorted(steps, source.columns["step"])] = source.columns.get(name, np.nan)
+        return values
+
+    columns = {}
+    for name in run.columns | repeat.columns:
+        own = at_all_steps(run, name)
+        other = at_all_steps(repeat, name)
+        in_both = ~np.isnan(own) & ~np.isnan(other)
+        agree = np.allclose(own[in_both], other[in_both], rtol=ROUNDING[run.config.dtype], atol=0)
+        columns[name] = np.where(np.isnan(own) & agree, other, own)
+    return replace(
+        run,
+        columns=columns,
+        asked=run.asked | (repeat.asked - run.columns.keys()),
+        workers={**repeat.workers, **run.workers},
+        directions={**repeat.directions, **run.directions},
+    )
 
 
 def _worker_test(summary: Mapping[str, Any]) -> tuple[int, int] | None:

@@ -1,7 +1,7 @@
 """Reduce each run to a single number: a final metric, or the cost of reaching a target."""
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -33,6 +33,20 @@ class Column:
     higher: bool | None = False
     missing: str = "finite"
     is_target: bool = False
+
+    def by_seed(self, runs: Iterable[Run]) -> dict[int, float]:
+        """Return the results of the finished `runs` that have one, by seed."""
+        values = {run.config.seed: self.value(run) for run in runs if run.finished}
+        return {seed: values[seed] for seed in sorted(values) if not math.isnan(values[seed])}
+
+
+def final_column(name: str, groups: Sequence[Group]) -> Column:
+    """Build the column with the last value of the metric or axis `name`."""
+    value = partial(Run.final, column=name)
+    for axis in names.AXES:
+        if axis.column == name:
+            return Column(name, axis.title, value, axis.unit)
+    return Column(name, names.title(name), value, higher=names.higher_is_better(name, groups))
 
 
 def cost(axis: names.Axis, column: str, target: float, groups: Sequence[Group]) -> Column:

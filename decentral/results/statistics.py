@@ -4,6 +4,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any
 
 import numpy as np
@@ -19,7 +20,7 @@ class Comparison:
 
     Attributes:
         difference: The group's mean minus the baseline's mean.
-        low: Lower end of the 95% confidence interval of `difference`.
+        low: Lower end of the confidence interval of `difference`.
         high: Upper end of that interval.
         p: The p-value, not corrected for multiple comparisons.
         paired: True for a test paired by seed, False for Welch's test.
@@ -54,11 +55,13 @@ def comparable_means(groups: Sequence[Mapping[int, float]]) -> list[float]:
     return [float(np.mean([*values.values()] or [math.nan])) for values in comparable(groups)]
 
 
-def compare(values: Mapping[int, float], baseline: Mapping[int, float]) -> Comparison | None:
+def compare(
+    values: Mapping[int, float], baseline: Mapping[int, float], level: float = LEVEL
+) -> Comparison | None:
     """Run a t-test of a group's values against the baseline's. Both map seeds to values.
 
     The test is paired on the seeds that both share, because runs with the same seed see the same
-    data. See `comparable`.
+    data. See `comparable`. The interval and the seeds needed refer to the two-sided `level`.
 
     Returns:
         The comparison, or None if there are fewer than two values, a value is not finite, or the
@@ -78,12 +81,12 @@ def compare(values: Mapping[int, float], baseline: Mapping[int, float]) -> Compa
         return None
     if paired:
         test: Any = stats.ttest_rel(a, b)
-        needed = seeds_needed(difference / (a - b).std(ddof=1), 1)
+        needed = seeds_needed(difference / (a - b).std(ddof=1), 1, level)
     else:
         test = stats.ttest_ind(a, b, equal_var=False)
         u, v = a.var(ddof=1), b.var(ddof=1)
-        needed = seeds_needed(difference / math.sqrt(u + v), (u + v) ** 2 / (u**2 + v**2))
-    low, high = test.confidence_interval(1 - LEVEL)
+        needed = seeds_needed(difference / math.sqrt(u + v), (u + v) ** 2 / (u**2 + v**2), level)
+    low, high = test.confidence_interval(1 - level)
     return Comparison(
         float(difference), float(low), float(high), float(test.pvalue), paired, needed
     )
@@ -105,12 +108,14 @@ def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[flo
     return corrected.tolist()
 
 
-def seeds_needed(effect: float, freedom: float) -> int | None:
+@lru_cache(maxsize=4096)  # a sweep and its report ask for the same values
+def seeds_needed(effect: float, freedom: float, level: float = LEVEL) -> int | None:
     """Return the minimum number of seeds n at which a two-sided t-test has 80% power.
 
     Args:
         effect: The difference of the means divided by its standard deviation for one seed.
         freedom: The degrees of freedom per additional seed; the test has `(n - 1) * freedom`.
+        level: The two-sided level of the test.
 
     Returns:
         n, or None if it exceeds MAX_SEEDS.
@@ -120,7 +125,7 @@ def seeds_needed(effect: float, freedom: float) -> int | None:
     def is_enough(n: int) -> bool:
         degrees = (n - 1) * freedom
         centre = abs(effect) * math.sqrt(n)
-        critical = stats.t.ppf(1 - LEVEL / 2, degrees)
+        critical = stats.t.ppf(1 - level / 2, degrees)
         # scipy's distribution fails for a large noncentrality, where the power is 1 anyway.
         return bool(centre > 30 + critical or stats.nct.sf(critical, degrees, centre) >= POWER)
 

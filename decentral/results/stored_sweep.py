@@ -1,20 +1,19 @@
 """Read the directory of a sweep (`decentral compare`) into a `StoredSweep`."""
 
 import csv
-import io
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel, TypeAdapter, ValidationError
 
+from decentral.compat.sweeps import points_in_table
 from decentral.config.reading import read
 from decentral.errors import UserError
 from decentral.messages import say
-from decentral.records.run_directory import open_file
+from decentral.records.run_directory import open_file, write_atomically
 from decentral.results.sweep_config import CompareConfig
-from decentral.units import written_worth
 
 
 class StoredPoint(BaseModel, frozen=True):
@@ -23,12 +22,20 @@ class StoredPoint(BaseModel, frozen=True):
     Attributes:
         method: The current name of the run's method. Its config may have an earlier name.
         length: For a run of `compare.one_machine`, its length as a multiple of the budget or steps.
+        reference: A key that a run shares with the one-machine runs that it is compared with.
+        initial_loss: For a one-machine run, the loss of the untrained model, if known.
+        data_hash: A hash of the data's fingerprint, if the sweep varies options of a user's task.
     """
 
     method: str
     length: float | None = None
-    worth: str = "–"
-    worth_by: str | None = None
+    reference: str = ""
+    initial_loss: float | None = None
+    data_hash: str | None = None
+
+
+POINTS = "points.json"
+_POINTS = TypeAdapter(dict[str, StoredPoint])
 
 
 @dataclass(frozen=True, eq=False)
@@ -70,17 +77,19 @@ def read_stored_sweep(directory: Path) -> StoredSweep:
     warnings = []
     with suppress(UserError, KeyError, TypeError):
         warnings = [str(line) for line in read(directory / "warnings.yaml")["warnings"]]
-    return StoredSweep(compare, _read_points(directory), picked, warnings)
+    return StoredSweep(compare, _read_points(directory, compare), picked, warnings)
 
 
-def _read_points(directory: Path) -> dict[str, StoredPoint]:
-    points = {}
+def write_points(directory: Path, points: dict[str, StoredPoint]) -> None:
+    """Write `StoredSweep.points` to the directory of a sweep."""
+    write_atomically(directory / POINTS, _POINTS.dump_json(points, indent=1, exclude_defaults=True))
+
+
+def _read_points(directory: Path, compare: CompareConfig) -> dict[str, StoredPoint]:
+    with suppress(OSError, ValueError), open_file(directory / POINTS) as file:
+        return _POINTS.validate_json(file.read())
+    keys = [key for key in compare.grid if compare.pick is None or key not in compare.pick.keys]
     errors = OSError, ValueError, KeyError, TypeError, csv.Error
     with suppress(*errors), open_file(directory / "table.csv") as file:
-        for row in csv.DictReader(io.StringIO(file.read().decode())):
-            known = {"method": row["method"]}
-            if row.get("worth_by"):
-                known |= {"length": row["length"] or None, "worth_by": row["worth_by"]}
-                known["worth"] = written_worth(float(row["worth"] or "nan"), row["worth_bound"])
-            points[Path(row["directory"]).name] = StoredPoint.model_validate(known)
-    return points
+        return _POINTS.validate_python(points_in_table(file.read().decode(), keys))
+    return {}

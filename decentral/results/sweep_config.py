@@ -80,7 +80,7 @@ class CompareConfig(Keys):
     """Run on `processes` of this machine, or as tasks of a `ray` cluster."""
     processes: PositiveInt | None = None
     """The number of concurrent runs; by default, as many as fit on the cores that the machine,
-    container or SLURM job allows."""
+    container or SLURM job allows, and with `sim.device: cuda` at most one per GPU."""
     threads: PositiveInt = 1
     """The number of threads per run."""
 

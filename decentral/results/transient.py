@@ -12,9 +12,11 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.records.run_directory import DISTANCE
-from decentral.results.curves import Chart, Curve, over_seeds
+from decentral.results.conditions import Contest
+from decentral.results.curves import Chart, Curve
 from decentral.results.groups import Group, differing
-from decentral.results.runs import ROUNDING
+from decentral.results.ranking import rounding_error
+from decentral.results.runs import ROUNDING, Run
 from decentral.results.statistics import LEVEL
 
 FACTOR = 1.05
@@ -67,7 +69,12 @@ def last_step_behind(is_behind: np.ndarray, ends: np.ndarray) -> np.ndarray:
     return np.where(is_behind[..., -1], np.inf, (is_behind * ends).max(axis=-1))
 
 
-def estimate(distances: np.ndarray, parallel: np.ndarray, ends: np.ndarray) -> Stage:
+def estimate(
+    distances: np.ndarray,
+    parallel: np.ndarray,
+    ends: np.ndarray,
+    is_equal: np.ndarray | bool = False,
+) -> Stage:
     """Estimate a transient stage from the squared distances of a method and of Parallel SGD.
 
     Each window has a paired t-test. The interval begins with the last window that is significantly
@@ -77,6 +84,8 @@ def estimate(distances: np.ndarray, parallel: np.ndarray, ends: np.ndarray) -> S
         distances: The method's squared distances, [seeds, windows].
         parallel: Those of Parallel SGD with the same seeds. They must be positive.
         ends: The last step of each window, [windows].
+        is_equal: The windows in which all seeds equal Parallel SGD up to rounding, [windows]. They
+            are not behind, however much the seeds differ from each other.
     """
     from scipy import stats  # importing it takes more than a second
 
@@ -87,16 +96,17 @@ def estimate(distances: np.ndarray, parallel: np.ndarray, ends: np.ndarray) -> S
         margin = stats.t.ppf(1 - LEVEL / 2, seeds - 1) * stats.sem(excess)
         errors = stats.sem(distances - ratios * parallel) / base
     steps, low, high = (
-        float(last_step_behind(excess.mean(axis=0) > limit, ends)) for limit in (0, margin, -margin)
+        float(last_step_behind((excess.mean(axis=0) > limit) & np.logical_not(is_equal), ends))
+        for limit in (0, margin, -margin)
     )
     return Stage(steps, low, high, ends, ratios, errors, seeds)
 
 
-def stages(groups: Sequence[Group]) -> dict[int, Stage]:
+def stages(groups: Sequence[Group], contests: Sequence[Contest]) -> dict[int, Stage]:
     """Estimate the transient stages, by the index of the group.
 
-    Each group is compared with the most similar group that runs exact Parallel SGD with the same
-    task and workers. Runs with a budget have no stage, because their schedules differ.
+    Each group is compared with the most similar group that runs exact Parallel SGD under the same
+    conditions. Runs with a budget have no stage, because their schedules differ.
     """
 
     def problem(group: Group) -> dict[str, object]:
@@ -107,8 +117,9 @@ def stages(groups: Sequence[Group]) -> dict[int, Stage]:
         return algorithm.name == "parallel_sgd" and not any(algorithm.options.values())
 
     found = {}
-    references = [*filter(is_parallel, groups)]
+    rivals = {row: [groups[other] for other in rows] for _, rows in contests for row in rows}
     for row, group in enumerate(groups):
+        references = sorted(filter(is_parallel, rivals[row]), key=lambda other: other.label)
         candidates = [other for other in references if problem(other) == problem(group)]
         if candidates and not is_parallel(group) and group.runs[0].budget is None:
             changes = [len(differing([group.config, other.config])) for other in candidates]
@@ -123,22 +134,39 @@ def _stage_of(group: Group, parallel: Group) -> Stage | None:
     Return None if a run has diverged, or if they have too few common evaluations of the distance.
     """
     others = {run.config.seed: run for run in parallel.finished}
-    runs = [run for run in group.finished if run.config.seed in others]
-    runs += [others[run.config.seed] for run in runs]
-    if not runs or any(run.diverged for run in runs):
+    pairs = [(run, others[run.config.seed]) for run in group.finished if run.config.seed in others]
+    if any(run.diverged for pair in pairs for run in pair):
         return None
-    if (stacked := over_seeds(runs, [DISTANCE, "step"], max_points=None)) is None:
+    recorded = [(_distances(run), _distances(other)) for run, other in pairs]
+    steps = _shared_steps([own.keys() & base.keys() for own, base in recorded])
+    if not steps:
         return None
-    steps = stacked["step"]
-    common = np.flatnonzero((steps[0] > 0) & (steps == steps[0]).all(axis=0))
-    if len(common) < MIN_WINDOWS:
-        return None
+    usable = [pair for pair in recorded if all(each.keys() >= {*steps} for each in pair)]
+    distances = np.array([[[each[step] for step in steps] for each in pair] for pair in usable])
     # With exact gradients, methods converge until only rounding errors differ.
-    squared = stacked[DISTANCE].clip(min=ROUNDING[runs[0].config.dtype]) ** 2
-    windows = np.array_split(common, min(len(common), MAX_WINDOWS))
-    means = np.stack([squared[:, window].mean(axis=1) for window in windows], axis=1)
-    own, base = np.split(means, 2)
-    return estimate(own, base, steps[0, [window[-1] for window in windows]])
+    squared = distances.clip(min=ROUNDING[group.runs[0].config.dtype]) ** 2  # [seeds, 2, steps]
+    windows = np.array_split(np.arange(len(steps)), min(len(steps), MAX_WINDOWS))
+    means = np.stack([squared[..., window].mean(axis=-1) for window in windows], axis=-1)
+    own, base = means[:, 0], means[:, 1]
+    errors = [rounding_error(DISTANCE, size, (group, parallel)) for size in np.sqrt(base.max(0))]
+    is_equal = np.abs(np.sqrt(own) - np.sqrt(base)).max(axis=0) <= np.array(errors)
+    return estimate(own, base, np.array([steps[window[-1]] for window in windows]), is_equal)
+
+
+def _distances(run: Run) -> dict[float, float]:
+    """Return the run's finite distances to the optimum after step 0, by step."""
+    records = zip(run.columns["step"], run.columns.get(DISTANCE, ()), strict=False)
+    return {step: distance for step, distance in records if step > 0 and math.isfinite(distance)}
+
+
+def _shared_steps(by_seed: Sequence[set[float]]) -> list[float]:
+    """Return at least MIN_WINDOWS steps at which most seeds were evaluated, or [] if none was."""
+    usable = [steps for steps in by_seed if len(steps) >= MIN_WINDOWS]
+    if not usable:
+        return []
+    if len(common := set.intersection(*usable)) >= MIN_WINDOWS:
+        return sorted(common)
+    return sorted(max(usable, key=lambda steps: sum(steps <= other for other in usable)))
 
 
 def charts(found: Mapping[int, Stage], groups: Sequence[Group]) -> list[Chart]:

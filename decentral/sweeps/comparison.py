@@ -1,22 +1,18 @@
 """`Comparison`, the result of a sweep."""
 
 import html
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 from pathlib import Path
 
 import pandas as pd
 
-from decentral.errors import UserError
-from decentral.messages import muted
 from decentral.reports import write
-from decentral.results.contents import read_contents
 from decentral.results.final_results import Results
 from decentral.results.groups import Group
+from decentral.results.runs import Run
 from decentral.sweeps.pick import Picked
-from decentral.sweeps.show_results import results_table
+from decentral.sweeps.show_results import result_lines
 from decentral.sweeps.spec import Point, Sweep
 from decentral.sweeps.winners import conclusion
 
@@ -32,20 +28,23 @@ class Comparison:
             `failed`), the last record, the metrics of a best model, whether the run has diverged,
             the error and the run directory. With `compare.one_machine`, it also has the worth.
         picked: The best values of the keys in `compare.pick`.
+        runs: The records of all readable runs.
+        results: The results that the report shows, or None if no run has any.
     """
 
     sweep: Sweep
     directory: Path
     table: pd.DataFrame
     picked: list[Picked]
+    runs: Sequence[Run] = ()
+    results: Results | None = None
 
     def __repr__(self) -> str:
         return f"{len(self.table)} runs in {self.directory}, of which {len(self.failed)} failed"
 
     def _repr_html_(self) -> str:
-        table = results_table(self)._repr_mimebundle_(["text/html"], [])["text/html"]
-        lines = html.escape("\n".join(conclusion(self)))
-        return f'{table}<pre style="white-space: pre-wrap">{lines}</pre>'
+        lines = html.escape("\n".join([*result_lines(self), *conclusion(self)]) or repr(self))
+        return f'<pre style="white-space: pre-wrap">{lines}</pre>'
 
     @property
     def failed(self) -> pd.DataFrame:
@@ -62,18 +61,6 @@ class Comparison:
             return self.table
         chosen = {point.identity for picked in self.picked for point in picked.points}
         return self.table.loc[[point.identity in chosen for point in self.sweep.points]]
-
-    @property
-    def _reported(self) -> list[str]:
-        """The directories of the `best` runs that have finished."""
-        return [*self.best.directory[self.best.status == "done"]]
-
-    @cached_property
-    def results(self) -> Results | None:
-        """The results that the report shows, or None if no run has any."""
-        with suppress(UserError), muted():
-            return read_contents(self._reported).results
-        return None
 
     def point_of(self, group: Group) -> Point:
         """Return the point of the first run of a group in `results`."""
@@ -95,4 +82,5 @@ class Comparison:
         x = "step" if budget is None else "bytes" if budget.seconds is None else "time"
         if all(point.config.epochs for point in self.sweep.points):
             x = "epoch"
-        return write(self._reported, out, x=x, figures=figures, say=say, runs_code=True)
+        paths = [run.path for run in self.runs if run.is_picked]
+        return write(paths, out, x=x, figures=figures, say=say, runs_code=True)

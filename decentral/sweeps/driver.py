@@ -1,13 +1,13 @@
 """Run a sweep and collect its results.
 
 The sweep's directory contains compare.yaml (its config), points/ (one run directory per point),
-table.csv (one row per point), picked.yaml (the best values), winner.yaml (the best config),
-warnings.yaml (if there are warnings), progress.json (for `decentral watch`) and report/. A finished
-point runs again only if the user code or files that it uses have changed, so repeating the command
-continues a sweep that was interrupted or extended.
+points.json (their roles), table.csv (their results), picked.yaml (the best values), winner.yaml
+(the best config), warnings.yaml (if there are warnings), progress.json (for `decentral watch`) and
+report/. A finished point runs again only if the user code or files that it uses have changed, so
+repeating the command continues a sweep that was interrupted or extended.
 """
 
-import math
+import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
@@ -33,10 +33,15 @@ from decentral.records.run_directory import (
     is_run,
     locked,
     read_code,
-    read_directions,
     write_atomically,
 )
+from decentral.results.contents import contents_of
+from decentral.results.ranking import loss_column
+from decentral.results.runs import Run
+from decentral.results.runs import read as read_run
+from decentral.results.stored_sweep import StoredPoint, StoredSweep, write_points
 from decentral.results.sweep_config import VALIDATION, PickConfig
+from decentral.results.worth import worths_of
 from decentral.runs.checkpoints import Checkpoints
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.preflight import prepare, with_evaluation
@@ -45,11 +50,12 @@ from decentral.sweeps.comparison import Comparison
 from decentral.sweeps.finalists import with_finalists
 from decentral.sweeps.job import ERROR, Job, run_jobs
 from decentral.sweeps.observer import Observer, Recording
-from decentral.sweeps.pick import as_csv, never_averaged, pick, results
+from decentral.sweeps.pick import pick
 from decentral.sweeps.places import differences, find, is_finished, set_aside, update
-from decentral.sweeps.processes import Processes
+from decentral.sweeps.processes import Processes, visible_gpus
 from decentral.sweeps.show_sweep import Notebook
 from decentral.sweeps.spec import OLD_CLIPPING, Point, Sweep, read_sweep
+from decentral.sweeps.table import add_worth, as_csv, table_of
 from decentral.sweeps.warnings import (
     budget_warnings,
     config_warnings,
@@ -57,9 +63,9 @@ from decentral.sweeps.warnings import (
     validity_warnings,
 )
 from decentral.sweeps.winners import write_winners
-from decentral.sweeps.worth import add_worth, loss_column
 from decentral.tasks import Stream, length
 from decentral.tasks.build import build_task
+from decentral.tasks.fingerprint import data_fingerprint
 from decentral.tasks.generators import forked_generators
 
 if TYPE_CHECKING:
@@ -222,18 +228,34 @@ def _can_resume(job: Job) -> bool:
 
 
 def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
-    """Read the results of the sweep's points, and write table.csv and picked.yaml."""
+    """Read the results of the sweep's points, and write points.json, table.csv and picked.yaml."""
     settings, directory = sweep.compare, sweep.directory
-    table = results(sweep.points, list(settings.grid), run_dirs)
-    finished = table.directory[table.status == "done"]
-    directions = read_directions(Path(finished.iloc[0])) if len(finished) else {}
-    picked = pick(sweep.points, settings, table, directions)
-    comparison = Comparison(sweep, directory, table, picked)
+    runs = _read_runs(sweep.points, run_dirs)
+    picked = pick(sweep.points, settings, runs)
+    chosen = {run_dirs[point.identity].name for choice in picked for point in choice.points}
+    points: dict[str, StoredPoint] = {}
+    stored = StoredSweep(settings, points, chosen if settings.pick else None)
+    all_runs = [replace(run, sweep=stored) for run in runs.values()]
+    initial_loss = partial(_initial_loss, column=loss_column(all_runs), known={})
+    data_hashes = _data_hashes(sweep.points)
+    for point in sweep.points:
+        points[run_dirs[point.identity].name] = StoredPoint(
+            method=point.method,
+            length=point.length,
+            reference=point.reference,
+            initial_loss=initial_loss(point) if point.length and point.identity in runs else None,
+            data_hash=data_hashes.get(point.identity),
+        )
+    write_points(directory, points)
+    results = None
+    if any(run.finished and run.is_picked for run in all_runs):
+        with muted():  # the report says what it leaves out
+            results = contents_of(all_runs).results
+    table = table_of(sweep.points, list(settings.grid), run_dirs, runs)
     if settings.one_machine:
-        is_best = table.index.isin(comparison.best.index) & ~never_averaged(table, settings)
-        column = loss_column(settings, table)
-        initial = partial(_initial_loss, column=column, known={})
-        for warning in add_worth(table, sweep.points, is_best.tolist(), column, initial):
+        worths = results.worths if results else worths_of([], all_runs)
+        add_worth(table, sweep.points, worths)
+        for warning in worths.warnings:
             warn(warning)
     write_atomically(directory / "table.csv", as_csv(table, settings.grid).encode())
     if settings.pick is not None:
@@ -247,20 +269,57 @@ def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
             for choice in picked
         ]
         write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
-    return comparison
+    return Comparison(sweep, directory, table, picked, all_runs, results)
 
 
-def _initial_loss(point: Point, column: str, known: dict[str, float]) -> float:
+def _read_runs(points: Sequence[Point], run_dirs: Mapping[str, Path]) -> dict[str, Run]:
+    """Read the runs of `points`, by identity. A run that has failed early has nothing to read."""
+    runs = {}
+    for point in points:
+        directory = run_dirs[point.identity]
+        try:
+            runs[point.identity] = read_run(directory)
+        except UserError as error:
+            if is_finished(directory):
+                warn(f"{directory}: left out; {error}. To run it again, delete that folder")
+    return runs
+
+
+def _data_hashes(points: Sequence[Point]) -> dict[str, str | None]:
+    """Hash each point's data, by identity, if a single method varies options of a user's task.
+
+    The results need this to tell an option of the model from one of the data. One seed suffices.
+    """
+    own = [point for point in points if ":" in point.config.task.name]
+    if len({p.method for p in points}) > 1 or len({repr(p.config.task.options) for p in own}) < 2:
+        return {}
+    known: dict[str, str | None] = {}
+    hashes = {}
+    for point in own:
+        config = point.config
+        if (key := repr((config.task, config.workers))) not in known:
+            known[key] = None
+            # The data of a finished sweep may be gone.
+            with suppress(UserError, OSError), forked_generators(), muted():
+                task = build_task(config.task, config.workers, own[0].config.seed)
+                fingerprint = data_fingerprint(task, own[0].config.task.batch_size)
+                if any(fingerprint.values()):
+                    known[key] = hashlib.sha256(repr(fingerprint).encode()).hexdigest()[:12]
+        hashes[point.identity] = known[key]
+    return hashes
+
+
+def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> float | None:
     """Evaluate the untrained model of a one-machine run. `known` caches it for each reference."""
     if point.reference not in known:
-        known[point.reference] = math.inf
+        known[point.reference] = None
         # The data of a finished sweep may be gone.
         with suppress(UserError), forked_generators(), muted():
             experiment = prepare(load(point.config, {"sim": None}))
             with closing(Simulator(experiment)) as engine:
                 record: Record = {}
                 Coordinator(experiment, engine).evaluate(record)
-            known[point.reference] = record.get(column) or record.get(TRAIN_LOSS) or math.inf
+            known[point.reference] = record.get(column) or record.get(TRAIN_LOSS)
     return known[point.reference]
 
 
@@ -377,9 +436,10 @@ def _why_not_all_data(config: Config, workers: int) -> str | None:
 def _runner(sweep: Sweep) -> "Processes | Cluster":
     """Create the runner that `compare.on` selects: local processes or a Ray cluster."""
     compare = sweep.compare
+    uses_gpus = any(point.config.sim.device == "cuda" for point in sweep.points)
     if compare.on == "processes":
-        return Processes(compare.processes, compare.threads)
+        return Processes(compare.processes, compare.threads, visible_gpus() if uses_gpus else ())
     say("connecting to Ray" if sweep.points[0].config.ray.address else "starting Ray")
     from decentral.sweeps.on_ray import Cluster  # ray is slow to import
 
-    return Cluster(sweep.points[0].config.ray, compare.processes, compare.threads)
+    return Cluster(sweep.points[0].config.ray, compare.processes, compare.threads, uses_gpus)

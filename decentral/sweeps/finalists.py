@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from decentral.reports.answer import rankings
 from decentral.sweeps.comparison import Comparison
 from decentral.sweeps.places import is_finished
 from decentral.sweeps.spec import Sweep
@@ -23,11 +22,8 @@ def with_finalists(sweep: Sweep, first_round: Comparison, run_dirs: Mapping[str,
     assert sweep.compare.finalists is not None, "the caller has checked it"
     finalists = set()
     if (results := first_round.results) is not None:
-        rows = [
-            row
-            for ranking in rankings(results)
-            for row in ranking.rows[: sweep.compare.finalists.best]
-        ]
+        count = sweep.compare.finalists.best
+        rows = [row for answer in results.answers for row in answer.ranked[:count]]
         finalists = {first_round.point_of(results.groups[row]).setting for row in rows}
     points = [
         point

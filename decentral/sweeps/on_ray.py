@@ -4,6 +4,7 @@ Each task runs its point in a temporary directory on its node and returns the fi
 writes them to the directory of the sweep.
 """
 
+import math
 import tempfile
 import time
 from pathlib import Path
@@ -15,6 +16,7 @@ from ray.exceptions import RayError
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.shipping import DriverContext
 from decentral.config.schema import RayConfig
+from decentral.errors import UserError
 from decentral.records.run_directory import remove, write_atomically
 from decentral.sweeps.job import Job, Outcome, record_failure, run
 from decentral.sweeps.spec import Point
@@ -28,21 +30,41 @@ class Cluster:
         config: Identifies the Ray cluster.
         processes: The number of concurrent jobs; None for as many as the cluster's CPUs allow.
         threads: The number of CPUs and threads per job.
+        uses_gpus: Whether each job reserves a GPU. If `processes` exceeds the number of GPUs, jobs
+            share them.
+
+    Raises:
+        UserError: If jobs need a GPU and the cluster has none. Ray would wait for one forever.
     """
 
-    def __init__(self, config: RayConfig, processes: int | None, threads: int):
+    def __init__(self, config: RayConfig, processes: int | None, threads: int, uses_gpus: bool):
+        self._uses_gpus = uses_gpus
         self._processes = processes
         self._threads = threads
         self._cluster = connect(config, (processes or 1) * threads)
-        self._run = ray.remote(_run).options(num_cpus=threads, max_retries=0)
+        share = 0.0
+        if uses_gpus:
+            if not (gpus := ray.cluster_resources().get("GPU", 0)):
+                self._cluster.close()
+                raise UserError(
+                    "is cuda, but the Ray cluster has no GPU; add a node with one, or set"
+                    " sim.device=cpu",
+                    "sim.device",
+                )
+            share = 1 / math.ceil((processes or 1) / gpus)
+        # With these options, Ray ends a process after its GPU task, which frees the GPU's memory.
+        self._run = ray.remote(num_cpus=threads, num_gpus=share, max_retries=0)(_run)
         self._driver = DriverContext.of_this_process(config.env or ())
         self._busy: dict[Any, tuple[Job, float]] = {}  # job and start time, by Ray object ref
 
     @property
     def slots(self) -> int:
         """The maximum number of concurrent jobs."""
-        cores = int(ray.cluster_resources().get("CPU", 0) / self._threads)
-        return max(1, cores if self._processes is None else self._processes)
+        resources = ray.cluster_resources()
+        fitting = resources.get("CPU", 0) / self._threads
+        if self._uses_gpus:
+            fitting = min(fitting, resources.get("GPU", 0))
+        return self._processes or max(1, int(fitting))
 
     def start(self, job: Job) -> None:
         """Submit a job as a Ray task without waiting for it."""

@@ -11,12 +11,25 @@ import os
 import signal
 import threading
 import time
+from collections.abc import Iterator, Sequence
 from multiprocessing.connection import Connection
+
+import torch
 
 from decentral.records.signals import ignoring_interrupts
 from decentral.resources import allowed_cores
 from decentral.sweeps.job import Job, Outcome, record_failure, run
 from decentral.training.freed_memory import keep_freed_memory
+
+VISIBLE = "CUDA_VISIBLE_DEVICES"
+
+
+def visible_gpus() -> list[str]:
+    """Return the GPUs that this process may use, as values of CUDA_VISIBLE_DEVICES."""
+    count = torch.cuda.device_count()
+    if VISIBLE in os.environ:
+        return [name.strip() for name in os.environ[VISIBLE].split(",")][:count]
+    return [str(index) for index in range(count)]
 
 
 class Processes:
@@ -25,20 +38,29 @@ class Processes:
     Args:
         processes: The number of concurrent jobs; None for as many as the CPU cores allow.
         threads: The number of threads per job.
+        gpus: The GPUs over which the processes are spread. By default, each GPU gets one process.
     """
 
-    def __init__(self, processes: int | None, threads: int):
-        self.slots = processes or max(1, allowed_cores() // threads)
+    def __init__(self, processes: int | None, threads: int, gpus: Sequence[str] = ()):
+        fitting = max(1, allowed_cores() // threads)
+        self.slots = processes or min(fitting, len(gpus) or fitting)
+        self._gpus = gpus
         self._threads = threads
         self._idle: list[_Process] = []
         self._busy: dict[Connection, tuple[_Process, Job, float]] = {}
 
     def start(self, job: Job) -> None:
         """Start a job without waiting for it."""
-        process = self._idle.pop() if self._idle else _Process(self._threads)
+        process = (
+            self._idle.pop() if self._idle else _Process(self._threads, self._least_used_gpu())
+        )
         self._busy[process.connection] = process, job, time.perf_counter()
         with contextlib.suppress(OSError):  # the process died while idle; `wait` reports that
             process.connection.send(job)
+
+    def _least_used_gpu(self) -> str | None:
+        used = [process.gpu for process, *_ in self._busy.values()]
+        return min(self._gpus, key=used.count, default=None)
 
     def wait(self, timeout_s: float) -> list[Outcome]:
         """Wait up to `timeout_s` for a job to end. Return all outcomes since the last call."""
@@ -63,18 +85,19 @@ class Processes:
 
 
 class _Process:
-    """A child process that runs jobs with `threads` threads.
+    """A child process that runs jobs with `threads` threads, and sees only `gpu` if that is set.
 
     It receives each job through `connection`, and replies with an error message or None.
     """
 
-    def __init__(self, threads: int):
+    def __init__(self, threads: int, gpu: str | None):
+        self.gpu = gpu
         context = multiprocessing.get_context("spawn")
         self.connection, child_connection = context.Pipe()
         self._process = context.Process(
             target=_serve, args=(child_connection, threads), daemon=True
         )
-        with ignoring_interrupts():
+        with ignoring_interrupts(), _only_visible(gpu):
             self._process.start()
         child_connection.close()
 
@@ -93,6 +116,24 @@ class _Process:
         self._process.kill()
         self._process.join()
         self.connection.close()
+
+
+@contextlib.contextmanager
+def _only_visible(gpu: str | None) -> Iterator[None]:
+    """Let the processes that start within the context see only `gpu`, unless that is None.
+
+    They must inherit the variable, because importing the user's script may already start CUDA.
+    """
+    before = os.environ.get(VISIBLE)
+    if gpu is not None:
+        os.environ[VISIBLE] = gpu
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(VISIBLE, None)
+        else:
+            os.environ[VISIBLE] = before
 
 
 def _serve(connection: Connection, threads: int) -> None:

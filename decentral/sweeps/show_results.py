@@ -1,160 +1,103 @@
 """Tabulate the results of a sweep for a terminal or a notebook."""
 
-from collections.abc import Mapping, Sequence
-from itertools import groupby
-from typing import TYPE_CHECKING, Any
+import textwrap
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
 
-import pandas as pd
-from rich import box
-from rich.console import Console
+import numpy as np
 from rich.table import Table
 
-from decentral.records.run_directory import GAP, TRAIN_LOSS
+from decentral.records.run_directory import GAP
 from decentral.reports import tables
+from decentral.reports.tables import headings_of, value_text
+from decentral.reports.text import text_lines
 from decentral.results.columns import title
-from decentral.results.groups import short
+from decentral.results.final_results import Results
+from decentral.results.groups import Group
 from decentral.results.runs import BEST
-from decentral.units import without_folders, written, written_worth
+from decentral.results.scores import Column
+from decentral.units import deviation, written
 
 if TYPE_CHECKING:
     from decentral.sweeps.comparison import Comparison
 
 METRICS = ("eval_loss", "eval_accuracy", GAP)
-COSTS = {"bytes_sent": ("sent", "bytes"), "sim_time_s": ("time", "seconds")}  # title and unit
+COSTS = {"bytes_sent": "sent", "sim_time_s": "time"}  # with their titles
 MAX_ROWS = 60
 
-Columns = list[tuple[str, list[str]]]  # the title and the cells of each column
 
-
-def results_table(comparison: "Comparison", width: int = 200) -> Table:
-    """Tabulate the mean and standard deviation over seeds for each method and grid combination.
-
-    If the table would be wider than `width`, the method and the grid values share one column.
-    """
-    sweep, budget = comparison.sweep, comparison.sweep.compare.budget
-    done = comparison.best.loc[comparison.best.status == "done"]
-    settings = [sweep.points[row].setting for row in done.index]
-    groups = [rows for _, rows in done.groupby(pd.Series(settings, done.index), sort=False)]
-    panels = _panels(comparison)
-    groups.sort(key=lambda rows: panels[rows.index[0]])
-    omitted, groups = len(groups) - MAX_ROWS, groups[:MAX_ROWS]
-    keys = _key_columns(comparison, [rows.index[0] for rows in groups])
-    counts = [("seeds", [str(len(rows)) for rows in groups])]
-    if budget is not None:
-        counts.append(("steps", [f"{rows.step.mean():,.0f}" for rows in groups]))
-    metrics = [
-        (title(name.removeprefix(BEST)), [_spread(rows, name) for rows in groups])
-        for name in _metrics(comparison)
-    ]
-    costs = [
-        (name, [written(rows[column].mean(), unit, 3) for rows in groups])
-        for column, (name, unit) in COSTS.items()
-        if column in done and (budget is None or column != budget.column)
-    ]
-    if "worth" in done:
-        worths = [written_worth(rows.worth.iloc[0], rows.worth_bound.iloc[0]) for rows in groups]
-        costs.insert(0, ("worth", worths))
-    numbers = [*counts, *metrics, *costs]
-    if _width([*keys, *numbers]) > width:
-        keys = _merged(keys)
+def result_lines(comparison: "Comparison", width: int = 100) -> list[str]:
+    """Tabulate the mean and standard deviation over seeds for each group, as lines of text."""
+    results = comparison.results
+    if results is None:
+        return []
+    ranked = {answer.conditions: answer.ranked for answer in results.answers}
+    sections = []
+    for name, members in results.panels:
+        best_first = dict.fromkeys([*ranked.get(name, ()), *members])
+        sections.append((name, [(results.variants[r], results.groups[r]) for r in best_first]))
+    references = [(group.label, group) for group in results.references]
+    if len(sections) == 1:
+        sections[0][1].extend(references)
+    else:
+        sections.append(("one machine with less and more time", references))
+    labelled = [entry for _, entries in sections for entry in entries]
+    columns = _columns(comparison, results)
+    rows = [[label, *(cell(group) for _, cell in columns)] for label, group in labelled[:MAX_ROWS]]
+    budget = comparison.sweep.compare.budget
     end = "last step" if budget is None else f"after {written(budget.amount, budget.unit, 3)}"
-    end = "best models" if _metrics(comparison)[0].startswith(BEST) else end
-    table = Table(
-        title=f"{sweep.name}: mean ± standard deviation over seeds, {end}",
-        caption=" ".join(_remarks(comparison, omitted)),
-        box=box.SIMPLE_HEAD,
-        padding=0,
-        pad_edge=False,
-        caption_justify="left",
-    )
-    for name, _ in keys:
-        table.add_column(name.replace("best ", "best\n"))
-    for name, _ in numbers:
-        table.add_column(name.replace(" ", "\n", 1), justify="right", no_wrap=True)
-    lines = zip(*(cells for _, cells in (*keys, *numbers)), strict=True)
-    for _, section in groupby(zip(groups, lines, strict=True), lambda x: panels[x[0].index[0]]):
-        for _, line in section:
-            table.add_row(*line)
-        table.add_section()
-    return table
+    end = "best models" if results.main.name.startswith(BEST) else end
+    caption = f"{comparison.sweep.name}: mean ± standard deviation over seeds, {end}"
+    head = ["", *(name for name, _ in columns)]
+    lines = text_lines(tables.Table(caption, head, rows, headings=headings_of(sections)), width)
+    if remarks := _remarks(comparison, len(labelled) - MAX_ROWS):
+        lines += ["", *textwrap.wrap(" ".join(remarks), width)]
+    return lines
 
 
-def text_lines(content: tables.Table, width: int) -> list[str]:
-    """Render a table of the report as lines of plain text, below its caption."""
-    table = Table(box=box.SIMPLE_HEAD, show_edge=False, pad_edge=False, padding=(0, 1, 0, 0))
-    for name in content.head:
-        table.add_column(name, overflow="fold")
-    for row in content.rows:
-        table.add_row(*row)
-    lines = Console(width=width, markup=False).render_lines(table)
-    return [content.caption, *("".join(part.text for part in line).rstrip() for line in lines)]
-
-
-def _panels(comparison: "Comparison") -> list[int]:
-    """Return for each run the position of its conditions in the report."""
-    results, points = comparison.results, comparison.sweep.points
-    if results is None or len(results.panels) == 1:
-        return [0] * len(points)
-    places = {
-        comparison.point_of(results.groups[row]).setting: place
-        for place, (_, rows) in enumerate(results.panels)
-        for row in rows
-    }
-    last = len(results.panels)  # for runs of one machine
-    return [last if point.length else places.get(point.setting, last) for point in points]
-
-
-def _key_columns(comparison: "Comparison", rows: Sequence[int]) -> Columns:
-    """Return the method and the grid values of the runs in `rows`."""
+def _columns(
+    comparison: "Comparison", results: Results
+) -> list[tuple[str, Callable[[Group], str]]]:
+    """Return the title of each column, and the function that formats a group's cell."""
     compare = comparison.sweep.compare
-    points = [comparison.sweep.points[row] for row in rows]
-    columns = [("method", [point.method for point in points])]
-    for key in compare.grid:
-        cells = without_folders([_text(point.values, key) for point in points])
-        best = "best " if compare.pick is not None and key in compare.pick.keys else ""
-        if cells != columns[0][1]:  # without `compare.methods`, the algorithm names the method
-            columns.append((best + key.removesuffix(".name").rpartition(".")[2], cells))
+    known = {column.name: column for column in results.columns}
+    columns: list[tuple[str, Callable[[Group], str]]] = [
+        (f"best {key.removesuffix('.name').rpartition('.')[2]}", partial(value_text, key=key))
+        for key in sorted(results.picked)
+    ]
+    columns.append(("seeds", lambda group: str(len(group.finished))))
+    if compare.budget is not None:
+        columns.append(("steps", lambda g: f"{np.mean([run.steps for run in g.shown]):,.0f}"))
+    prefix = BEST if results.main.name.startswith(BEST) else ""
+    for name in dict.fromkeys([results.main.name, *(prefix + name for name in METRICS)]):
+        if name in known:
+            columns.append((title(name.removeprefix(BEST)), partial(_spread, known[name])))
+    if compare.one_machine:
+        columns.append(("worth", lambda group: str(results.worths.of(group))))
+    for name, heading in COSTS.items():
+        if compare.budget is None or name != compare.budget.column:
+            columns.append((heading, partial(_cost, known[name])))
     return columns
 
 
-def _text(values: Mapping[str, Any], key: str) -> str:
-    """Format the value of a grid key, or return an empty string if the method lacks the key."""
-    value = values.get(key, "")
-    return value if isinstance(value, str) else short(value)
-
-
-def _merged(keys: Columns) -> Columns:
-    """Merge the keys into one column, whose cells can wrap. Picked values keep their columns."""
-    picked = [column for column in keys if column[0].startswith("best ")]
-    names, cells = zip(*(column for column in keys if column not in picked), strict=True)
-    merged = [", ".join(filter(None, row)) for row in zip(*cells, strict=True)]
-    return [(", ".join(names), merged), *picked]
-
-
-def _width(columns: Columns) -> int:
-    """Return the width of a table whose titles have two lines, and whose cells have one."""
-    return 1 + sum(1 + max(map(len, [*name.split(" ", 1), *cells])) for name, cells in columns)
-
-
-def _metrics(comparison: "Comparison") -> list[str]:
-    """Return the columns of the metrics to show. The one that ranks the rows comes first."""
-    table, results = comparison.table, comparison.results
-    main = [results.main.name] if results is not None and results.main.name in table else []
-    prefix = BEST if main and main[0].startswith(BEST) else ""
-    others = [prefix + name for name in METRICS if prefix + name in table]
-    return [*dict.fromkeys([*main, *others])] or [TRAIN_LOSS if TRAIN_LOSS in table else "loss"]
-
-
-def _spread(rows: pd.DataFrame, column: str) -> str:
-    """Format the mean of a column over the seeds in `rows`, with the standard deviation."""
-    if rows.diverged.any():
+def _spread(column: Column, group: Group) -> str:
+    """Format the mean of a metric over the seeds of `group`, with the standard deviation."""
+    if any(run.diverged for run in group.runs):
         return "diverged"
-    values = rows[column].astype(float)
-    mean, deviation = values.mean(skipna=False), values.std()
-    has_deviation = len(values) > 1 and not pd.isna(mean)
-    if column == GAP:
-        return f"{mean:.1e} ±{deviation:.0e}" if has_deviation else f"{mean:.1e}"
-    return f"{mean:.3f} ±{deviation:.3f}" if has_deviation else f"{mean:.4f}"
+    values = [*column.by_seed(group.runs).values()]
+    if not values or not np.isfinite(values).all():
+        return "–"
+    mean, spread = np.mean(values), deviation(values)
+    if column.name == GAP or abs(mean) >= 1e6:
+        return f"{mean:.1e} ±{spread:.0e}" if len(values) > 1 else f"{mean:.1e}"
+    return f"{mean:.3f} ±{spread:.3f}" if len(values) > 1 else f"{mean:.4f}"
+
+
+def _cost(column: Column, group: Group) -> str:
+    """Format the mean bytes or seconds of `group`."""
+    values = [*column.by_seed(group.runs).values()]
+    return written(float(np.mean(values)), column.unit, 3) if values else "–"
 
 
 def _remarks(comparison: "Comparison", omitted: int) -> list[str]:

@@ -9,7 +9,6 @@ from decentral.experiment import MIN_LARGE_PARAMETERS
 from decentral.records.budget import read_budget
 from decentral.records.run_directory import read_summary
 from decentral.sweeps.comparison import Comparison
-from decentral.sweeps.pick import never_averaged
 from decentral.sweeps.places import has_old_clock
 from decentral.sweeps.spec import Sweep, unreached_keys
 
@@ -44,7 +43,8 @@ def config_warnings(sweep: Sweep) -> Iterator[str]:
 def validity_warnings(comparison: Comparison) -> Iterator[str]:
     """Yield warnings about finished runs whose results do not mean what they seem to."""
     table = comparison.table
-    isolated = table.loc[never_averaged(table, comparison.sweep.compare)]
+    paths = [str(run.path) for run in comparison.runs if run.never_averaged]
+    isolated = table.loc[table.directory.isin(paths)]
     for method, runs in isolated.groupby("method", sort=False):
         yield (
             f"{method}: in {len(runs)} runs the workers never averaged, so those runs cannot win;"

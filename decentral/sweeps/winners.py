@@ -1,6 +1,7 @@
 """Reports the winner of a sweep, and writes a config that trains it on Ray."""
 
 import shlex
+import textwrap
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -8,17 +9,21 @@ from typing import TYPE_CHECKING, Any
 
 from decentral.config.reading import override, to_yaml
 from decentral.records.run_directory import write_atomically
-from decentral.reports import answer
-from decentral.reports.answer import Lead, Ranking
+from decentral.reports.answer import paragraph, standings
 from decentral.reports.tables import transient_stages
-from decentral.results.final_results import Results, best_first
+from decentral.reports.text import text_lines
+from decentral.results import conditions
+from decentral.results.final_results import Results
 from decentral.results.groups import Group, by_method
-from decentral.sweeps.show_results import text_lines
+from decentral.results.ranking import leaders, rank
+from decentral.results.verdicts import Answer, Verdict
 
 if TYPE_CHECKING:
     from decentral.sweeps.comparison import Comparison
 
-MIN_ADVISED_SEEDS = 10
+WINNER = "winner.yaml"
+DEFAULT_ADVISED_SEEDS = 5  # if one seed gives no estimate
+MAX_ADVISED_SEEDS = 50
 
 
 def write_winners(comparison: "Comparison") -> None:
@@ -26,82 +31,99 @@ def write_winners(comparison: "Comparison") -> None:
 
     Scripts rely on these files, so they are also written without a winner, with a comment.
     """
-    for pattern in "winner.yaml", "winner-[0-9]*.yaml":
+    for pattern in WINNER, "winner-[0-9]*.yaml":
         for path in comparison.directory.glob(pattern):
             path.unlink()
     if (results := comparison.results) is None:
         return
 
-    def write(name: str, row: int, comment: str) -> None:
-        text = to_yaml(_config_of(comparison, results.groups[row]))
-        write_atomically(comparison.directory / name, (comment + text).encode())
-
     files = _files(results)
-    for name, ranking in files.items():
-        comment = "# Not a winner: other configs tie with this one.\n"
-        write(name, ranking.rows[0], comment if len(ranking.leaders) > 1 else "")
-    if len(files) > 1 and len(by_method(results.groups)) == 1:
-        rows, _ = best_first(results, results.criterion, [r.rows[0] for r in files.values()])
-        comment = "# Not a winner: the best result of all conditions. See winner-N.yaml.\n"
-        write("winner.yaml", rows[0], comment)
+    comments = {}
+    for name, ranked in files.items():
+        if len(leaders(results.groups, ranked, results.criterion)) > 1:
+            comments[name] = "# Not a winner: other configs tie with this one.\n"
+    if files and WINNER not in files and len(by_method(results.groups)) == 1:
+        firsts = [ranked[0] for ranked in files.values()]
+        files[WINNER] = rank(results.groups, firsts, results.criterion)
+        comments[WINNER] = "# Not a winner: the best result of all conditions. See winner-N.yaml.\n"
+    for name, ranked in files.items():
+        text = comments.get(name, "") + to_yaml(_config_of(comparison, results.groups[ranked[0]]))
+        write_atomically(comparison.directory / name, text.encode())
 
 
 def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
-    """Yield lines with the winners, how to train them, and any transient stages."""
+    """Yield lines with the best methods, any transient stages, and the commands to go on with."""
     if (results := comparison.results) is None or not (files := _files(results)):
         return
-    leads = {name: answer.lead(results, ranking) for name, ranking in files.items()}
-    won = [name for name in files if leads[name] is not Lead.TIE]
+    # If several files have the same config, the last one is winner.yaml.
+    file_of = {ranked[0]: name for name, ranked in files.items()}
+    winners = [each.ranked[0] for each in results.answers if _has_winner(each)]
     yield ""
-    if len(results.contests) == 1:
-        yield from _best_two(results, *files.values())
-    elif tables := answer.winners(results):
-        (table,) = tables
-        cells = [name if name in won else "–" for name in files]
-        rows = [[*row, cell] for row, cell in zip(table.rows, cells, strict=True)]
-        yield from text_lines(replace(table, head=[*table.head, "config"], rows=rows), width)
-    else:
+    if headline := paragraph(results):
+        yield from [*textwrap.wrap(headline, width, break_on_hyphens=False), ""]
+    tables = standings(results)
+    if not tables and len(results.answers) > 1:
         yield "No two configs have a result under the same conditions, so there is no winner."
         return
-    for name in won[:1]:
-        yield from _training_lines(comparison.directory / name, results.groups[files[name].rows[0]])
-    settings = comparison.sweep.compare
-    if len(settings.all_seeds) == 1:
-        is_undecided = any(lead is not Lead.ALONE for lead in leads.values())
-    else:
-        is_undecided = any(lead in answer.UNCERTAIN for lead in leads.values())
-    if is_undecided:
-        command = f"  decentral compare --resume {shlex.quote(str(comparison.directory))}"
-        seeds = max(MIN_ADVISED_SEEDS, 2 * len(settings.all_seeds))
-        yield f"Run more seeds of the {'finalists' if settings.finalists else 'best two'}:"
-        best = "" if settings.finalists else " compare.finalists.best=2"
-        yield f"{command}{best} compare.finalists.seeds={seeds}"
+    for table in tables:
+        headings = dict(table.headings)
+        for place, each in zip(table.headings, results.answers, strict=False):
+            if _has_winner(each) and each.ranked[0] in file_of:
+                headings[place] += f" ({file_of[each.ranked[0]]})"
+        yield from [*text_lines(replace(table, headings=headings), width), ""]
     for table in transient_stages(results):
-        yield ""
-        yield from text_lines(table, width)
+        yield from [*text_lines(table, width), ""]
+    for row in [row for row in winners if row in file_of][:1]:
+        yield from _training_lines(comparison.directory / file_of[row], results.groups[row])
+    yield from _seed_advice(comparison, results)
 
 
-def _best_two(results: Results, ranking: Ranking) -> Iterator[str]:
-    """Yield lines that name the two best groups, and judge the lead."""
-    lead = answer.lead(results, ranking)
-    if lead is Lead.TIE:
-        yield answer.paragraph(results)
+def _has_winner(answer: Answer) -> bool:
+    return bool(answer.ranked) and not answer.rows_with(Verdict.EQUAL)
+
+
+def _seed_advice(comparison: "Comparison", results: Results) -> Iterator[str]:
+    """Yield the command that adds seeds for the best method and its undecided rivals."""
+    undecided = [
+        (answer.ranked.index(each.row) + 1, each.needed or DEFAULT_ADVISED_SEEDS)
+        for answer in results.answers
+        for each in answer.standings
+        if each.verdict is Verdict.UNDECIDED
+    ]
+    affordable = [(place, needed) for place, needed in undecided if needed <= MAX_ADVISED_SEEDS]
+    if not affordable:
+        if undecided:
+            yield f"The undecided rows need over {MAX_ADVISED_SEEDS} seeds; consider their costs."
         return
-    for title, row in zip(
-        (f"Best {results.criterion.title}", "Second"), ranking.rows, strict=False
-    ):
-        yield f"{title}: {results.groups[row].legend} ({answer.described(results, row)})"
-    if lead is not Lead.ALONE:
-        yield lead.sentence
+    settings = comparison.sweep.compare
+    finalists = settings.finalists
+    command = f"  decentral compare --resume {shlex.quote(str(comparison.directory))}"
+    best = max(place for place, _ in affordable)
+    if finalists is None or best > (finalists.best or best):
+        command += f" compare.finalists.best={best}"
+    seeds = settings.all_seeds
+    total = max(len(seeds), *(needed for _, needed in affordable))
+    value = str(total)
+    if max(seeds) >= total:  # a number means the seeds from 0 on, so list the additional ones
+        unused = [seed for seed in range(total) if seed not in seeds]
+        listed = [seed for seed in [*seeds, *unused][:total] if seed not in settings.seeds]
+        value = shlex.quote(str(listed).replace(" ", ""))
+    yield f"Run more seeds to decide {len(affordable)} of {len(undecided)} undecided rows:"
+    yield f"{command} compare.finalists.seeds={value}"
 
 
-def _files(results: Results) -> dict[str, Ranking]:
-    """Return the ranking for each set of conditions, by the name of its winner's file."""
-    ranked = [*answer.rankings(results)]
-    if len(ranked) == 1:
-        return {"winner.yaml": ranked[0]}
-    alphabetical = sorted(ranked)  # the order in which stored sweeps have numbered their files
-    return {f"winner-{alphabetical.index(ranking) + 1}.yaml": ranking for ranking in ranked}
+def _files(results: Results) -> dict[str, list[int]]:
+    """Return the ranked groups of each set of conditions, by the name of its winner's file.
+
+    Scripts rely on the numbers: they are alphabetical, and each value of a task's option has one.
+    """
+    contests = sorted(conditions.contests(results.groups, results.picked, by_model=True))
+    rankings = [rank(results.groups, rows, results.criterion) for _, rows in contests]
+    numbered = [*enumerate(filter(None, rankings), 1)]
+    files = {f"winner-{number}.yaml": ranked for number, ranked in numbered if len(numbered) > 1}
+    if len(won := [answer.ranked for answer in results.answers if answer.ranked]) == 1:
+        files[WINNER] = won[0]
+    return files
 
 
 def _config_of(comparison: "Comparison", group: Group) -> dict[str, Any]:
@@ -138,6 +160,6 @@ def _training_lines(path: Path, group: Group) -> Iterator[str]:
         return
     needs_gpus = config.sim.device == "cuda" and not config.ray.gpus_per_worker
     length = f"{config.epochs:g} epochs" if config.epochs else f"{config.steps:,} steps"
-    subject = "the winner" if path.name == "winner.yaml" else "one of these configs"
+    subject = "the winner" if path.name == WINNER else "a winner"
     yield f"Train {subject} on Ray for {length} (on a cluster, add ray.address=auto):"
     yield f"{command} engine=ray{' ray.gpus_per_worker=1' * needs_gpus}"

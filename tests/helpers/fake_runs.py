@@ -1,8 +1,12 @@
 """Run directories without runs, for tests of reports and figures."""
 
 import json
+from pathlib import Path
 
 from decentral.config.reading import dump, load
+from decentral.results.contents import contents_of
+from decentral.results.runs import Run, _columns, read_all
+from decentral.sweeps import driver
 
 
 def record(step, loss, **others):
@@ -30,3 +34,24 @@ def write_run(folder, config, rows, status="done", **overrides):
     if status is not None:
         (folder / "summary.json").write_text(json.dumps({"status": status}))
     return folder
+
+
+def in_memory(path, config, rows, status="done", **fields):
+    """A run with these records that has no files."""
+    return Run(Path(path), config, _columns(rows), status, None, **fields)
+
+
+def results_in(*directories):
+    return contents_of(read_all(directories)).results
+
+
+def collected(sweep, record_of, monkeypatch):
+    """The `Comparison` of a sweep in which the run of each point has only `record_of(point)`."""
+    folders = {point.identity: sweep.directory / "points" / point.name for point in sweep.points}
+    runs = {
+        p.identity: in_memory(folders[p.identity], p.config, [record_of(p)]) for p in sweep.points
+    }
+    sweep.directory.mkdir(parents=True, exist_ok=True)
+    monkeypatch.setattr(driver, "_read_runs", lambda *_: runs)
+    monkeypatch.setattr(driver, "_initial_loss", lambda *_, **__: 2.3)
+    return driver._collect(sweep, folders)

@@ -1,21 +1,13 @@
-"""Reports of runs that count epochs or keep a best model, and the report's headline."""
+"""Reports of runs that count epochs or keep a best model."""
 
 import json
 
 import pytest
 
 import decentral
-from decentral.reports.answer import paragraph
-from decentral.results import groups, runs
-from decentral.results.final_results import final_results
-from tests.helpers.fake_runs import record, write_run
+from tests.helpers.fake_runs import record, results_in, write_run
 
 pytestmark = pytest.mark.slow
-
-
-def results_in(folder):
-    found = groups.group(runs.read_all([folder]))
-    return final_results(found, found[0], [])
 
 
 def in_epochs(folder, config, workers, epoch, every="epoch"):
@@ -53,16 +45,7 @@ def test_the_best_model_has_the_test_value_of_its_own_step(small, tmp_path):
     summary = {"status": "done", "stopped_early": True, "best": best}
     (folder / "summary.json").write_text(json.dumps(summary))
     results = results_in(tmp_path)
-    means = {c.name: cell.mean for c, (cell,) in zip(results.columns, results.cells, strict=True)}
+    means = {
+        c.name: cell.values[0] for c, (cell,) in zip(results.columns, results.cells, strict=True)
+    }
     assert (means["best_validation_f1"], means["best_eval_f1"]) == (9, 0.2)
-
-
-def test_the_headline_agrees_with_the_corrected_p_value(small, tmp_path):
-    for seed, lead in enumerate([1.65, 2.65, 3.65]):
-        for lr, loss, other in (0.1, 5, 1), (0.2, 5 - lead, seed):
-            rows = [record(5, other, eval_loss=loss)]
-            write_run(tmp_path / f"{lr}-{seed}", small, rows, seed=seed, optimizer__lr=lr)
-    results = results_in(tmp_path)
-    cell = results.cells[results.columns.index(results.main)][1]
-    assert cell.comparison.p < 0.05 < cell.holm
-    assert paragraph(results).endswith("may be chance.")

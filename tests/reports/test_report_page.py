@@ -197,8 +197,8 @@ def test_costs_are_in_sight_and_alike_charts_have_one_range(browser, quick, tmp_
         script = f"return [...document.querySelectorAll(arguments[0])].map(e => {what})"
         return browser.execute_script(script, selector)
 
-    assert of_all(".scroll", "e.scrollWidth <= e.clientWidth")[:2] == [True, True]
-    heads = of_all("thead th", "e.textContent")
+    assert of_all(".scroll", "e.scrollWidth <= e.clientWidth")[:3] == [True] * 3
+    heads = of_all("main thead th", "e.textContent")
     assert heads[2:5] == ["test accuracy", "bytes sent", "simulated time"]
     assert of_all(".key", "e.textContent") == ["local_sgd H=2", "local_sgd H=4", "gossip_pga"]
     labels = "[...e.querySelectorAll('[text-anchor=end]')].map(tick => tick.textContent)"
@@ -272,5 +272,5 @@ def test_the_charts_show_one_condition_at_a_time(browser, quick, tmp_path):
     for option, count in zip(options, (2, 1), strict=True):
         option.click()
         keys = [key.text for key in browser.find_elements("css selector", ".key") if key.text]
-        assert [option.text in key for key in keys] == [True] * count
+        assert keys == ["lr 0.1", "lr 0.2"][:count]
         assert len(browser.find_elements("css selector", "[data-chart='0'] path.curve")) == count

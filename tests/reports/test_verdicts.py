@@ -16,13 +16,12 @@ from decentral.config.reading import load
 from decentral.reports import answer, figure_files, tables, write
 from decentral.results import curves, transient
 from decentral.results.columns import AXES
-from decentral.results.contents import read_contents
 from decentral.results.statistics import comparable_means
 from decentral.sweeps import driver, job
 from decentral.sweeps.observer import Observer
 from decentral.sweeps.spec import read_sweep
 from decentral.sweeps.winners import conclusion
-from tests.helpers.fake_runs import record, write_run
+from tests.helpers.fake_runs import record, results_in, write_run
 from tests.helpers.in_process import InProcess
 
 pytestmark = pytest.mark.slow
@@ -53,7 +52,7 @@ def add(quick):
 
 
 def results():
-    return read_contents(["points"]).results
+    return results_in("points")
 
 
 def page_data():
@@ -83,14 +82,17 @@ class TestWinners:
     def test_the_validation_set_selects_and_the_test_set_judges(self, add):
         add({"eval_loss": [1, 1.1], "validation_loss": [4, 4]}, algorithm=PARALLEL)
         add({"eval_loss": [2, 2.101], "validation_loss": [3, 3]}, algorithm=GOSSIP)
-        text = answer.paragraph(results())
-        assert text.startswith("The best validation loss is that of gossip_sgd (test loss 2.05")
-        assert text.endswith("The test set does not confirm this lead.")
+        (table,) = answer.standings(results())
+        assert "ranked by validation loss" in table.caption
+        assert [(row[0], row[3]) for row in table.rows] == [
+            ("gossip_sgd", "best so far"),
+            ("parallel_sgd", "undecided, better test result"),
+        ]
 
     def test_a_known_optimum_ranks_by_the_gap(self, add):
         add({"eval_accuracy": [0.5], "optimality_gap": [0.1]}, algorithm=PARALLEL)
         add({"eval_accuracy": [0.6], "optimality_gap": [0.2]}, algorithm=GOSSIP)
-        assert answer.paragraph(results()).startswith("The best optimality gap is that of parallel")
+        assert answer.paragraph(results()).startswith("Best optimality gap: parallel")
 
     def test_a_tie_has_no_winner_but_keeps_its_file(self, quick):
         methods = {"a": {"algorithm.period": 50}, "b": {"algorithm.period": 60}}
@@ -103,26 +105,30 @@ class TestWinners:
     def test_one_method_has_a_winner_for_each_condition_in_the_files_of_0_8(self, quick):
         grid = {"workers": [4, 10], "optimizer.lr": [1e-6, 0.1]}
         comparison = decentral.compare(quick, compare={"grid": grid})
-        rows = re.findall(
-            r"workers (\d+) .*lr 0.1, .*(winner.*)", "\n".join(conclusion(comparison))
-        )
+        rows = re.findall(r"workers (\d+) \((.*)\):\nlr 0.1 ", "\n".join(conclusion(comparison)))
         assert rows == [("4", "winner-2.yaml"), ("10", "winner-1.yaml")]
         assert [load(comparison.directory / name).workers for _, name in rows] == [4, 10]
         assert load(comparison.directory / "winner.yaml").optimizer.options["lr"] == 0.1
 
-    def test_a_lead_that_may_be_chance_names_no_single_best(self, add):
+    def test_a_close_second_does_not_hide_a_clear_lead_over_the_third(self, add):
         for workers in 4, 8:
             add({"eval_loss": [1, 2, 3]}, workers=workers, algorithm=PARALLEL)
             add({"eval_loss": [1.1, 1.8, 3]}, workers=workers, algorithm=GOSSIP)
             add({"eval_loss": [5, 6.1, 7]}, workers=workers)
-        (winners,) = answer.winners(results())
-        assert winners.rows[0][1:] == ["gossip_sgd ≈ parallel_sgd", "gossip_pga", "may be chance"]
+        (table,) = answer.standings(results())
+        assert [(row[0], row[3].partition(",")[0]) for row in table.rows] == 2 * [
+            ("gossip_sgd", "best so far"),
+            ("parallel_sgd", "undecided"),
+            ("gossip_pga", "behind"),
+        ]
 
     def test_conditions_alone_have_no_winner_but_share_a_chart(self, add):
         for workers in 4, 8:
             add({"eval_loss": [workers]}, workers=workers)
         found = results()
-        assert not any([answer.paragraph(found), answer.winners(found), tables.finals(found).best])
+        assert not any(
+            [answer.paragraph(found), answer.standings(found), tables.finals(found).best]
+        )
         assert page_data()["panels"] == [[0, 1]]
 
 
@@ -132,18 +138,30 @@ def test_each_condition_has_its_rows_and_curves_in_numerical_order(add):
         add({"eval_loss": [1 / workers]}, workers=workers, algorithm=GOSSIP)
         add({"eval_loss": [2 / workers]}, workers=workers, algorithm=PARALLEL)
     found, methods = results(), ["parallel_sgd", "gossip_sgd"]
-    labels = [f"{method}, workers {n}" for n in sizes for method in methods]
-    assert [row[0] for row in tables.finals(found).rows] == labels
-    (winners,) = answer.winners(found)
-    assert winners.rows == [
-        [f"workers {n}", "undecided", "–", "gossip_sgd, in one seed"] for n in sizes
-    ]
+    (table,) = answer.standings(found)
+    for each in table, tables.finals(found):
+        assert each.headings == {2 * place: f"workers {n}" for place, n in enumerate(sizes)}
+    assert [row[0] for row in tables.finals(found).rows] == methods * 5
+    assert [row[3] for row in table.rows] == ["best so far", "undecided, only one seed"] * 5
+    assert "\n| *workers 8* |  |  |  |\n| gossip" in tables.markdown([table])
+    assert r"\multicolumn{4}{l}{\emph{workers 8}}" in tables.latex([table])
     assert all(group["shown"] for group in page_data()["groups"])
     chart = curves.charts(found.groups, "eval_loss")[0]
-    figure = figure_files._chart(chart, AXES[0], found, found.panels, ())
+    figure = figure_files._chart(chart, AXES[0], figure_files._layout(found, found.panels))
     assert [area.get_title() for area in figure.axes] == [f"workers {n}" for n in sizes]
     assert [text.get_text() for text in figure.legends[0].get_texts()] == methods
     assert [each.lines[0].get_ydata()[0] for each in figure.axes[1].containers] == [2 / 8, 1 / 8]
+
+
+@pytest.mark.parametrize(
+    ("key", "alphas", "curves"),
+    [("", [0.1, 1.0], 1), (".kind", [0.1], 1), (".kind", [0.1, 1.0], 3)],
+)
+def test_the_options_of_a_split_add_no_curve_if_its_panel_implies_them(add, key, alphas, curves):
+    for split in {"kind": "iid"}, *({"kind": "dirichlet", "alpha": alpha} for alpha in alphas):
+        add({"eval_loss": [1]}, task__partition=split)
+    (legend,) = decentral.figure("points", panels=f"task.partition{key}").legends
+    assert len(legend.get_texts()) == curves
 
 
 def test_the_curves_of_one_method_differ_in_their_markers(add):
@@ -215,7 +233,9 @@ class TestTransientStage:
         ratios = {found.groups[r].method: s.ratios[-4:].mean() for r, s in found.stages.items()}
         assert sorted(ratios, key=ratios.get) == ["Gossip-PGA", "Gossip-SGD", "Local-SGD"]
         (chart,) = transient.charts(found.stages, found.groups)
-        (area,) = figure_files._chart(chart, AXES[0], found, found.panels, ()).axes
+        (area,) = figure_files._chart(
+            chart, AXES[0], figure_files._layout(found, found.panels)
+        ).axes
         assert [text.get_text() for text in area.texts] == ["Parallel SGD"]
 
 

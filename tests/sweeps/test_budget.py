@@ -3,6 +3,7 @@
 import json
 import math
 import re
+from dataclasses import replace
 from pathlib import Path
 
 import pandas
@@ -16,12 +17,15 @@ from decentral.errors import RunError
 from decentral.records.budget import Budget, read_budget
 from decentral.records.progress import Watcher
 from decentral.results import curves, groups, runs
+from decentral.results.contents import contents_of
+from decentral.results.stored_sweep import read_stored_sweep
+from decentral.results.worth import length_for
 from decentral.sweeps import budget, driver, job
 from decentral.sweeps.length import with_steps
 from decentral.sweeps.spec import read_sweep
 from decentral.sweeps.winners import conclusion
-from decentral.sweeps.worth import add_worth, length_for
 from tests.helpers.command_line import call
+from tests.helpers.fake_runs import collected, record
 from tests.helpers.in_process import InProcess
 from tests.helpers.runs import crash, rows_of, sign, summary_of
 
@@ -276,26 +280,35 @@ class TestWorth:
 
     @pytest.mark.parametrize("methods", [{}, {"a": {}}])
     @pytest.mark.parametrize("has_pick", [False, True])
-    def test_the_mean_loss_is_compared_with_the_right_runs(self, methods, has_pick):
+    def test_the_mean_loss_is_compared_with_the_right_runs(
+        self, methods, has_pick, tmp_path, monkeypatch
+    ):
         """Without a pick, one machine has the same rate as the method; with it, its best one."""
         grid, pick = {"optimizer.lr": [1, 2]}, {"keys": ["optimizer.lr"]} if has_pick else None
         sweep = read_sweep(
-            sweep_of(one_machine=[1, 4], seeds=2, grid=grid, methods=methods, pick=pick)
+            sweep_of(one_machine=[1, 4], seeds=2, grid=grid, methods=methods, pick=pick),
+            out=tmp_path,
         )
         assert [point.config.steps for point in sweep.points] == [8] * 8 + [32] * 4
         means = {(None, 1): 0.5, (None, 2): 0.7, (1, 1): 0.9, (4, 1): 0.6, (1, 2): 0.8, (4, 2): 0.4}
-        cells = [(point.length, point.values["optimizer.lr"]) for point in sweep.points]
-        losses = [
-            means[cell] + (0.1, -0.1)[point.config.seed]
-            for cell, point in zip(cells, sweep.points, strict=True)
-        ]
-        table = pandas.DataFrame({"status": "done", "eval_loss": losses, "validation_loss": losses})
-        picked = driver.pick(sweep.points, sweep.compare, table)
-        best = driver.Comparison(sweep, Path(), table, picked).best
-        add_worth(table, sweep.points, table.index.isin(best.index).tolist(), "eval_loss")
+
+        def record_of(point):
+            loss = (
+                means[point.length, point.values["optimizer.lr"]] + (0.1, -0.1)[point.config.seed]
+            )
+            return record(8, 1.0, eval_loss=loss, validation_loss=loss)
+
+        comparison = collected(sweep, record_of, monkeypatch)
+        table = comparison.table
         worths = [4**0.75] * 2 + [math.nan] * 2 if has_pick else [math.nan] * 2 + [4**0.25] * 2
         assert table.worth[:4].tolist() == pytest.approx(worths, nan_ok=True)
         assert table.worth_bound[:2].tolist() == [None if has_pick else "> 4"] * 2
+        (tmp_path / "compare.yaml").write_text(sweep.dump())
+        for _ in "as stored", "as releases up to 0.9 stored it":
+            stored = read_stored_sweep(tmp_path)
+            found = contents_of([replace(run, sweep=stored) for run in comparison.runs]).results
+            assert found.worths.by_run == comparison.results.worths.by_run
+            (tmp_path / "points.json").unlink(missing_ok=True)
 
 
 def test_a_stored_sweep_without_the_new_keys_keeps_the_identities_of_release_0_3(tmp_path):
@@ -386,7 +399,7 @@ class TestReport:
         rows = race.best[race.best.method != "One-machine-x0.25"]
         best = rows.groupby("method").validation_loss.mean().idxmin()
         line = next(filter(None, conclusion(race)))
-        assert re.match(rf"Best validation loss: {best}, lr 0.375 \(.*, worth ", line)
+        assert line.startswith(f"Best validation loss: {best}, lr 0.375.")
 
     def test_the_config_of_the_winner_has_the_steps_that_fit_into_the_budget(self, race):
         rows = race.best[race.best.method != "One-machine-x0.25"]

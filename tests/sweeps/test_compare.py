@@ -22,10 +22,12 @@ from decentral.reports import write
 from decentral.sweeps import driver, spec
 from decentral.sweeps.job import Outcome
 from decentral.sweeps.observer import Observer
-from decentral.sweeps.pick import pick, results
+from decentral.sweeps.pick import pick
 from decentral.sweeps.spec import identify, read_sweep
+from decentral.sweeps.table import table_of
 from decentral.units import without_folders
 from tests.helpers.command_line import call
+from tests.helpers.fake_runs import in_memory, record
 from tests.helpers.in_process import InProcess
 from tests.helpers.pages import one_block
 
@@ -259,12 +261,13 @@ class TestPick:
     def picked(self, points, scores, by="validation_loss", **other):
         """`scores` by learning rate, a value a seed."""
         made = read_sweep(points, {"compare.pick.by": by})
-        found = []
+        found = {}
         for point in made.points:
             value = scores[point.values["optimizer.lr"]][point.config.seed]
             status = "failed" if value == "failed" else "done"
-            found.append({"status": status, by: value, "eval_loss": -point.values["optimizer.lr"]})
-        (choice,) = pick(made.points, made.compare, pandas.DataFrame(found)) or (None,)
+            rows = [record(1, 1.0, **{by: value}, eval_loss=-point.values["optimizer.lr"])]
+            found[point.identity] = in_memory("", point.config, rows, status)
+        (choice,) = pick(made.points, made.compare, found) or (None,)
         return choice
 
     def test_the_mean_over_seeds_of_the_validation_decides_and_not_the_test(self, points):
@@ -317,6 +320,7 @@ class TestSweep:
 
     @pytest.mark.slow
     def test_never_runs_a_point_twice_and_may_grow(self, sweep, tmp_path, runner):
+        sweep["steps"] = 2
         first = compared(sweep, tmp_path, {"compare.seeds": 1})
         assert len(runner.jobs) == 10
         again = decentral.compare(tmp_path / "compare.yaml", out=tmp_path)
@@ -412,7 +416,7 @@ def test_a_section_of_the_grid_is_in_words_in_tables(sweep):
     }, "seeds": 1}  # fmt: skip
     made = read_sweep(sweep)
     keys = list(made.compare.grid)
-    table = results(made.points, keys, {point.identity: Path() for point in made.points})
+    table = table_of(made.points, keys, {point.identity: Path() for point in made.points}, {})
     assert [list(dict.fromkeys(map(str, table[key]))) for key in keys] == [
         ["ring", "square4.gml"],
         ["iid", "dirichlet alpha 0.1"],
@@ -449,7 +453,8 @@ class Finishing:
         self.began.append(job.directory)
         job.directory.mkdir(parents=True, exist_ok=True)
         (job.directory / "config.yaml").write_text(dump(job.point.config))
-        summary = {"status": "done", "final": {"step": 2, "loss": 1.0}}
+        summary = {"status": "done", "final": record(job.point.config.steps, 1.0)}
+        (job.directory / "metrics.jsonl").write_text(json.dumps(summary["final"]) + "\n")
         (job.directory / "summary.json").write_text(json.dumps(summary))
 
     def wait(self, timeout_s):
@@ -652,10 +657,8 @@ class TestCommand:
         said = self.call(capsys, "sweep.yaml")
         assert "4 runs, 0 finished before" in said
         assert "4/4 runs done  0 running\n" in said
-        rows = [
-            line.split() for line in said.splitlines() if line.lstrip().startswith("gossip_pga")
-        ]
-        assert [row[1:3] for row in rows] == [["0.01", "2"], ["0.3", "2"]]
+        rows = [line.split() for line in said.splitlines() if line.startswith("lr ")]
+        assert [row[1:3] for row in rows[:2]] == [["0.3", "2"], ["0.01", "2"]]
         assert "report in runs/sweep/report/report.html" in said
         assert "written to runs/sweep" in said
         again = self.call(capsys, "--resume", "runs/sweep")

@@ -19,17 +19,16 @@ from torch import nn
 
 import decentral
 from decentral import UserError
-from decentral.config.reading import load
 from decentral.reports import figure_files, write
 from decentral.results import curves
-from decentral.results.contents import read_contents
 from decentral.sweeps import driver, spec
 from decentral.sweeps.observer import Observer
+from decentral.sweeps.show_results import result_lines
 from decentral.sweeps.spec import read_sweep
 from decentral.sweeps.winners import conclusion
 from decentral.tools.watch_sweep import watch_sweep
 from tests.helpers.command_line import call
-from tests.helpers.fake_runs import record, write_run
+from tests.helpers.fake_runs import record, results_in, write_run
 from tests.helpers.in_process import InProcess
 
 METHODS = ["gossip_pga", "local_sgd", "gossip_sgd", "parallel_sgd"]
@@ -166,9 +165,9 @@ class TestPick:
         assert (choice.values, choice.score) == ({"optimizer.lr": 0.03}, best["value"])
         metrics = pandas.read_json(Path(fast.directory, "metrics.jsonl"), lines=True)
         test_loss = metrics.set_index("step").eval_loss[best["step"]]
-        line = next(filter(None, conclusion(comparison)))
-        assert line.startswith("Best validation loss, best model: local_sgd, lr 0.03 (")
-        assert f"(test loss, best model {test_loss:.4g}," in line
+        text = "\n".join(result_lines(comparison))
+        assert comparison.results.criterion.name == "best_validation_loss"
+        assert re.search(rf"(?s)best models.*\nlocal_sgd +0.03 +1 +{test_loss:.4f} ", text)
 
     @pytest.mark.parametrize(("higher", "rate"), [(True, 0.01), (False, 1e-6)])
     def test_a_metric_of_the_task_picks_in_its_direction(self, higher, rate):
@@ -198,7 +197,7 @@ class TestPick:
         assert "1 of 2 runs have diverged" in (comparison.directory / "warnings.yaml").read_text()
         # Without `pick`, both rates are in the report.
         unpicked = decentral.compare(config, steps=100, **{"compare.pick": None})
-        assert ": lr 1e-09 (" in next(filter(None, conclusion(unpicked)))
+        assert ": lr 1e-09." in next(filter(None, conclusion(unpicked)))
 
 
 @pytest.mark.slow
@@ -211,9 +210,9 @@ class TestWinner:
         printed = call(capsys, "compare", "base.yaml", *grid, "--no-figures")
         table = pandas.read_csv("runs/quick/table.csv")
         best = table.loc[table.eval_accuracy.idxmax()]
-        assert re.search(
-            rf"\nBest test accuracy: {best.method}, lr 0.1 \(.* sent, .* simulated\)", printed
-        )
+        assert f"\nBest test accuracy: {best.method}, lr 0.1." in printed
+        stored = pandas.read_csv("runs/quick/table.csv", dtype=str)
+        assert {*stored.period.dropna()} == {"4"}  # not 4.0
         (command,) = re.findall(r"decentral (run .* engine=ray)\n", printed)
         words = *shlex.split(command), "engine=sim"
         for workers in 4, 2:
@@ -222,28 +221,6 @@ class TestWinner:
         assert same["eval_loss"] == pytest.approx(best.eval_loss, rel=1e-12)
         assert fewer["step"] == pytest.approx(2 * same["step"], abs=1)
         assert evaluated_steps("2") == [fewer["step"]]
-
-    def test_each_network_has_its_winner(self, base):
-        grid = {"algorithm.name": METHODS[:2], "network.latency_ms": [1, 2]}
-        directory = decentral.compare(base, compare={"grid": grid}).directory
-        winners = sorted(directory.glob("winner*.yaml"))
-        assert [load(path).network.latency_ms for path in winners] == [1, 2]
-
-    def test_nothing_breaks_or_is_cut_at_80_columns(self, base, capsys, monkeypatch):
-        monkeypatch.setattr("decentral.commands.sweeps.console._width", 80)
-        grid = {
-            "algorithm.name": ["gossip_pga", "parallel_sgd"],
-            "topology.name": ["ring", "one_peer_exponential"],
-            "algorithm.period": [2, 4],
-        }
-        Path("base.yaml").write_text(yaml.safe_dump(base | {"compare": {"grid": grid, "seeds": 2}}))
-        printed = call(capsys, "compare", "base.yaml", "--no-figures", "steps=4")
-        table = printed[printed.index("quick: mean") : printed.index("report in")]
-        assert max(map(len, table.splitlines())) <= 80
-        assert (table.count("one_peer_exponential"), table.count("…")) == (2, 0)
-        assert not re.search(r"\b[24]\.0\b", table)
-        stored = pandas.read_csv("runs/quick/table.csv", dtype=str)
-        assert {*stored["algorithm.period"].dropna(), *stored.period.dropna()} == {"2", "4"}
 
 
 @pytest.mark.slow
@@ -265,13 +242,6 @@ class TestFinalists:
         assert decentral.compare("runs/quick/compare.yaml").table.equals(again.table)
         assert len(runner.jobs) == 15
 
-    def test_the_advised_command_adds_seeds_for_the_best_two(self, sweep, runner, capsys):
-        first = decentral.compare(sweep, **{"compare.seeds": 1})
-        best_two = {*first.best.nsmallest(2, "validation_loss").method}
-        _, *words = shlex.split([*conclusion(first)][-1].replace("seeds=10", "seeds=2"))
-        call(capsys, *words, "--no-figures")
-        assert sorted(job.point.method for job in runner.jobs[6:]) == sorted(best_two)
-
     def test_a_group_that_lost_on_the_common_seeds_cannot_win(self, quick):
         for lr, losses in {0.1: [1.0, 9.0], 0.2: [2.0, 9.5], 0.3: [3.0]}.items():
             for seed, loss in enumerate(losses):
@@ -279,7 +249,7 @@ class TestFinalists:
                 write_run(Path(f"points/{lr}-{seed}"), quick, rows, seed=seed, optimizer__lr=lr)
         for section in "{finalists: {seeds: 2}}", "{}":
             Path("compare.yaml").write_text(f"compare: {section}")
-            assert "is that of lr 0.1 " in write(["."], "report", figures=False).read_text()
+            assert "Best test loss: lr 0.1." in write(["."], "report", figures=False).read_text()
 
     @pytest.mark.parametrize(
         ("changes", "key"),
@@ -341,7 +311,7 @@ class TestPhaseOfThePeriod:
     def test_a_run_that_an_earlier_release_began_keeps_its_whole_curve(self, base, period, shown):
         later = record(20, 1.0, period=period, consensus_before_average=0.1)
         write_run(Path("old"), base, [record(10, 1.0, period=period), later])
-        charts = curves.charts(read_contents(["old"]).results.groups)
+        charts = curves.charts(results_in("old").groups)
         (chart,) = [chart for chart in charts if "consensus" in chart.column]
         assert (chart.column, [*chart.curves[0].x["step"]]) == (shown, [10, 20])
 
@@ -350,6 +320,7 @@ class TestPhaseOfThePeriod:
         self, base, monkeypatch, first
     ):
         monkeypatch.setattr(figure_files, "_chart", lambda *_: Mock())
+        monkeypatch.setattr("decentral.reports.on_cores.allowed_cores", lambda: 1)
         monkeypatch.setattr(figure_files, "_topology", lambda *_: Mock())
         later = record(20, 1.0, period=4, consensus_before_average=0.2)
         write_run(Path("run"), base, [record(10, 1.0, period=4, **first), later])
@@ -371,7 +342,7 @@ class TestCharts:
 
     @pytest.mark.slow
     def test_the_ranking_metric_comes_first_with_its_own_range(self, runs):
-        results = read_contents([runs]).results
+        results = results_in(runs)
         first, *others = curves.charts(results.groups, results.main.name)
         assert first.column == "eval_loss"
         assert first.quantity not in [chart.quantity for chart in others]

@@ -2,18 +2,24 @@
 
 import math
 import re
-from types import SimpleNamespace
 
+import numpy as np
 import pandas as pd
 import pytest
 import torch
 
 import decentral
 from decentral import UserError
+from decentral.config.reading import load
 from decentral.optim.lr_schedules import LR_SCHEDULES, check_schedule, lr_schedule, stretch_options
+from decentral.results.groups import Group
+from decentral.results.stored_sweep import StoredPoint, StoredSweep
+from decentral.results.sweep_config import CompareConfig
+from decentral.results.worth import worths_of
 from decentral.sweeps.spec import read_sweep, unreached_keys
 from decentral.sweeps.warnings import config_warnings
-from decentral.sweeps.worth import add_worth
+from tests.helpers.fake_runs import in_memory, record
+from tests.helpers.in_process import InProcess
 
 PARALLEL = {"algorithm": {"name": "parallel_sgd"}}
 LOCAL = {"algorithm": {"name": "local_sgd", "period": 10}}
@@ -46,7 +52,10 @@ def test_a_grid_key_that_a_section_replaces_is_reported_where_it_would_matter():
 
 
 @pytest.mark.slow
-def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(tmp_path):
+def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(
+    tmp_path, monkeypatch
+):
+    monkeypatch.setattr("decentral.sweeps.driver._runner", lambda sweep: InProcess())
     methods = {"fixed": LOCAL | {"optimizer.lr": 0.2}, "tuned": LOCAL}
     config = race(methods=methods, grid={"optimizer.lr": [0.1, 0.2]}, budget=None) | {"steps": 10}
     result = decentral.compare(config, out=tmp_path)
@@ -98,14 +107,25 @@ def test_a_stretched_schedule_keeps_its_shape_and_its_final_rate(name, steps):
     assert (stretched - written[positions]).abs().mean() < 0.002 + 2 / steps
 
 
-def worth_of(loss, alone):
-    points = [
-        SimpleNamespace(method=f"x{length}", setting=length, length=length, reference="")
-        for length in (None, *alone)
-    ]
-    table = pd.DataFrame({"status": "done", "loss": [loss, *alone.values()]})
-    warnings = add_worth(table, points, [True] * len(points), "loss", lambda point: 2.3)
-    return table.worth_bound[0] or table.worth[0], " ".join(warnings)
+def worth_of(loss, alone, column="loss"):
+    """`loss` and the values of `alone`, by length, are numbers or lists with one for each seed."""
+    config = load(race() | PARALLEL, {"compare": None, "steps": 1})
+    points, runs = {}, []
+    sweep = StoredSweep(CompareConfig(), points)
+    for length, losses in {None: loss, **alone}.items():
+        for seed, value in enumerate(np.atleast_1d(losses).tolist()):
+            name = f"{length}-{seed}"
+            points[name] = StoredPoint(method=f"x{length}", length=length, initial_loss=2.3)
+            rows = [record(1, 9.0) | {column.removeprefix("best_"): 9.0} | {column: value}]
+            runs.append(in_memory(name, load(config, {"seed": seed}), rows, sweep=sweep))
+    group = Group("", "", {}, [run for run in runs if not run.point.length])
+    worths = worths_of([group], runs)
+    return worths.of(group).bound or worths.of(group).value, " ".join(worths.warnings)
+
+
+def test_the_worth_uses_the_best_models_and_the_shared_seeds():
+    assert worth_of(0.6, {1: 0.8, 4: 0.4}, "best_eval_loss")[0] == pytest.approx(2)
+    assert worth_of([0.5, 0.7, 2.0], {1: [0.7, 0.9], 4: [0.3, 0.5]})[0] == pytest.approx(2)
 
 
 def test_no_worth_is_based_on_a_machine_that_overfits_or_diverges():
@@ -130,10 +150,9 @@ def test_each_network_has_its_own_baseline_and_winner_among_methods_that_average
     page = result.report(figures=False).read_text()
     assert "Never: in 4 runs the workers never averaged" in page
     answers = page.partition('<div class="verdict">')[2].partition("</table>")[0]
-    winners = re.findall(r'"row">(.*)</th>\s*<td>(.*)</td>', answers)
-    assert len(winners) == 2
-    assert "Never" not in answers
-    assert ": ".join(winners[0]).startswith("bandwidth_gbps 0.001: Local")
+    winners = re.findall(r'colspan="4">(.*)</th></tr>\s*<tr>\s*<th scope="row">(.*)</th>', answers)
+    assert len(winners) == answers.count(">never averaged<") == 2
+    assert winners[0] == ("bandwidth_gbps 0.001", "Local")
     losses = result.table.groupby(["method", "network.bandwidth_gbps"]).eval_loss.mean()
     shown = pd.read_csv(tmp_path / "report/table.csv").set_index(["figure", "group"]).difference
     for gbps in (0.1, 0.001):

@@ -10,8 +10,8 @@ import pytest
 
 from decentral.config.reading import parse_overrides
 from decentral.experiment import build
+from decentral.results.worth import length_for
 from decentral.sweeps.spec import read_sweep
-from decentral.sweeps.worth import length_for
 from decentral.tools.plan.candidates import Candidate
 from decentral.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth, drift, worth
 from tests.helpers.command_line import ROOT

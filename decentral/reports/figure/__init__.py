@@ -126,7 +126,7 @@ def figure(
             recorded column. With a config key such as `workers`, the figure shows the final value
             of each run. With `worker`, it shows the final value of each worker.
         y: Vertical axis: any recorded column, or `bytes`, `time` or `wall`. Defaults to
-            `eval_accuracy`, or to `loss` for the buckets of sites.
+            `eval_accuracy`, or else `eval_loss`, or else `loss`.
         group: `method`, or config keys. Runs with the same values form one curve. By default, runs
             form one curve if they differ only in their seed.
         panels: A config key. Each of its values gets a panel. Runs without the key appear in all
@@ -165,13 +165,13 @@ def figure(
     by, only, where = (
         [words] if isinstance(words, str) else list(words) for words in (group, only, where)
     )
-    y = y or default_y(directories)
     if y_limits is not None and not (len(y_limits) == 2 and y_limits[0] < y_limits[1]):
         raise UserError(f"must be two numbers, the lower one first; got {y_limits}", "--y-limits")
-    if spread == "workers" and not y.endswith("_workers"):
-        raise UserError(f"needs a --y such as eval_accuracy_workers; got {y!r}", "--spread")
     with sent_to(say) as receiver:
         selection = choose_runs(directories, only, where, {x, panels or "", *by})
+    y = y or default_y(selection.groups)
+    if spread == "workers" and not y.endswith("_workers"):
+        raise UserError(f"needs a --y such as eval_accuracy_workers; got {y!r}", "--spread")
     every_run, run_groups, wanted = selection.every_run, selection.groups, selection.wanted
     keys = parts.keys(run_groups)
     known = known_columns(run_groups)
@@ -353,7 +353,8 @@ def _points_over_records(
     if stacked is None:
         messages[f"{group.label} is left out: it has no record with {x} and {column}"] = None
         return []
-    return list(zip(stacked[x].mean(axis=0).tolist(), stacked[column].T, strict=True))
+    values = [seeds[~np.isnan(seeds)] for seeds in stacked[column].T]
+    return list(zip(np.nanmean(stacked[x], axis=0).tolist(), values, strict=True))
 
 
 def _points_over_key(
@@ -380,7 +381,7 @@ def _points_over_key(
             continue
         if len(group.finished) < len(group.runs):
             messages[f"{group.label}: {group.status}"] = None
-        values = np.array([result.value(run) for run in group.finished])
+        values = np.array([*result.by_seed(group.runs).values()])
         finite = np.isfinite(values)
         if len(values) and finite.all():
             points.append((where, values))
@@ -401,7 +402,7 @@ def _points_over_workers(
         Pairs of a quantile and each seed's worker value at that quantile, in ascending order.
     """
     group = parts.group_at(curve_parts, None)
-    rows = [] if group is None else [run.workers.get(column, np.empty(0)) for run in group.shown]
+    rows = [] if group is None else [r.workers[column] for r in group.shown if column in r.workers]
     if group is None or not rows or {len(row) for row in rows} != {len(rows[0]) or 1}:
         messages["runs without the same number of workers in each seed are left out"] = None
         return []

@@ -4,6 +4,7 @@ A "key" here is a config key, a config section such as `topology` (short for `to
 `method`.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
@@ -85,6 +86,7 @@ def arrange(
     else:
         # Exclude whole sections: with `topology` as a key, its options must not split curves.
         outside = [key for key in (panels, x, *picked) if key]
+        outside += [option for key in outside for option in _implied_options(run_groups, key)]
         rest = [groups.without(group.config, outside) for group in run_groups]
         methods = ["" if METHOD in (panels, x) else group.method for group in run_groups]
         different = {repr(variant): variant for variant in zip(methods, rest, strict=True)}
@@ -96,6 +98,21 @@ def arrange(
         )
         for group, curve in zip(run_groups, curves, strict=True)
     ]
+
+
+def _implied_options(run_groups: Sequence[Group], key: str) -> list[str]:
+    """Return the options that follow from a `key` such as `task.partition.kind`, such as `alpha`.
+
+    An option with several values for the same kind is not implied, and still separates curves.
+    """
+    if not key.endswith(".kind"):
+        return []
+    by_kind = defaultdict(list)
+    for group in run_groups:
+        by_kind[value(group, key)].append(group.config)
+    varied = {option for configs in by_kind.values() for option in groups.differing(configs)}
+    options = {option for group in run_groups for option in group.config} - varied
+    return [option for option in options if option.startswith(key.removesuffix("kind"))]
 
 
 def legend(
@@ -124,7 +141,7 @@ def group_at(parts: Sequence[CurvePart], place: Any) -> Group | None:
     """
     matches = [part for part in parts if part.place in (None, place)]
     if len(matches) > 1:
-        keys = groups.differing([part.group.config for part in matches])
+        keys = groups.differing([part.group.config for part in matches]) or [METHOD]
         key = keys[0]
         raise UserError(
             f"the curve {matches[0].curve!r} would mix runs that differ in {', '.join(keys)};"

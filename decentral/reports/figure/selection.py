@@ -9,7 +9,6 @@ from typing import NamedTuple
 from decentral.compat.programs import OLD_TITLES
 from decentral.errors import UserError
 from decentral.messages import say
-from decentral.records.run_directory import is_bucket
 from decentral.results import choice, columns, conditions, curves, groups, phases, runs
 from decentral.results.columns import Axis
 from decentral.results.groups import Group
@@ -22,13 +21,15 @@ class Chosen(NamedTuple):
 
     Attributes:
         every_run: All runs that were read, before filtering.
-        groups: The selected runs, grouped by config.
+        groups: The selected runs, grouped by config, without the additional seeds of finalists.
+        all_seeds: The same groups with these seeds.
         picked: The keys for which a sweep has picked the best value.
         wanted: The values that the user gave for each key with `where`.
     """
 
     every_run: list[Run]
     groups: list[Group]
+    all_seeds: list[Group]
     picked: set[str]
     wanted: Mapping[str, Sequence[str]]
 
@@ -65,7 +66,7 @@ def choose_runs(
     paired = conditions.on_common_seeds(run_groups)
     if any(len(a.runs) < len(b.runs) for a, b in zip(paired, run_groups, strict=True)):
         say("the finalists' additional seeds are left out; to see them, select only the finalists")
-    return Chosen(every_run, paired, picked, wanted)
+    return Chosen(every_run, paired, run_groups, picked, wanted)
 
 
 class Texts:
@@ -103,9 +104,10 @@ class Texts:
                 )
 
 
-def default_y(directories: Sequence[str | Path]) -> str:
-    """Return the default y column: `loss` if all runs are in buckets, else `eval_accuracy`."""
-    return "loss" if all(is_bucket(str(place)) for place in directories) else "eval_accuracy"
+def default_y(run_groups: Sequence[Group]) -> str:
+    """Return the default y column: the test accuracy if any run has one, or else a loss."""
+    known = columns.measured(run_groups)
+    return next((name for name in ("eval_accuracy", "eval_loss") if name in known), "loss")
 
 
 def result_of(axis: Axis, target: str | None, run_groups: Sequence[Group]) -> Column:

@@ -17,7 +17,7 @@ from decentral.reports.figure.selection import (
     result_of,
 )
 from decentral.reports.tables import Table
-from decentral.results import phases, worker_noise
+from decentral.results import conditions, phases, worker_noise
 from decentral.results.groups import Group
 from decentral.results.runs import listed_methods
 
@@ -49,9 +49,9 @@ def table(
             raise UserError(
                 "applies only to figures, not to tables; remove it", f"--{name.replace('_', '-')}"
             )
-    y = y or default_y(directories)
     with sent_to(say) as receiver:
         selection = choose_runs(directories, only, where, {x, *group})
+    y = y or default_y(selection.groups)
     keys = parts.keys(selection.groups)
     known = known_columns(selection.groups)
     for key, option in (*((key, "--group") for key in group), (x, "--x")):
@@ -75,6 +75,7 @@ def table(
 
     heads = [titles[place] for place in places]
     row_titles, heads = ([texts.replaced(text) or text for text in part] for part in (rows, heads))
-    grid = grids.table(result, row_titles, heads, group_at)
+    contests = conditions.contests(selection.all_seeds, selection.picked)
+    grid = grids.table(result, row_titles, heads, group_at, selection.all_seeds, contests)
     texts.check()
     return grid

@@ -1,0 +1,35 @@
+"""Reads the sweeps of releases up to 0.9, which listed their runs only in table.csv."""
+
+import csv
+import io
+import math
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+
+def points_in_table(text: str, keys: Sequence[str]) -> dict[str, dict[str, Any]]:
+    """Convert the `text` of a sweep's table.csv to the content of its points.json.
+
+    `keys` are the keys of the grid that are not picked. A run is compared with the one-machine runs
+    that share most of its values of these keys, and with none if that is ambiguous.
+    """
+    rows = [*csv.DictReader(io.StringIO(text))]
+    references = {
+        frozenset((key, row[key]) for key in keys if row.get(key))
+        for row in rows
+        if row.get("worth_by") and row["length"]
+    }
+    points = {}
+    for row in rows:
+        point: dict[str, Any] = {"method": row["method"]}
+        if references:
+            values = {(key, row.get(key)) for key in keys}
+            fits = {each: (len(each & values), -len(each)) for each in references}
+            closest = [each for each in references if fits[each] == max(fits.values())]
+            point["reference"] = repr(sorted(closest[0])) if len(closest) == 1 else ""
+            point["length"] = row["length"] or None
+            if row["length"] and not row["worth"]:  # it has not improved on the untrained model
+                point["initial_loss"] = -math.inf
+        points[Path(row["directory"]).name] = point
+    return points
