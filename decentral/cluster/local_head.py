@@ -17,6 +17,7 @@ from typing import Any
 
 import psutil
 import ray
+import torch
 from ray._private import ray_constants
 from ray._private.node import Node
 
@@ -102,6 +103,8 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                 ray.init(
                     address="local",
                     num_cpus=cpus,
+                    # Ray would count Apple's GPU, but workers with a GPU use CUDA.
+                    num_gpus=0 if torch.backends.mps.is_built() else None,
                     include_dashboard=False,
                     logging_level=logging.ERROR,
                     log_to_driver=logs,

@@ -24,14 +24,27 @@ def show_gpus_of_node() -> None:
     CUDA reads the variable only once, so call this before it starts.
     """
     own = os.environ.get(VISIBLE, "").split(",")
-    # Only this private attribute has the devices with which Ray was started on the node.
-    at_start = getattr(global_worker, "original_visible_accelerator_ids", None)
+    at_start = _devices_at_start()
     if at_start is None or {*own} != {*map(str, ray.get_gpu_ids())}:  # not NVIDIA, or not Ray's
         return
     here = ray.get_runtime_context().get_node_id()
     count = next(int(node["Resources"]["GPU"]) for node in ray.nodes() if node["NodeID"] == here)
     gpus = map(str, (at_start.get("GPU") or range(count))[:count])
     os.environ[VISIBLE] = ",".join(dict.fromkeys([*own, *gpus]))
+
+
+def restore_visible_gpus() -> None:
+    """Reset CUDA_VISIBLE_DEVICES to the value with which Ray was started on this node."""
+    gpus = (_devices_at_start() or {}).get("GPU")
+    if gpus is None:
+        os.environ.pop(VISIBLE, None)
+    else:
+        os.environ[VISIBLE] = ",".join(gpus)
+
+
+def _devices_at_start() -> dict[str, list[str] | None] | None:
+    """Return the visible devices at Ray's start, by resource. Only a private attribute has them."""
+    return getattr(global_worker, "original_visible_accelerator_ids", None)
 
 
 def order_communicators() -> None:

@@ -6,6 +6,7 @@ On hosts whose packets are dropped, and on one that is cut off: test_launch.py.
 import dataclasses
 import itertools
 import json
+import os
 import socket
 
 import pytest
@@ -318,3 +319,37 @@ def test_the_command_ends_with_0_if_nothing_is_wrong_else_with_1(made, code, mon
     assert Finding(**result["findings"][0]) == findings(made)[0]
     assert set(result["nodes"]) == set(ADDRESSES)
     assert len(result["links"]) == 3
+
+
+def findings_of_this_node(monkeypatch, ray_gpus, visible=None):
+    """Inspect this machine as a probe does from which Ray has hidden all GPUs."""
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "")
+    at_start = "ray._private.worker.global_worker.original_visible_accelerator_ids"
+    monkeypatch.setattr(at_start, {"GPU": visible})
+    monkeypatch.setattr(probes, "_addresses_of", lambda host: ("127.0.0.1",))
+    monkeypatch.setattr(probes, "has_compiler", lambda: True)
+    return findings(ProbeResults({"127.0.0.1": probes.Probe("127.0.0.1", ray_gpus).look()}))
+
+
+def test_an_old_driver_is_named(monkeypatch):
+    def start(_):
+        raise RuntimeError("too old")
+
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 4)
+    monkeypatch.setattr("torch.cuda.get_device_name", start)
+    (finding,) = findings_of_this_node(monkeypatch, 4)
+    assert finding.what == "its GPUs cannot be used: too old"
+    assert "update the driver" in finding.remedy
+
+
+def test_the_gpu_of_a_mac_is_not_taken_for_cuda(monkeypatch):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
+    monkeypatch.setattr("torch.backends.mps.is_built", lambda: True)
+    assert not findings_of_this_node(monkeypatch, 1)
+
+
+@pytest.mark.parametrize(("visible", "variable"), [(None, None), ([], ""), (["3", "1"], "3,1")])
+def test_a_probe_sees_the_gpus_with_which_ray_was_started(monkeypatch, visible, variable):
+    monkeypatch.setattr("torch.cuda.device_count", lambda: 0)
+    findings_of_this_node(monkeypatch, 0, visible)
+    assert os.environ.get("CUDA_VISIBLE_DEVICES") == variable

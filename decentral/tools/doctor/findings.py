@@ -200,14 +200,17 @@ def _check_gpus(observed: ProbeResults) -> Iterator[Finding]:
     usual = versions.most_common(1)[0][0] if versions else None
     for address, node in observed.nodes.items():
         counts = f"Ray has {node.ray_gpus:g} GPUs there, but torch sees {len(node.gpus)}"
-        if len(node.gpus) < node.ray_gpus:
+        if node.cuda_error is not None:
+            remedy = (
+                "compare the driver in `nvidia-smi` with torch's CUDA (torch.version.cuda); update"
+                f" the driver, or install a torch build for an older CUDA: {GET_TORCH}"
+            )
+            yield Finding(True, address, f"its GPUs cannot be used: {node.cuda_error}", remedy)
+        elif len(node.gpus) < node.ray_gpus:
             remedy = (
                 f"install a torch build for the CUDA version that `nvidia-smi` shows: {GET_TORCH}"
             )
             yield Finding(True, address, counts, remedy)
-        elif node.cuda_error is not None:
-            remedy = "compare the driver in `nvidia-smi` with torch's CUDA (torch.version.cuda)"
-            yield Finding(True, address, f"its GPUs cannot be used: {node.cuda_error}", remedy)
         elif node.gpus and node.nccl is None:
             remedy = f"install a torch build for CUDA: {GET_TORCH}"
             yield Finding(True, address, "has GPUs, but its torch build has no NCCL", remedy)
@@ -215,7 +218,7 @@ def _check_gpus(observed: ProbeResults) -> Iterator[Finding]:
             what = f"has NCCL {node.nccl}, but most nodes have {usual}"
             yield Finding(True, address, what, "install the same torch build on all nodes")
         elif len(node.gpus) > node.ray_gpus:
-            remedy = "to use all, start Ray there with --num-gpus and without CUDA_VISIBLE_DEVICES"
+            remedy = f"to use all, start Ray there with --num-gpus={len(node.gpus)}"
             yield Finding(False, address, counts, remedy)
 
 

@@ -53,7 +53,7 @@ class Node:
         interface: The network interface that has the node's address; None if there is none.
         versions: The versions of Python and of PACKAGES; None for a missing package.
         gpus: The names of the GPUs that torch sees.
-        ray_gpus: The number of GPUs that Ray has registered for the node.
+        ray_gpus: The number of CUDA GPUs that Ray has registered for the node.
         nccl: The version of NCCL; None without GPUs or NCCL.
         cuda_error: The reason why torch or NCCL cannot use the GPUs; None if they can.
         send_buffer: The maximum send buffer of a TCP connection, in bytes.
@@ -277,6 +277,8 @@ class Probe:
 
     def look(self) -> Node:
         """Read this node's host name, interface, versions, GPUs and TCP settings."""
+        from decentral.cluster.nccl_setup import restore_visible_gpus  # imports Ray
+
         host = socket.gethostname()
         interface = None
         with suppress(RuntimeError):
@@ -286,13 +288,10 @@ class Probe:
             versions[package] = None
             with suppress(metadata.PackageNotFoundError):
                 versions[package] = metadata.version(package)
-        # Ray hides all GPUs from actors that ask for none.
-        os.environ.pop("CUDA_VISIBLE_DEVICES", None)
-        gpus = tuple(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
-        has_nccl = bool(gpus) and dist.is_nccl_available()
-        version = ".".join(map(str, nccl.version())) if has_nccl else None
-        error = _cuda_error(has_nccl) if gpus else None
-        cards = gpus, self._ray_gpus, version, error
+        restore_visible_gpus()  # Ray may hide all GPUs from actors that ask for none
+        gpus, nccl_version, error = _inspect_cuda()
+        ray_gpus = 0.0 if torch.backends.mps.is_built() else self._ray_gpus  # Ray counts Apple's
+        cards = gpus, ray_gpus, nccl_version, error
         buffers = send_buffer(), setting("tcp_rmem", USUAL_BUFFER)
         slows = bool(setting("tcp_slow_start_after_idle", 1))
         return Node(
@@ -355,6 +354,20 @@ def _addresses_of(host: str, limit_s: float = 3.0) -> tuple[str, ...]:
     thread.start()
     thread.join(limit_s)
     return tuple(dict.fromkeys(addresses))
+
+
+def _inspect_cuda() -> tuple[tuple[str, ...], str | None, str | None]:
+    """Return the names of the GPUs, the version of NCCL, and the reason why they are unusable."""
+    try:
+        # torch counts GPUs with any driver, but reading their names starts CUDA.
+        gpus = tuple(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
+    except (RuntimeError, torch.cuda.DeferredCudaCallError) as error:
+        return (), None, _one_line(str(error))
+    if not gpus:
+        return (), None, None
+    has_nccl = dist.is_nccl_available()
+    version = ".".join(map(str, nccl.version())) if has_nccl else None
+    return gpus, version, _cuda_error(has_nccl)
 
 
 def _cuda_error(has_nccl: bool) -> str | None:
