@@ -17,10 +17,12 @@ from decentral.codecs.encoding import count_pieces
 from decentral.config.options import call
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.messages import warn_once
 from decentral.network.comm import consecutive_groups
 from decentral.network.faults import Faults
 from decentral.topology import Topology, nodes_in_words, read
 from decentral.topology.describe import warn_of_unknown_columns
+from decentral.topology.files import EDGE_ATTRIBUTES
 
 
 def clock_options(
@@ -153,6 +155,19 @@ def _nodes(config: Config, cluster: nx.Graph | None) -> Nodes | None:
     return Nodes(np.unique(names, return_inverse=True)[1], link)
 
 
+def _warn_of_unused_numbers(graph: nx.Graph, file: str) -> None:
+    """Warn if the links of `network.file` have numbers, but none that decentral uses."""
+    items = [item for *_, data in graph.edges(data=True) for item in data.items()]
+    # Some formats give every link an id, or the weight 1.
+    numbers = [item for item in items if isinstance(item[1], int | float) and item != ("weight", 1)]
+    names = {str(name) for name, _ in numbers} - {"id", "key"}
+    if names and names.isdisjoint(EDGE_ATTRIBUTES):
+        warn_once(
+            f"the links of {file} have {', '.join(sorted(names))}, but the simulated clock uses"
+            " only latency_ms and bandwidth_gbps"
+        )
+
+
 def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
     """Return the graph that describes workers and links: `network.file`, or the topology's."""
     file = config.network.file
@@ -164,10 +179,11 @@ def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
     graph = read(file, "network.file", config.workers)
     if columns := graph.graph.get("unknown_columns"):
         raise UserError(
-            f"{Path(file).name} must have a column latency_ms or bandwidth_gbps, but has"
-            f" {', '.join(columns)}; rename these columns, or remove them",
+            f"the links of {Path(file).name} must have numbers named latency_ms or bandwidth_gbps,"
+            f" in these units, but have {', '.join(columns)}; rename or remove these",
             "network.file",
         )
+    _warn_of_unused_numbers(graph, Path(file).name)
     if len(graph) != config.workers:
         raise UserError(
             f"{Path(file).name} has {len(graph)} nodes, but workers is {config.workers};"

@@ -112,7 +112,7 @@ def describe(
 
 
 def warn_of_unknown_columns(topology: Topology) -> None:
-    """Warn if the topology's edge-list file has extra columns and none of them is recognised."""
+    """Warn if the topology's links have unused attributes that seem meant for the clock."""
     if columns := topology.graphs[0].graph.get("unknown_columns"):
         warn_once(
             f"the simulated clock does not know the columns {', '.join(columns)} of"

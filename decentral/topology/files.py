@@ -21,6 +21,7 @@ from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.messages import warn_once
 from decentral.topology.link_lists import other_spellings, parse_links, whole_number
+from decentral.topology.link_units import convert_units
 from decentral.topology.own import of_workers
 
 EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers above 0
@@ -71,6 +72,7 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
             raise ValueError("it has no nodes")
         if parse in (parse_links, PARSE_TABLE):
             graph = _with_one_spelling(graph, path.name, workers)
+        convert_units(graph)
         _check_links(graph)
         for name, data in graph.nodes(data=True):
             _check_numbers(data, NODE_ATTRIBUTES, f"node {name}")

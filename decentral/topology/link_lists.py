@@ -10,11 +10,11 @@ import networkx as nx
 import numpy as np
 
 from decentral.config.decoding import NUMBER, check_commas
+from decentral.topology.link_units import UNITS, column_name
 from decentral.topology.own import from_matrix
 
 ENDPOINT_COLUMNS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
-LINK_COLUMNS = ("latency_ms", "bandwidth_gbps")
-KNOWN_COLUMNS = {*LINK_COLUMNS, "mixing", "weight"}
+KNOWN_COLUMNS = {*UNITS, "mixing", "weight"}
 MAX_HEADER_ROW = 5  # the header may follow some title rows
 FAILED_FORMULA = re.compile(r"#(N/A|REF!|NAME\?|VALUE!|DIV/0!|NUM!|NULL!)")
 # How networkx writes NumPy's scalars, such as np.float64(0.5) and np.True_.
@@ -83,30 +83,57 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
 def _matrix_graph(rows: list[Row]) -> nx.Graph | None:
     """Read the rows as a matrix, or return None if they are links.
 
-    The matrix may follow title rows, and have the nodes' names above it, to its left, or both.
+    The matrix may follow title rows, and have the nodes' names above it, to its left, or both. A
+    title or a corner such as `latency_ms` says that the entries are this attribute of the links.
     """
     if any(attributes for *_, attributes in rows):
         return None
     lines = [[*dropwhile(lambda field: not field, fields[::-1])][::-1] for _, fields, _ in rows]
+    attribute = None
     for start in range(min(len(lines), MAX_HEADER_ROW + 1)):
         above, body = lines[start - 1] if start else [], lines[start:]
-        n, columns = len(body), {*map(_column_name, above)}
-        if columns & {*LINK_COLUMNS} and len(above) == len(body[0]):
+        n = len(body)
+        if _names_links(above) and len(above) == len(body[0]):
             return None
+        for label in map(column_name, [" ".join(above), *above[:1]]):
+            if label in UNITS:
+                attribute = label
         if len(above) > 1 and all(map(NUMBER.fullmatch, above)) and not _counts(above):
             return None  # a link, and not a title
         index = [fields[0] for fields in body] if len(body[0]) == n + 1 else []
         if (matrix := _matrix([fields[bool(index) :] for fields in body])) is None:
             continue
         header = above[-n:] if len(above) in (n, len(body[0])) else []
-        # A list of links with several columns can be square by chance.
-        is_plausible = matrix.max() <= 1 or (matrix == matrix.T).all() or {*header} == {*index}
+        is_plausible = attribute is not None or _is_plausible(matrix, header, index)
         if len({*index}) == len(index) and is_plausible and (n > 2 or {*header} >= {*index}):
-            return _named_graph(matrix, header if len({*header}) == n else [], index)
+            return _named_graph(matrix, header if len({*header}) == n else [], index, attribute)
     return None
 
 
-def _named_graph(matrix: np.ndarray, header: list[str], index: list[str]) -> nx.Graph:
+def _names_links(fields: list[str]) -> bool:
+    """Return whether `fields` are the header of a list of links, and not of a matrix."""
+    names = [*map(column_name, fields)]
+    pairs = [pair for pair in ENDPOINT_COLUMNS if pair != ("node1", "node2")]  # may be workers
+    return any({*pair} <= {*names} for pair in pairs) or any(name in UNITS for name in names[1:])
+
+
+def _is_plausible(matrix: np.ndarray, header: list[str], index: list[str]) -> bool:
+    """Return whether a square table is a matrix. A list of links can be square by chance."""
+    n = len(matrix)
+    diagonal, others = matrix.diagonal(), matrix[~np.eye(n, dtype=bool)]
+    has_distances = not diagonal.any() or diagonal.max() < others.min()
+    if n > 2 and has_distances:
+        return True
+    if n > 3:
+        return bool(matrix.max() <= 1 or (matrix == matrix.T).all() or {*header} == {*index})
+    has_shares = matrix.max() <= 1 and (matrix[:, :2] % 1).any()
+    is_adjacency = n == 3 and np.isin(matrix, (0, 1)).all() and len({*diagonal}) == 1
+    return bool(has_shares or is_adjacency or (index and header == index and has_distances))
+
+
+def _named_graph(
+    matrix: np.ndarray, header: list[str], index: list[str], attribute: str | None
+) -> nx.Graph:
     """Convert a matrix to a graph. `header` and `index` name its columns and rows, or are empty."""
     columns, rows = ([name.casefold() for name in names] for names in (header, index))
     if header and {*columns} == {*rows} and len({*rows}) == len(rows):
@@ -117,7 +144,7 @@ def _named_graph(matrix: np.ndarray, header: list[str], index: list[str]) -> nx.
             f" and the columns {header}"
         )
     names = header if _counts(index) and {*columns} != {*rows} else index
-    return nx.relabel_nodes(_graph_of(matrix), dict(enumerate(names)))
+    return nx.relabel_nodes(_graph_of(matrix, attribute), dict(enumerate(names)))
 
 
 def _counts(names: list[str]) -> bool:
@@ -125,32 +152,25 @@ def _counts(names: list[str]) -> bool:
     return any(names == [*map(str, range(first, first + len(names)))] for first in (0, 1))
 
 
-def _column_name(field: str) -> str:
-    return re.sub(r"\W+", "_", field.lower()).strip("_")
-
-
 def _matrix(rows: list[list[str]]) -> np.ndarray | None:
-    """Return the rows as a square matrix, as `np.savetxt` writes one, or None if they are links.
-
-    Two or three links can be square too, so small tables must also have the entries of a matrix.
-    """
+    """Return the rows as a square matrix, as `np.savetxt` writes one, or None."""
     n = len(rows)
     if n < 2 or any(len(fields) != n for fields in rows):
         return None
     if not all(NUMBER.fullmatch(field) for fields in rows for field in fields):
         return None
-    matrix = np.array([[_value(field) for field in fields] for fields in rows], dtype=float)
-    has_shares = matrix.max() <= 1 and (matrix[:, :2] % 1).any()
-    is_adjacency = n == 3 and np.isin(matrix, (0, 1)).all() and len({*matrix.diagonal()}) == 1
-    return matrix if n > 3 or has_shares or is_adjacency else None
+    return np.array([[_value(field) for field in fields] for fields in rows], dtype=float)
 
 
-def _graph_of(matrix: np.ndarray) -> nx.Graph:
-    """Convert an adjacency matrix or a mixing matrix to a graph. Raise ValueError for any other."""
+def _graph_of(matrix: np.ndarray, attribute: str | None) -> nx.Graph:
+    """Convert a matrix of a link `attribute`, or an adjacency or mixing matrix, to a graph."""
     n = len(matrix)
-    if np.isin(matrix, (0, 1)).all():
+    if attribute or np.isin(matrix, (0, 1)).all():
         graph = nx.empty_graph(n, nx.Graph if (matrix == matrix.T).all() else nx.DiGraph)
-        graph.add_edges_from(np.argwhere(matrix).tolist())
+        for i, j in np.argwhere(matrix).tolist():
+            graph.add_edge(i, j)
+            if attribute:
+                graph.edges[i, j][attribute] = float(matrix[i, j])
         return graph
     try:
         return from_matrix(matrix, n)
@@ -159,7 +179,8 @@ def _graph_of(matrix: np.ndarray) -> nx.Graph:
         raise ValueError(
             f"it is a {n} x {n} matrix, but neither an adjacency matrix of 0 and 1, nor a mixing"
             f" matrix whose rows sum to 1 (they sum to {sums.min():.7g} to {sums.max():.7g})."
-            " A list of links with more columns begins with a line such as source,target,latency_ms"
+            " For a matrix of latencies or bandwidths, add the first line latency_ms or"
+            " bandwidth_gbps. For a list of links, add one such as source,target,latency_ms"
         ) from None
 
 
@@ -231,25 +252,19 @@ def _separator(lines: list[str], spaces: bool) -> str:
 def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
     """Return the column names in the header, or None without a header, and the data rows."""
     for place, (line, fields, _) in enumerate(rows[:MAX_HEADER_ROW]):
-        names = [*map(_column_name, fields)]
+        names = [*map(column_name, fields)]
         pair = next((pair for pair in ENDPOINT_COLUMNS if {*pair} <= {*names}), None)
         if pair is None and place == 0 and len(names) > 1 and _looks_like_header(rows):
             pair = names[0], names[1]
             if KNOWN_COLUMNS.isdisjoint(names):
                 _refuse_damaged_matrix([fields for _, fields, _ in rows[1:]])
-        known = {*names}.intersection(LINK_COLUMNS)
+        known = {*names}.intersection(UNITS)
         if known and (pair is None or known & {*pair}):
             raise ValueError(
                 f"line {line} must name the columns of two nodes, such as"
                 f" source,target,{min(known)}, but has {fields}"
             )
         if pair is not None:
-            for name, field in zip(names, fields, strict=True):
-                if name.startswith(("latency", "bandwidth")) and name not in LINK_COLUMNS:
-                    raise ValueError(
-                        f"line {line}: the column {field} must be one of {', '.join(LINK_COLUMNS)},"
-                        " with its numbers in milliseconds or in Gbit/s (Mbit/s / 1000)"
-                    )
             ends = dict(zip(pair, ("source", "target"), strict=True))
             return [ends.get(name, name) for name in names], rows[place + 1 :]
     return None, rows

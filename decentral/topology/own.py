@@ -5,12 +5,17 @@ from typing import Any
 
 import networkx as nx
 import numpy as np
+from scipy.sparse import csr_array, dia_array
 
 from decentral.errors import UserError
+from decentral.messages import warn_once
 from decentral.topology.core import ROUND_OFF
+from decentral.topology.link_units import convert_units
 
 NUMBER = (int, float, np.integer, np.floating)
 ROW_SUM_TOLERANCE = 1e-5  # allows for matrices that were computed in float32
+MAX_ROUNDING = 0.025  # the largest error of a row's sum that is attributed to rounded entries
+MAX_SCALINGS = 1000  # Sinkhorn iterations that repair a rounded matrix
 
 
 def own_graphs(value: Any, n: int, name: str) -> list[nx.Graph]:
@@ -67,6 +72,11 @@ def _keep_mixing(graph: nx.Graph) -> bool:
     lacks_loops = graph.is_directed() and not nx.number_of_selfloops(graph)
     if lacks_loops or not all(isinstance(w, NUMBER) and w >= 0 for w in weights):
         return False
+    if nx.number_of_selfloops(graph):
+        repaired = _repair_rounding(csr_array(nx.to_scipy_sparse_array(graph, dtype=float).T))
+        if repaired is not None:
+            for u, v, data in graph.edges(data=True):
+                data["weight"] = float(repaired[v, u])
     sums, loops = dict.fromkeys(graph, 0.0), dict.fromkeys(graph, 0.0)
     for u, v, weight in graph.edges(data="weight"):
         if u == v:
@@ -80,6 +90,40 @@ def _keep_mixing(graph: nx.Graph) -> bool:
     for *_, data in graph.edges(data=True):
         data.setdefault("mixing", data["weight"] / max_sum)
     return True
+
+
+def _repair_rounding(W: Any) -> Any:
+    """Rescale a sparse mixing matrix with entries such as 0.3333, and warn.
+
+    Return None if its rows already sum to 1, or if rounding does not explain their sums. The result
+    is symmetric if `W` is, and doubly stochastic if `W` is so up to rounding.
+    """
+    error = np.abs(W.sum(axis=1) - 1).max()
+    if not ROW_SUM_TOLERANCE < error <= MAX_ROUNDING:
+        return None
+    decimals = next(d for d in range(2, 9) if np.allclose(W.data, W.data.round(d), 0, 1e-7))
+
+    def is_rounded(axis: int) -> bool:
+        limits = (W != 0).sum(axis=axis) * 10.0**-decimals
+        return bool((np.abs(W.sum(axis=axis) - 1) <= limits.clip(max=MAX_ROUNDING)).all())
+
+    if not is_rounded(axis=1):
+        return None
+    warn_once(
+        f"the mixing matrix is rounded to {decimals} decimals, so its rows miss the sum 1 by up to"
+        f" {error:.2g}; it has been rescaled"
+    )
+    columns = np.ones(W.shape[0])
+    if is_rounded(axis=0):
+        transposed = W.T
+        for _ in range(MAX_SCALINGS):
+            columns = 1 / (transposed @ (1 / (W @ columns)))
+    rows = 1 / (W @ columns)
+    scaled = W * rows[:, None] * columns
+    if abs(W - W.T).max() <= ROUND_OFF:
+        scaled = (scaled + scaled.T) / 2
+        scaled = scaled + dia_array((1 - scaled.sum(axis=1), 0), shape=W.shape)
+    return csr_array(scaled)
 
 
 def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
@@ -102,6 +146,7 @@ def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
         )
     loops = [weight for *_, weight in nx.selfloop_edges(graph, data="weight")]
     graph = of_workers(graph, list(graph))
+    convert_units(graph)
     is_matrix = any(isinstance(weight, NUMBER) and 0 < weight < 1 for weight in loops)
     if is_matrix and not all("mixing" in data for *_, data in graph.edges(data=True)):
         raise UserError(
@@ -125,6 +170,8 @@ def from_matrix(W: np.ndarray, n: int) -> nx.Graph:
             key="topology.name",
         )
     W = W.astype(np.float64)
+    if (repaired := _repair_rounding(csr_array(W))) is not None:
+        W = repaired.toarray()
     sums = W.sum(axis=1)
     others = W - np.diag(W.diagonal())
     worst = int(np.abs(sums - 1).argmax())

@@ -6,6 +6,8 @@ import pandas
 import pytest
 
 from decentral import UserError
+from decentral.messages import muted
+from decentral.topology import build
 from decentral.topology.files import read
 
 NAMES = ["node1", "node2", "Oslo", "Rome", "Bern"]
@@ -49,6 +51,8 @@ def test_titles_and_names_do_not_change_a_matrix(graph_of, writer, names, n):
     [
         ("a,b,cost,length\n0,1,1,1\n1,2,1,1\n2,3,1,1\n3,4,1,1", 5),
         (",source,target,weight\n0,0,1,1\n1,1,2,1\n2,2,3,1", 4),
+        ("source,target,cost,loss\n1,0,0.5,0.1\n2,0,0.5,0.2\n3,1,0.2,0.1", 4),
+        ("source,target\n0,1\n1,2\n2,0", 3),
         ("2,0,0.5\n3,1,0.5\n0,1,0.5", 4),
         ("source,target,weight\n0,1,0.5\n2,1,0.5", 3),
     ],
@@ -68,3 +72,34 @@ def test_a_list_of_links_stays_one_even_if_it_is_square(graph_of, text, nodes):
 def test_a_wrong_matrix_is_refused_as_a_matrix(graph_of, text, message):
     with pytest.raises(UserError, match=message):
         graph_of(text)
+
+
+@pytest.mark.parametrize("n", [3, 4])
+@pytest.mark.parametrize("writer", ["title", "header", "pandas", "printed"])
+def test_a_matrix_of_latencies_is_read_once_it_has_a_unit(graph_of, writer, n):
+    matrix = np.arange(n * n).reshape(n, n) * (1 - np.eye(n))
+    text = WRITERS[writer](pandas.DataFrame(matrix, NAMES[-n:], NAMES[-n:]))
+    with pytest.raises(UserError, match="add the first line latency_ms"):
+        graph_of(text)
+    graph = graph_of("latency_ms" + ("" if writer == "pandas" else "\n") + text)
+    assert (nx.to_numpy_array(graph, weight="latency_ms") == matrix).all()
+
+
+def test_the_row_sends_in_an_adjacency_matrix_and_receives_in_a_mixing_matrix(graph_of):
+    assert [*graph_of("0,1,0\n0,0,1\n1,0,0").successors(0)] == [1]
+    assert [*graph_of("0.5,0.5,0\n0,0.5,0.5\n0.5,0,0.5").predecessors(0)] == [1]
+
+
+@pytest.mark.parametrize("decimals", [2, 4])
+@pytest.mark.parametrize("file", ["W.txt", "W.gml"])
+@pytest.mark.parametrize("name", ["ring", "star", "exponential"])
+def test_a_rounded_mixing_matrix_is_repaired(tmp_path, name, file, decimals):
+    W = build(4 if name == "exponential" else 6, name).matrices[0].toarray()
+    np.savetxt(tmp_path / "W.txt", W.round(decimals))
+    nx.write_gml(nx.DiGraph(W.round(decimals).T), tmp_path / "W.gml")
+    with muted() as told:
+        topology = build(len(W), file=tmp_path / file)
+    assert topology.is_doubly_stochastic
+    assert topology.is_directed == (name == "exponential")
+    np.testing.assert_allclose(topology.matrices[0].toarray(), W, atol=10**-decimals)
+    assert f"rounded to {decimals} decimals" in told.warnings[0]

@@ -524,7 +524,6 @@ IN_XML = """<?xml version="1.0" encoding="UTF-8"?>
         ),
         ("net.csv", "0,1\n1,2,3,4\n", "line 2 must have two names and perhaps a weight"),
         ("net.csv", "a,b\n,b,3\n", "line 2 must have two names"),
-        ("net.csv", "from,to,latency\n0,1,5\n", "column latency must be one of latency_ms"),
         (
             "net.csv",
             "from,to,latency_ms\n0,1,5 ms\n",
