@@ -44,7 +44,7 @@ class TargetCounts(TorchFunctionMode):
     Args:
         allows_empty: Whether a mean over no targets becomes 0, with zero gradient, instead of NaN.
         evaluates: Whether to fill `compared`, and to count only for the unchanged results of a
-            cross entropy or `mean_over_targets`. An evaluation weights other values by samples.
+            cross entropy or `mean_over_targets`.
 
     Attributes:
         positions: The size of the last cross entropy's target, with ignored entries, or None.
@@ -140,11 +140,15 @@ class TargetCounts(TorchFunctionMode):
         return self._means[-1][0]
 
     def _mean(self, divide: Callable[..., Tensor], total: Tensor, divisor: Tensor) -> Tensor:
-        """Divide a sum by a count, and record the result as a mean."""
-        count = self._unguarded.get(id(divisor), divisor)
-        mean = divide(total, nonzero(count) if self._allows_empty else divisor)
-        if count is not divisor:
+        """Divide a sum by a count, and record the result as a mean.
+
+        A guard stays in effect, because soft weights may sum to less than a clamp's minimum.
+        """
+        mean = divide(total, nonzero(divisor) if self._allows_empty else divisor)
+        count = divisor
+        if id(divisor) in self._unguarded:
             self._guarded_means.add(id(mean))
+            count = divisor * (self._unguarded[id(divisor)] != 0)
         self._means.append((mean, count.to(mean.device, torch.float64)))
         return mean
 

@@ -227,3 +227,19 @@ def test_without_the_key_a_run_warns_only_if_the_key_would_matter():
     assert not warns(equal)
     with pytest.raises(UserError, match=r"no target, so set gradient\.mean_over=targets"):
         warns(samples)
+
+
+@pytest.mark.parametrize("is_added", [True, False])
+def test_a_clamp_stays_in_effect_if_soft_weights_sum_to_less(is_added):
+    def loss(scores, labels):
+        soft = 0.001 * (labels >= 0)
+        term = (scores[..., 0] * soft).sum() / soft.sum().clamp(min=1)
+        return token_loss(scores, labels) + term if is_added else term
+
+    model, data = token_tasks.model().double(), tuple(default_collate(samples(0)))
+    task = {"name": decentral.Task(model, loss, data), "sampling": "full"}
+    changes = {"task": task, "workers": 1, "steps": 1, "gradient": {"mean_over": "targets"}}
+    result = decentral.run(CONFIG | changes)
+    loss(model(data[0]), data[1]).backward()
+    torch.optim.SGD(model.parameters(), lr=LR).step()
+    torch.testing.assert_close(weights(result.model), weights(model))
