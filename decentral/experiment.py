@@ -48,6 +48,7 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.compiled import is_compiled, original, unwrap_
+from decentral.tasks.data import as_labels
 from decentral.tasks.data_order import DataOrder, Queue, QueueSampler, SampleQueue
 from decentral.tasks.earlier_queue import SortedQueue
 from decentral.tasks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
@@ -57,7 +58,7 @@ from decentral.tasks.snapshot import DataSnapshot
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
-from decentral.training.flat_model import FlatModel, Layout, trained_parts
+from decentral.training.flat_model import FlatModel, Layout, dense_buffers, trained_parts
 from decentral.training.interfaces import Gradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
@@ -170,7 +171,7 @@ class Experiment:
         model = self.task.model
         tensors = [p for p in model.parameters() if p.requires_grad]
         if self.config.buffers == "average":
-            tensors += [b for b in model.buffers() if b.is_floating_point()]
+            tensors += [b for b in dense_buffers(model).values() if b.is_floating_point()]
         return sum(tensor.numel() for tensor in tensors) * self.dtype.itemsize
 
     @property
@@ -181,6 +182,13 @@ class Experiment:
             self.make_scheduler(optimizer)
         return float(optimizer.param_groups[0]["lr"])
 
+    def _labels_of(self, data: Data) -> Tensor | None:
+        """Return the class of each sample, int64 [samples], or None if the classes are unknown."""
+        partition = self.config.task.partition
+        if partition is None or partition.kind in ("iid", "by_target"):
+            return known_labels(data)
+        return as_labels(data)
+
     @property
     def label_counts(self) -> tuple[Tensor, Tensor] | None:
         """The class labels, and the number of training samples per worker and class.
@@ -188,7 +196,7 @@ class Experiment:
         The shapes are [classes] and [workers, classes]. None if the classes are unknown or the
         table would be too large.
         """
-        classes = known_labels(self.task.train)
+        classes = self._labels_of(self.task.train)
         return None if classes is None else label_counts(classes, self.shards)
 
     @cached_property
@@ -237,7 +245,7 @@ class Experiment:
             return task.test_shards
         if task.test is None or self._has_default_split:
             return None
-        labels, counts = known_labels(task.test), self.label_counts
+        labels, counts = self._labels_of(task.test), self.label_counts
         if labels is None or counts is None:
             return None
         return select_worker_test_samples(

@@ -149,7 +149,8 @@ def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_la
         if start.weights is None:
             raise NodeError(OTHER_TASK.format(needed[0]))
         for tensor, value in zip(weights_of(experiment), ray.get(start.weights), strict=True):
-            if not tensor.is_sparse and not tensor.cpu().equal(value):  # some buffers are expanded
+            is_dense = tensor.layout is torch.strided
+            if is_dense and not tensor.cpu().equal(value):  # some buffers are expanded
                 tensor.copy_(value)
     local_rank = process.place.process, process.place.processes
     worker = process.state = ClusterWorker(

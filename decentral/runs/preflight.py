@@ -16,6 +16,7 @@ from decentral.errors import UserError, first_line
 from decentral.evaluation.objective import Objective, split
 from decentral.evaluation.probe import plan_evaluation
 from decentral.experiment import DTYPES, Experiment, Trial, build
+from decentral.network.checksums import digest
 from decentral.network.comm import accumulation_dtype
 from decentral.resources import allowed_memory
 from decentral.runs.best_model import criterion_of
@@ -105,6 +106,7 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     sampler = experiment.sampler([0], local_rank=(0, processes))
     by_targets = experiment.config.gradient.mean_over == "targets"
     counts = TargetCounts(allows_empty=by_targets)
+    sparse = _sparse_digests(model)
     started = time.perf_counter()
     try:
         with warnings.catch_warnings(), _tracking_gradients(experiment.task.model) as reached:
@@ -141,6 +143,12 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
         raise UserError(f"the loss of {name} is {loss.item()} at the start{remedy}", "task.name")
     batch_s = time.perf_counter() - started
     model.module.zero_grad()
+    if changed := sparse.items() - _sparse_digests(model).items():
+        raise UserError(
+            f"a sparse buffer must be constant, but a pass of {name} changes {min(changed)[0]};"
+            " store it as a dense tensor",
+            "task.name",
+        )
     _check_state_dict(model)
     plan = plan_evaluation(experiment, model)
     found = [*task_warnings(experiment.task, experiment.config.workers)]
@@ -157,6 +165,12 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):
         found.append(warning)
     return Trial(replace(plan, warnings=(*plan.warnings, *found)), batch_s)
+
+
+def _sparse_digests(model: FlatModel) -> dict[str, int]:
+    """Return a checksum of each sparse buffer, which a run neither averages nor checkpoints."""
+    buffers = model.module.named_buffers()
+    return {name: digest(b.detach()) for name, b in buffers if b.layout is not torch.strided}
 
 
 def _unequal_batches(experiment: Experiment, model: FlatModel) -> str | None:

@@ -1,5 +1,11 @@
 """Builds the task that a config names, and splits its data over the workers."""
 
+import copy
+from collections.abc import Mapping, Set
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
@@ -11,7 +17,7 @@ from decentral.config.schema import TaskConfig
 from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
 from decentral.tasks import PARTITIONS, TASKS
-from decentral.tasks.data import labels, length, scalar_targets
+from decentral.tasks.data import is_integer, labels, length, scalar_targets
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.partition import hold_out, hold_out_of_each
 from decentral.tasks.stream import Stream
@@ -63,7 +69,41 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
                 " and use torch.view_as_complex in forward",
                 "task.name",
             )
+    if task.shards is not None or task.test_shards is not None:
+        task = copy.copy(task)  # the user's object names the run, so it must not change
+        task.shards = _as_shards(task.shards, "shards")
+        task.test_shards = _as_shards(task.test_shards, "test_shards")
     return task
+
+
+def _as_shards(shards: Any, name: str) -> list[Tensor] | None:
+    """Convert the Task's argument `name` to a tensor of sample indices for each worker."""
+    if shards is None:
+        return None
+    if isinstance(shards, Mapping):
+        if {*shards} != {*range(len(shards))}:
+            raise UserError(
+                f"the keys of `{name}` must be the workers 0 to {len(shards) - 1}; got"
+                f" {[*shards]!r:.80}. To number them in order, pass list({name}.values())",
+                "task.name",
+            )
+        shards = [shards[worker] for worker in range(len(shards))]
+    return [_as_indices(shard, name) for shard in shards]
+
+
+def _as_indices(shard: Any, name: str) -> Tensor:
+    """Convert one entry of the Task's argument `name` to an integer tensor, [samples]."""
+    if isinstance(shard, Tensor) and shard.ndim == 1 and is_integer(shard):
+        return shard
+    with suppress(TypeError, ValueError):
+        values = np.asarray(sorted(shard) if isinstance(shard, Set) else shard)
+        if values.ndim == 1 and values.dtype.kind in "iuf" and not (values % 1).any():
+            return torch.from_numpy(values.astype(np.int64))
+    raise UserError(
+        f"`{name}` must have a list of sample indices for each worker; got the entry {shard!r:.80}."
+        " numpy.flatnonzero converts a mask to indices",
+        "task.name",
+    )
 
 
 def split_data(

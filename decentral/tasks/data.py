@@ -111,11 +111,11 @@ def length(data: Data) -> int:
 
 def labels(data: Data) -> Tensor:
     """Return the class of each sample, int64 [samples]. Raise UserError if they are unknown."""
-    classes = known_labels(data)
+    classes = as_labels(data)
     if classes is not None:
         return classes
     raise UserError(
-        "a split by class needs one integer class per sample: an integer target of tensors in"
+        "a split by class needs one integer class per sample: the target of tensors in"
         f" memory, or an attribute `targets` of the Dataset; {type(data).__name__} has neither."
         " Use kind: iid, or by_target for regression",
         "task.partition.kind",
@@ -168,6 +168,23 @@ def known_labels(data: Data) -> Tensor | None:
     if stored is None:
         return None
     return stored.to("cpu", torch.int64) if stored.ndim == 1 and is_integer(stored) else None
+
+
+def as_labels(data: Data) -> Tensor | None:
+    """Return `known_labels` for a split by class, which declares that the targets are classes.
+
+    They may then also have the shape [samples, 1], or be booleans or floats such as 0.0 and 1.0.
+    """
+    stored = stored_targets(data)
+    if stored is None or stored.shape[1:] not in ((), (1,)):
+        return None
+    stored = stored.flatten().cpu()
+    if stored.is_floating_point():
+        values = stored.unique()
+        has_gaps = len(values) > 2 and (values.diff() != 1).any()  # as in a regression
+        if has_gaps or (values % 1).any():
+            return None
+    return stored.long()
 
 
 def as_dataset(data: Data, name: str) -> Dataset[Any]:

@@ -61,7 +61,7 @@ class Layout:
 class FlatModel:
     """A module whose trainable parameters and float buffers can be replaced by flat vectors.
 
-    Integer buffers, which are mostly counters, are never averaged.
+    Integer buffers, which are mostly counters, are never averaged. Sparse buffers are constants.
 
     Attributes:
         parameters: The layout of the trainable parameters. A shared parameter appears once, and
@@ -94,7 +94,7 @@ class FlatModel:
         # sample. stacking_check.py measures them.
         self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
         trainable = trained_parts(module)
-        floating = {name: b for name, b in module.named_buffers() if b.is_floating_point()}
+        floating = {name: b for name, b in dense_buffers(module).items() if b.is_floating_point()}
         self.parameters = self.shard = Layout(trainable)
         self.buffers = Layout(floating)
         self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
@@ -138,7 +138,7 @@ class FlatModel:
 
     def counters(self) -> dict[str, Tensor]:
         """Return the module's integer buffers by name."""
-        return {n: b for n, b in self.module.named_buffers() if not b.is_floating_point()}
+        return {n: b for n, b in dense_buffers(self.module).items() if not b.is_floating_point()}
 
     def assigned_buffers(self, given: Mapping[str, Tensor]) -> dict[str, Tensor]:
         """Return the module's buffers that are no longer the tensor objects in `given`, by name.
@@ -185,6 +185,11 @@ class FlatModel:
             else:
                 state[name] = copy_to_host(original if value is None else value)
         return state
+
+
+def dense_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers by name, except sparse ones."""
+    return {name: b for name, b in module.named_buffers() if b.layout is torch.strided}
 
 
 def trained_parts(module: nn.Module) -> dict[str, Tensor]:

@@ -20,6 +20,9 @@ def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
     for value in Snapshot(module.parameters(), module=module).values():
         if isinstance(value, Tensor) and not value.is_leaf:
             memo[id(value)] = value.detach().clone()
+    for buffer in module.buffers():
+        if buffer.layout is not torch.strided and id(buffer) not in memo:
+            memo[id(buffer)] = buffer.clone()  # deepcopy rejects compressed sparse layouts
     copied = copy.deepcopy(module, memo)
     for old, new in zip(module.parameters(), copied.parameters(), strict=True):
         if new is not old:
