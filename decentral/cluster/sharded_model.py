@@ -23,6 +23,8 @@ class ShardedModel(FlatModel):
     All processes must call the methods in the same order.
     """
 
+    has_collective_passes = True
+
     def __init__(
         self,
         module: nn.Module,

@@ -10,6 +10,7 @@ from torch import Tensor
 
 from decentral.config.user_code import error_with_line
 from decentral.errors import UserError
+from decentral.evaluation.own_models import count_test_parts
 from decentral.experiment import Experiment
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
@@ -64,6 +65,23 @@ def validation_warnings(experiment: Experiment) -> list[str]:
     return []
 
 
+def held_out_sizes(experiment: Experiment) -> list[tuple[Data, Tensor, int]]:
+    """Return the data, samples that are readable here, and size of each evaluated held-out set."""
+    task = experiment.task
+    sets = []
+    if experiment.validation is not None:
+        sets.append((task.evaluated_train, experiment.shards[0], len(experiment.validation)))
+    if task.validation is not None:
+        sets.append((*experiment.held_out["validation"], length(task.validation)))
+    if task.test is not None:
+        total = length(task.test)
+        share = total / count_test_parts(experiment)
+        counts = {total, math.floor(share), math.ceil(share), *map(len, experiment.own_test or ())}
+        samples = torch.arange(total)
+        sets += [(task.test, samples, count) for count in counts]
+    return sets
+
+
 def drops_last(experiment: Experiment, size: int) -> bool:
     """Return whether `collate` refuses the last batch of the training samples to evaluate.
 
@@ -71,14 +89,7 @@ def drops_last(experiment: Experiment, size: int) -> bool:
         UserError: If it refuses the last batch of held-out samples, none of which may be dropped.
     """
     task, train, own = experiment.task, experiment.task.evaluated_train, experiment.shards[0]
-    sets = [] if experiment.validation is None else [(train, own, len(experiment.validation))]
-    if task.validation is not None:
-        sets.append((*experiment.held_out["validation"], length(task.validation)))
-    if task.test is not None and is_collated(task.test):
-        total = length(task.test)
-        share = total / math.ceil(total / experiment.worker_test_size)
-        counts = {total, math.floor(share), math.ceil(share), *map(len, experiment.own_test or ())}
-        sets += [(task.test, torch.arange(total), count) for count in counts]
+    sets = held_out_sizes(experiment)
     if task.test_collate is not None and len(own):
         sets.append((train, own, size))
     for data, samples, count in sets:

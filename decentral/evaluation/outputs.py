@@ -100,12 +100,9 @@ def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> d
     Otherwise the result is the mean over the batches, with a warning.
     """
     batches = [(each.output, each.target) for each in predictions]
-    blank = tree_map(_largest, *batches)
-    padded = [tree_map(_padded, batch, blank) for batch in batches]
-    if all(_is_unchanged(task, name, *pair) for pair in zip(batches, padded, strict=True)):
-        weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
-        joined = tree_map(lambda *parts: _joined(parts, weights), *padded)
-        return numbers_of(name, task.score(name, *joined))
+    pairs = zip(batches, _padded_batches(predictions), strict=True)
+    if all(_is_unchanged(task, name, *pair) for pair in pairs):
+        return numbers_of(name, task.score(name, *as_one_batch(predictions)))
     warn_once(
         f"The metric {name} is averaged over batches, because their shapes differ and it does not"
         f" ignore the target {IGNORED_TARGET}. {REMEDY}."
@@ -116,6 +113,19 @@ def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> d
         key: sum(numbers.get(key, math.nan) * size for numbers, size in results) / samples
         for key in results[0][0]
     }
+
+
+def as_one_batch(predictions: Sequence[Prediction]) -> tuple[Any, Any]:
+    """Pad and concatenate `predictions`, and return the output and the target."""
+    weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
+    return tree_map(lambda *parts: _joined(parts, weights), *_padded_batches(predictions))
+
+
+def _padded_batches(predictions: Sequence[Prediction]) -> list[tuple[Any, Any]]:
+    """Return the output and the target of each batch, padded to common shapes."""
+    batches = [(each.output, each.target) for each in predictions]
+    blank = tree_map(_largest, *batches)
+    return [tree_map(_padded, batch, blank) for batch in batches]
 
 
 def _largest(*leaves: Tensor | None) -> Tensor | None:

@@ -16,6 +16,7 @@ from decentral.experiment import Experiment
 from decentral.records.directions import Directions, direction_of
 from decentral.records.run_directory import BEFORE_AVERAGE
 from decentral.tasks import Task, length
+from decentral.tasks.own_test import random_parts
 from decentral.training.flat_model import FlatModel
 
 LOSSES = ("_loss", f"_loss{BEFORE_AVERAGE}")  # the suffixes of their names
@@ -43,8 +44,8 @@ def own_metrics(
         return {}
     plan = experiment.evaluation
     names = plan.names
-    every = count_test_parts(experiment)
-    values = evaluate_workers(model, task, plan, x, buffers, workers, every, before_batch)
+    count = count_test_parts(experiment)
+    values = evaluate_workers(model, task, plan, x, buffers, workers, count, before_batch)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     if experiment.own_test is not None:
@@ -86,23 +87,22 @@ def evaluate_workers(
     x: Tensor,
     buffers: Tensor,
     workers: Sequence[int],
-    every: int = 1,
+    part_count: int = 1,
     before_batch: BeforeBatch | None = None,
 ) -> Tensor:
     """Return the test loss and metrics of m local models, as float64 [1 + metrics, m].
 
-    `x` [m, D] and `buffers` [m, B] are the parameters and buffers of `workers`. `every` subsamples
-    the test set: worker i is evaluated on `test[i % every :: every]`.
+    `x` [m, D] and `buffers` [m, B] are the parameters and buffers of `workers`. The test set is
+    split into `part_count` random parts, and worker i is evaluated on part `i % part_count`.
     """
     assert task.test is not None, "the caller has checked it"
-    samples = length(task.test)
-    first = torch.tensor(workers) % every
+    parts = random_parts(length(task.test), part_count)
+    numbers = torch.tensor(workers) % part_count
     values = torch.empty(len(plan.names), len(x), dtype=torch.float64)
-    for start in first.unique().tolist():
-        rows = (first == start).nonzero().flatten().to(x.device)
+    for number in numbers.unique().tolist():
+        rows = (numbers == number).nonzero().flatten().to(x.device)
         models = (x, buffers) if len(rows) == len(x) else (x[rows], buffers[rows])
-        part = torch.arange(start, samples, every)
-        scoring = Scoring(task, plan, task.test, part, before_batch=before_batch)
+        scoring = Scoring(task, plan, task.test, parts[number], before_batch=before_batch)
         values[:, rows.cpu()] = scoring.of_models(model, *models)
     return values
 

@@ -13,6 +13,8 @@ from torch.overrides import TorchFunctionMode
 
 from decentral.config.user_code import error_with_line
 from decentral.errors import UserError
+from decentral.evaluation.batch_trials import BatchLoss, with_batch_weights, with_last_batches
+from decentral.evaluation.class_scores import are_class_scores
 from decentral.evaluation.collate_checks import (
     augmentation_warnings,
     drops_last,
@@ -21,6 +23,7 @@ from decentral.evaluation.collate_checks import (
 from decentral.evaluation.outputs import (
     REMEDY,
     are_close,
+    as_one_batch,
     can_join,
     metric_of_all,
     on_cpu,
@@ -38,14 +41,16 @@ from decentral.evaluation.scoring import (
 )
 from decentral.evaluation.single_process import checking_collectives, single_process
 from decentral.experiment import Experiment
+from decentral.records.directions import metric_of
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.collation import Batch, Collated, require_target, size_of, target_of
-from decentral.tasks.data import is_integer
+from decentral.tasks.data import is_collated, is_integer
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
-from decentral.tasks.nests import tensors_in
+from decentral.tasks.nests import moved, tensors_in
+from decentral.tasks.own_test import random_parts
 from decentral.tasks.snapshot import restoring
-from decentral.tasks.target_counts import TargetCounts, loss_factors
+from decentral.tasks.target_counts import CROSS_ENTROPIES, TargetCounts, loss_factors
 from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
 from decentral.tasks.weights import Alignment, Compared, find_alignment
 from decentral.training.flat_model import FlatModel
@@ -55,6 +60,7 @@ from decentral.training.flat_model import FlatModel
 BATCH = 512
 MAX_TENSOR_BYTES = 2**25
 TINY_TENSOR_BYTES = 2**22
+MIN_TRIAL_SAMPLES = 4  # the number of different samples for batch_trials.py
 COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
 
 
@@ -100,7 +106,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     with checking_collectives(), single_process():
         with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
             seed_generators(0)
-            trial = _MetricTrial(task, model, model.cast(fetch(data, samples)))
+            trial = _MetricTrial(experiment, model, model.cast(fetch(data, samples)))
             with _LargestTensor(model, trial.batch) as largest:
                 trial.try_loss(
                     may_train=not (config.diagnostics and config.diagnostics.of_the_model)
@@ -116,6 +122,18 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         )
     plan = trial.plan(size)
     check_distinct(plan.names)
+    trial_samples = (
+        samples
+        if len(samples) >= MIN_TRIAL_SAMPLES
+        else _spread_samples(experiment, MIN_TRIAL_SAMPLES)[1]
+    )
+
+    def loss_of(numbers: Tensor) -> BatchLoss:
+        with checking_collectives(), single_process():
+            return trial.loss_of(data, trial_samples[numbers % len(trial_samples)])
+
+    if is_collated(data) or task.loss not in CROSS_ENTROPIES:
+        plan = with_batch_weights(plan, loss_of, experiment.is_large, _rounding(model))
     of_batches = []
     if not (config.record.batch_size or experiment.is_large or is_in_batch):
         larger = _batch_size(size, largest.nbytes // len(samples), data)
@@ -129,6 +147,10 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         except UserError as error:  # keep the training batch, unless a sample is unreadable
             if isinstance(error.__cause__, OSError):
                 raise
+    plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
+    may_resize = not (config.record.batch_size or is_in_batch or of_batches)
+    plan = with_last_batches(plan, loss_of, experiment, may_resize)
+    model.module.train()
     messages = [
         f"the metric {name} is averaged over batches of {plan.batch_size} samples"
         f" (record.batch_size), because {reason}. {REMEDY}"
@@ -142,8 +164,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         )
     messages += augmentation_warnings(task, data, samples) if count else ()
     messages += [*trial.warnings(), *validation_warnings(experiment), *of_batches]
-    plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
-    return replace(plan, warnings=tuple(messages))
+    return replace(plan, warnings=(*plan.warnings, *messages))
 
 
 def _depends_on_batch(
@@ -158,8 +179,12 @@ def _depends_on_batch(
         scoring = Scoring(experiment.task, replace(plan, batch_size=size), data, samples, False)
         return scoring.of_model(model, x, model.b)["loss"]
 
-    rounding = max(1e-4, 2 * torch.finfo(model.base_dtype or model.dtype).eps)
-    return not math.isclose(loss(plan.batch_size), loss(other), rel_tol=rounding)
+    return not math.isclose(loss(plan.batch_size), loss(other), rel_tol=_rounding(model))
+
+
+def _rounding(model: FlatModel) -> float:
+    """Return the relative difference between two losses that rounding can explain."""
+    return max(1e-4, 2 * torch.finfo(model.base_dtype or model.dtype).eps)
 
 
 def _batch_warnings(experiment: Experiment, size: int, larger: int, count: int) -> list[str]:
@@ -170,6 +195,7 @@ def _batch_warnings(experiment: Experiment, size: int, larger: int, count: int) 
     return [
         f"the loss depends on its batch or on random numbers, so it is evaluated as a mean over"
         f" batches of {size} samples, as in training; confirm that with record.batch_size={size}."
+        " For a mean over some of the targets, return decentral.mean_over_targets(total, count)."
         f" For a loss such as RMSE, which should see as many samples as possible at once, set"
         f" record.batch_size={larger}"
     ]
@@ -200,8 +226,10 @@ class _MetricTrial:
         averaged: Maps each metric that can only be averaged over batches to the reason.
     """
 
-    def __init__(self, task: Task, model: FlatModel, batch: Batch):
-        self._task = task
+    def __init__(self, experiment: Experiment, model: FlatModel, batch: Batch):
+        self._experiment = experiment
+        self._model = model
+        self._task = experiment.task
         self._module = model.module
         self._module.eval()
         self._device = model.device
@@ -247,10 +275,9 @@ class _MetricTrial:
         for name in (name for name in self._metrics if name not in task.take_model):
             metric = task.all_metrics[name]
             if metric is top1 and self._target.ndim == 1:
-                seen = [c.target for c in self._compared if c.target.shape == self._target.shape]
-                is_unclear = bool(seen) and not any(t.equal(self._target.to(t)) for t in seen)
-            elif metric is top1:
-                is_unclear = alignment is None and len(self._compared) != 1 and not self._has_heads
+                continue
+            if metric is top1:
+                is_unclear = not self._uses_compared_scores
                 yield from self._accuracy_warnings()
             else:
                 is_unclear = alignment is None and self._is_sequence and gets_aligned(metric)
@@ -289,6 +316,27 @@ class _MetricTrial:
         has_positions = isinstance(target, Tensor) and target.ndim > 1
         return is_open and has_positions and len(self._compared) > 1
 
+    @property
+    def _uses_compared_scores(self) -> bool:
+        """Whether the default accuracy pairs scores and targets as a cross entropy has done."""
+        is_known = self._alignment is not None or len(self._compared) == 1 or self._has_heads
+        return is_known and self._target.ndim > 1
+
+    def _keeps_accuracy(self) -> bool:
+        """Return whether to record the default accuracy, and warn unless the loss confirms it."""
+        if self._uses_compared_scores or are_class_scores(
+            self._task, self._module, self.batch, self._output, self._compared
+        ):
+            return True
+        criterion = self._experiment.config.record.metric_for_best_model or ""
+        is_requested = metric_of(criterion) == "accuracy"
+        outcome = "the accuracy is probably wrong" if is_requested else "no accuracy is recorded"
+        self._warnings.append(
+            f"{outcome}, because the loss does not treat the model's outputs as scores of the"
+            " target classes; pass your own `accuracy` to the Task"
+        )
+        return is_requested
+
     def _main_head(self) -> int:
         """Return the plan's `head`: the last cross entropy with the largest weight in the loss."""
         arguments = self._module, self.batch, ["loss"], None, self._loss_trains
@@ -323,6 +371,18 @@ class _MetricTrial:
     def _evaluate(self, names: list[str]) -> None:
         arguments = self._module, self.batch, names, None, self._loss_trains, self._alignment
         self.attempt(lambda: self._task.evaluate(*arguments, head=self._head))
+
+    def loss_of(self, data: Data, samples: Tensor) -> BatchLoss:
+        """Compute the loss of another batch."""
+        seed_generators(0)
+        batch = self._model.cast(fetch(data, samples))
+        self._module.eval()
+        with torch.set_grad_enabled(self._needs_grad):
+            result = self._task.evaluate(
+                self._module, batch, ["loss"], loss_trains=self._loss_trains, follows_count=True
+            )
+        value, targets = result[:, 0].tolist()
+        return BatchLoss(value, targets, size_of(batch), len(samples))
 
     def _observe_output(self, samples: int) -> None:
         """Keep the model's output, and find out which targets the loss compares it with."""
@@ -394,6 +454,8 @@ class _MetricTrial:
                 self._evaluate(["loss", name])
             except NoAccuracy:
                 return
+            if not self._keeps_accuracy():
+                return
             self._scores_positions = self._target.ndim > 1
         elif name in task.take_model:
             self._checked(
@@ -401,44 +463,82 @@ class _MetricTrial:
             )
             self.averaged[name] = "it calls the model itself"
         else:
-            with torch.no_grad():
-                if is_stateful(metric):
-                    self._unmergeable += [] if self._can_merge(name, metric) else [name]
-                elif self._can_gather(name):
-                    self._gathered.append(name)
-                else:
-                    self.averaged[name] = "the model's outputs are too large or cannot be joined"
+            self._try_on_enough_samples(name)
         self._metrics.append(name)
 
-    def _can_gather(self, name: str) -> bool:
-        """Return whether the metric function `name` works on the gathered part of the output."""
-        target = self._target
+    def _try_on_enough_samples(self, name: str) -> None:
+        """Try a metric of the output. If it fails, add samples: AUC needs every class."""
         try:
-            value = self._task.score(name, self._output, target)
+            self._try_on(name, self._output, self._target)
+        except UserError:
+            raise
+        except Exception:
+            with suppress(Exception):  # if a pass fails too, the metric's error is reported
+                for output, target in self._growing_outputs():
+                    with suppress(Exception):
+                        self._try_on(name, output, target)
+                        return
+            raise
+
+    def _growing_outputs(self) -> Iterator[tuple[Any, Any]]:
+        """Yield the joined outputs and targets of 1, 2, 4, ... and finally all held-out batches."""
+        task, size = self._task, size_of(self.batch)
+        if not (all(self._kept) and can_join(self._output, self._target, size)):
+            return
+        data, samples = max(self._experiment.held_out.values(), key=lambda each: len(each[1]))
+        config = self._experiment.config
+        count = math.ceil(len(samples) / (config.record.batch_size or config.task.batch_size))
+        predictions = []
+        for number, part in enumerate(random_parts(len(samples), count), 1):
+            batch = self._model.cast(fetch(data, samples[part]))
+            with torch.set_grad_enabled(self._needs_grad):
+                output = task.forward(self._module, batch)
+            target = require_target(task.unpacked(batch))
+            predictions.append(
+                prediction_of(output, target, self._kept, 1, task.loss is model_loss)
+            )
+            if number.bit_count() == 1 or number == count:
+                yield moved(as_one_batch(predictions), self._device, self._model.dtype)
+
+    @torch.no_grad()
+    def _try_on(self, name: str, output: Any, target: Any) -> None:
+        """Compute a metric of `output` and `target`, and note how batches are combined for it."""
+        if is_stateful(self._task.all_metrics[name]):
+            if not self._can_merge(name, output, target):
+                self._unmergeable.append(name)
+        elif self._can_gather(name, output, target):
+            self._gathered.append(name)
+        else:
+            self.averaged[name] = "the model's outputs are too large or cannot be joined"
+
+    def _can_gather(self, name: str, output: Any, target: Any) -> bool:
+        """Return whether the metric function `name` works on the gathered part of the output."""
+        try:
+            value = self._task.score(name, output, target)
         except Exception:
             if self._device == "cpu":
                 raise
-            value = self._task.score(name, *on_cpu((self._output, target)))
+            value = self._task.score(name, *on_cpu((output, target)))
             self._on_cpu.append(name)
         self._checked(name, value)
         try:
             is_loss = self._task.loss is model_loss
-            prediction = prediction_of(self._output, target, self._kept, 1, is_loss)
+            prediction = prediction_of(output, target, self._kept, 1, is_loss)
             metric_of_all(self._task, name, [prediction] * 2)
         except Exception:  # the user's function needs a leaf that is not kept
             return False
-        return can_join(self._output, target, size_of(self.batch))
+        return can_join(self._output, self._target, size_of(self.batch))
 
-    def _can_merge(self, name: str, metric: Any) -> bool:
+    def _can_merge(self, name: str, output: Any, target: Any) -> bool:
         """Return whether merged copies of a metric object give the result of a single one."""
-        single, *copies = (fresh(metric, self._device) for _ in range(4))
-        if not isinstance(self._target, Tensor):  # no other batches can be made from it
-            update(single, self._output, self._target, None)
+        single, *copies = (fresh(self._task.all_metrics[name], self._device) for _ in range(4))
+        if not isinstance(target, Tensor):  # no other batches can be made from it
+            update(single, output, target, None)
             self._checked(name, to_cpu(single).compute())
             return False
         for shift, copied in enumerate(copies):
             for state in single, copied:
-                update(state, self._output, self._target.roll(shift, 0), self._alignment)
+                update(state, output, target.roll(shift, 0), self._alignment)
         single, *copies = map(to_cpu, (single, *copies))  # as the driver gets them
         expected = self._checked(name, single.compute())
         try:

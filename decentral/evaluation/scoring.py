@@ -16,6 +16,7 @@ from torch import Tensor
 from torch.func import vmap
 from torch.nn import Module
 
+from decentral.config.user_code import error_with_line
 from decentral.errors import first_line
 from decentral.evaluation.outputs import (
     Prediction,
@@ -25,7 +26,7 @@ from decentral.evaluation.outputs import (
     with_cpu_metrics,
 )
 from decentral.evaluation.single_process import single_process
-from decentral.messages import warn
+from decentral.messages import receiver, warn, warn_once
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.data import is_collated
 from decentral.tasks.generators import seed_generators
@@ -53,6 +54,9 @@ class EvaluationPlan:
         needs_grad: Whether the loss or a metric uses autograd.
         loss_trains: Whether the loss needs the outputs of the model's training mode.
         drops_last: Whether to leave out an incomplete last batch of the training samples.
+        follows_count: Whether a scaled or masked mean is weighted by its number of targets.
+        counts_rows: Whether the size of a batch is the length of its first axis, rather than its
+            number of samples. These differ if a collator concatenates or transposes samples.
         metrics: The names of the metrics that are defined for the model's output.
         gathered: The metrics that are computed once, on the outputs of all batches.
         kept: Which leaves of the model's output are gathered.
@@ -71,6 +75,8 @@ class EvaluationPlan:
     needs_grad: bool = False
     loss_trains: bool = False
     drops_last: bool = False
+    follows_count: bool = False
+    counts_rows: bool = True
     metrics: tuple[str, ...] = ()
     gathered: tuple[str, ...] = ()
     kept: tuple[bool, ...] = ()
@@ -101,7 +107,7 @@ class Scores(NamedTuple):
         gathered: The metrics that are computed from `predictions`.
         values: The averaged values and their weights, float64 [batches, 2, averaged, m].
         predictions: The outputs for the gathered metrics. This requires m = 1.
-        states: The updated metric objects, by name. This requires m = 1.
+        states: The updated metric objects by name, without those that failed. This requires m = 1.
     """
 
     names: Sequence[str]
@@ -172,8 +178,12 @@ class Scoring:
 
         def collect(output: Any, target: Any, weight: Tensor) -> None:
             with torch.no_grad():
-                for state in states.values():
-                    update(state, output, target, self._plan.alignment)
+                for name in [*states]:
+                    try:
+                        update(states[name], output, target, self._plan.alignment)
+                    except Exception as error:
+                        _warn_of_failure(name, error)
+                        del states[name]
             if self._gathered:
                 kept, is_loss = self._plan.kept, self._task.loss is model_loss
                 predictions.append(prediction_of(output, target, kept, float(weight), is_loss))
@@ -186,6 +196,7 @@ class Scoring:
             alignment=self._plan.alignment,
             entries=self._plan.entries,
             head=self._plan.head,
+            follows_count=self._plan.follows_count,
         )
         names, averaged = map(self._plan.expanded, (self.names, self._averaged))
         size, is_shared = self._plan.batch_size, samples.dim() == 1
@@ -196,6 +207,7 @@ class Scoring:
             for place, number in enumerate(batches):
                 indices = samples[..., number * size : (number + 1) * size]
                 at_once = max(1, capacity // indices.shape[-1])
+                count = None if self._plan.counts_rows else indices.shape[-1]
                 batch = ()
                 for first in range(0, len(x), at_once):
                     rows = slice(first, first + at_once)
@@ -207,7 +219,7 @@ class Scoring:
                     seed_generators(number, model.device)  # a loss may draw random numbers
                     models = x[rows], buffers[rows]
                     values[place, ..., rows] = self._pass(
-                        model, evaluate, *models, batch, is_shared
+                        model, partial(evaluate, size=count), *models, batch, is_shared
                     )
         finally:
             model.module.train()
@@ -229,24 +241,37 @@ class Scoring:
         """
         needs_grad = self._plan.needs_grad
 
-        def evaluate_one(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
+        def skip_metric(name: str, error: Exception) -> None:
+            if name in self._task.take_model and model.has_collective_passes:
+                raise error  # the worker's other processes may be waiting in the model's pass
+            _warn_of_failure(name, error)
+
+        def evaluate_one(
+            x: Tensor,
+            buffers: Tensor,
+            batch: tuple[Tensor, ...],
+            on_error: Callable[[str, Exception], None] | None = skip_metric,
+        ) -> Tensor:
             parameters = model.parameters.views(x)
             if needs_grad:
                 parameters = {name: p.detach().requires_grad_() for name, p in parameters.items()}
             # A copy, so that a pass that writes to a buffer affects no other batch.
             views = model.buffers.views(buffers.clone())
-            return model(parameters, views, partial(evaluate, batch=batch)).detach()
+            function = partial(evaluate, batch=batch, on_error=on_error)
+            return model(parameters, views, function).detach()
 
         with torch.set_grad_enabled(needs_grad), model.precision():
             if model.takes_vmap and model.evaluates_stacked and len(x) > 1 and not needs_grad:
                 try:
                     in_dims = 0, 0, None if is_shared else 0
                     stacked = vmap(evaluate_one, in_dims, out_dims=2, randomness="different")
-                    return stacked(x, buffers, batch)
+                    return stacked(x, buffers, batch, on_error=None)
                 except (RuntimeError, NotImplementedError) as error:
                     message = "vmap cannot take a metric, so models are tested in turn: %s"
                     warn(message, first_line(error))
                     model.evaluates_stacked = False
+                except Exception:  # the loop below finds out whether the loss or a metric fails
+                    pass
             batches = [batch if is_shared else tuple(t[i] for t in batch) for i in range(len(x))]
             return torch.stack([*map(evaluate_one, x, buffers, batches)], dim=2)
 
@@ -260,17 +285,28 @@ def total(task: Task, parts: Sequence[Scores]) -> Tensor:
     means = torch.where(weights > 0, values * weights, 0).sum(0) / weights.sum(0)
     results = dict(zip(first.averaged, means, strict=True))
     numbers: dict[str, float] = {}
-    for name, state in first.states.items():
-        for part in parts[1:]:
-            state.merge_state(part.states[name])
-        numbers |= numbers_of(name, state.compute())
     predictions = [each for part in parts for each in part.predictions]
-    for name in first.gathered:
-        seed_generators(0)
-        numbers |= metric_of_all(task, name, predictions)
+    for name in (*first.states, *first.gathered):
+        try:
+            if name in first.gathered:
+                seed_generators(0)
+                numbers |= metric_of_all(task, name, predictions)
+            elif all(name in part.states for part in parts):
+                for part in parts[1:]:
+                    first.states[name].merge_state(part.states[name])
+                numbers |= numbers_of(name, first.states[name].compute())
+        except Exception as error:
+            _warn_of_failure(name, error)
     for name in first.names - results.keys():
         results[name] = means.new_tensor([numbers.get(name, math.nan)])
     return torch.stack([results[name] for name in first.names])
+
+
+def _warn_of_failure(name: str, error: Exception) -> None:
+    """Warn of the first failure of the metric `name`."""
+    subject = f"the metric {name} is NaN wherever it fails"
+    if not any(subject in warning for warning in receiver().warnings):
+        warn_once(f"{subject}: {error_with_line(error)}")
 
 
 def named_total(task: Task, parts: Sequence[Scores]) -> dict[str, float]:

@@ -25,6 +25,15 @@ def extra_samples(workers: int, test_size: int | None, is_large: bool) -> tuple[
     return train, max(MIN_WORKER_SAMPLES, total // workers)
 
 
+def random_parts(samples: int, parts: int) -> list[Tensor]:
+    """Split the indices of a test set into sorted parts of equal size, the same in every run.
+
+    The split is random, because the classes of a test set may be sorted or periodic.
+    """
+    order = shuffled(hash64(_STREAM, samples).reshape(1), samples)[0]
+    return [part.sort().values for part in order.tensor_split(parts)]
+
+
 def select_worker_test_samples(
     labels: Tensor, counts: Tensor, classes: Tensor, seed: int, max_samples: int
 ) -> list[Tensor] | None:

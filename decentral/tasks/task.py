@@ -3,8 +3,9 @@
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, TypeAlias
 
 import torch
@@ -104,12 +105,13 @@ class Task:
             other numeric entries are keyword arguments of the model. Floats are cast to the run's
             dtype.
         test: the test data, in the same form as `train`, except that it cannot be a `Stream`.
-        shards: the samples of each worker, as indices into `train`, shape [m_i]. If None, the
-            config's partition splits the data.
+        shards: the samples of each worker, as indices into `train`, shape [m_i]. These may be
+            tensors, arrays or lists, in a list or in a dict by worker. If None, the config's
+            partition splits the data.
         accuracy: a function like `loss` that returns the fraction of correct predictions. If the
             loss takes an output and the targets are integers, the default is top-1 accuracy, which
             skips negative targets and targets that the loss's cross entropy ignores. Otherwise,
-            or if the output has no scores for classes, no accuracy is reported.
+            or if the loss does not treat the output as class scores, no accuracy is reported.
         optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
             given, a run records its distance from them, unless it holds out validation samples.
         metrics: further functions like `loss`, or torchmetrics objects, by name. They are computed
@@ -281,10 +283,11 @@ class Task:
         batch: Sequence[Any],
         names: Sequence[str],
         overrides: Mapping[str, Metric],
+        on_error: Callable[[str, Exception], None] | None = None,
     ) -> tuple[list[Tensor], Any]:
         """Return the result of `compute`, and the model's output or None if nothing needed it."""
         if (collator := collator_of(self.train)) is not None and collator.convert is None:
-            given, arguments = self.unpacked(batch), (model, batch, names, overrides)
+            given, arguments = self.unpacked(batch), (model, batch, names, overrides, on_error)
             return find_form(
                 collator, given, self._keywords(given), lambda: self._compute(*arguments)
             )
@@ -294,15 +297,30 @@ class Task:
             if name != "loss":
                 metric = {**self.all_metrics, **overrides}[name]
             else:
-                metric = model.loss if isinstance(model, WithLoss) else self.loss
+                metric = self._loss_of(model)
             if name in self.take_model:
-                values.append(self._call_with_model(name, metric, model_and_loss(model)[0], batch))
-                continue
-            needs_target = metric is not model_loss and name not in overrides
-            target = require_target(self.unpacked(batch)) if needs_target else None
-            output = self.forward(model, batch) if output is None else output
-            values.append(_apply(metric, output, target))
+                call = partial(self._call_with_model, name, metric, model_and_loss(model)[0], batch)
+            else:
+                needs_target = metric is not model_loss and name not in overrides
+                target = require_target(self.unpacked(batch)) if needs_target else None
+                output = self.forward(model, batch) if output is None else output
+                call = partial(_apply, metric, output, target)
+            try:
+                values.append(call())
+            except Exception as error:
+                if on_error is None or name == "loss":
+                    raise
+                on_error(name, error)
+                values.append(math.nan)
         return values, output
+
+    def _loss_of(self, model: Any) -> Metric:
+        """Return the loss, or the trained copy that `model` contains."""
+        return model.loss if isinstance(model, WithLoss) else self.loss
+
+    def loss_of_output(self, model: Any, output: Any, target: Any) -> Tensor:
+        """Compute the loss from an `output` of `model`."""
+        return _apply(self._loss_of(model), output, target)
 
     def _call_with_model(
         self, name: str, metric: Metric, model: Any, batch: Sequence[Any]
@@ -357,10 +375,13 @@ class Task:
         alignment: Alignment | None = None,
         entries: Mapping[str, Sequence[str]] | None = None,
         head: int = 0,
+        size: int | None = None,
+        follows_count: bool = False,
+        on_error: Callable[[str, Exception], None] | None = None,
     ) -> Tensor:
         """Compute metrics on a batch, with the weights needed to average them over batches.
 
-        A weight is the number of samples, unless a cross entropy or the default accuracy ignores or
+        A weight is the batch's `size`, unless a cross entropy or the default accuracy ignores or
         weights some targets.
 
         Args:
@@ -374,6 +395,10 @@ class Task:
             entries: for each metric that returns a dict, the entries that replace its name.
             head: which of the loss's cross entropies gives the default accuracy, counted from the
                 last, if the output has several parts and there is no `alignment`.
+            size: the number of samples; by default, the length of the batch's first axis.
+            follows_count: whether the loss is weighted as with `gradient.mean_over=targets`.
+            on_error: called with the name and the error of a metric that fails, whose value is
+                then NaN. By default, the error is raised.
 
         Returns:
             The values in row 0 and their weights in row 1, float64 [2, names].
@@ -399,14 +424,15 @@ class Task:
             return top1(output, target, ignored)
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}
-        with means:
+        followed = TargetCounts()
+        with means, followed if follows_count else nullcontext():
             first = []
             if loss_trains:
                 with _training_outputs(model):
                     first = self.compute(model, batch)
-            values, output = self._compute(model, batch, names[len(first) :], overrides)
+            values, output = self._compute(model, batch, names[len(first) :], overrides, on_error)
         values = [*first, *values]
-        samples = torch.tensor(size_of(tuple(batch)), device=values[0].device)
+        samples = torch.tensor(size or size_of(tuple(batch)), device=values[0].device)
         pairs = []
         results = {}
         for name, result in zip(names, values, strict=True):
@@ -414,6 +440,8 @@ class Task:
             results |= {key: found.get(key, math.nan) for key in (entries or {}).get(name, [name])}
         for name, value in results.items():
             weight = means.count_of(value)
+            if name == "loss" and weight is None:
+                weight = followed.count_of(value)
             if name in overrides:
                 weight = _is_labelled(target, ignored).sum()
             if not isinstance(value, Tensor):

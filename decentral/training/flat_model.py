@@ -70,7 +70,10 @@ class FlatModel:
         buffers: The layout of the float buffers.
         caller: A wrapper module through which `functional_call` runs any function of the module.
         base_dtype: The dtype of a frozen base that stays in the precision of `autocast`, or None.
+        has_collective_passes: Whether all processes of a worker take part in a forward pass.
     """
+
+    has_collective_passes = False
 
     def __init__(
         self,

@@ -222,19 +222,21 @@ def fail(here, where):
 
 
 def task(workers, seed, where, folder):
+    trained = []
+
     def loss(output, target):
         fail("step", where)
+        if torch.is_grad_enabled():
+            trained.append(True)
+        elif trained:
+            fail("evaluation", where)
         return nn.functional.cross_entropy(output, target)
-
-    def accuracy(output, target):
-        fail("evaluation", where)
-        return (output.argmax(-1) == target).float().mean()
 
     Path(folder, str(os.getpid())).touch()
     if where == "start" and len(os.listdir(folder)) == 3:  # after the driver and one process
         raise ValueError("broken in the start")
     data = torch.ones(64, 2), torch.zeros(64, dtype=torch.long)
-    return decentral.Task(nn.Linear(2, 2), loss, data, data, accuracy=accuracy)
+    return decentral.Task(nn.Linear(2, 2), loss, data, data)
 """
 
 

@@ -18,6 +18,7 @@ from decentral.network.tcp.sockets import LOCAL, interface_of, use_interface_of
 from decentral.runs.preflight import prepare
 from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
+from decentral.tasks.own_test import random_parts
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
 from tests.helpers.rendezvous import alone
@@ -99,7 +100,7 @@ def test_a_worker_compiles_its_model_only_if_asked(quick, monkeypatch):
 
 @pytest.mark.slow
 def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
-    """Each worker may take 90 samples of 360: every fourth, from its own number on.
+    """Each worker may take 90 samples of 360: one of four random parts.
 
     This is the same in the simulator and on processes.
     """
@@ -118,7 +119,7 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
             ]
         task, model = worker._experiment.task, worker._model
         assert task.test is not None
-        inputs, target = fetch(task.test, torch.arange(number % 4, 360, 4))
+        inputs, target = fetch(task.test, random_parts(360, 4)[number % 4])
         views, samples = model.parameters.views(x[row]), inputs.double()
         output = model(views, {}, lambda module, x=samples: module(x))
         right = (output.argmax(1) == target).double().mean().item()
