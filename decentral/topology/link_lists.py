@@ -114,14 +114,16 @@ def _names_links(fields: list[str]) -> bool:
     """Return whether `fields` are the header of a list of links, and not of a matrix."""
     names = [*map(column_name, fields)]
     pairs = [pair for pair in ENDPOINT_COLUMNS if pair != ("node1", "node2")]  # may be workers
-    return any({*pair} <= {*names} for pair in pairs) or any(name in UNITS for name in names[1:])
+    has_attributes = "weight" in names[2:] or any(name in UNITS for name in names[1:])
+    return has_attributes or any({*pair} <= {*names} for pair in pairs)
 
 
 def _is_plausible(matrix: np.ndarray, header: list[str], index: list[str]) -> bool:
     """Return whether a square table is a matrix. A list of links can be square by chance."""
     n = len(matrix)
     diagonal, others = matrix.diagonal(), matrix[~np.eye(n, dtype=bool)]
-    has_distances = not diagonal.any() or diagonal.max() < others.min()
+    # A worker's latency to itself is 0, or far below all others.
+    has_distances = not diagonal.any() or 3 * diagonal.max() < others.min()
     if n > 2 and has_distances:
         return True
     if n > 3:

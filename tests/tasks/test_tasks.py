@@ -165,7 +165,7 @@ def test_labels_are_an_integer_target_or_the_attribute_targets():
     x = torch.zeros(3, 2)
     assert labels((x, torch.tensor([2, 0, 1], dtype=torch.uint8))).tolist() == [2, 0, 1]
     assert labels(Squares()).tolist() == list(Squares.targets)
-    for data in ((x, torch.zeros(3)), (x, torch.zeros(3, 4, dtype=torch.int64))):
+    for data in ((x, torch.full((3,), 0.5)), (x, torch.zeros(3, 4, dtype=torch.int64))):
         with pytest.raises(UserError, match=r"task\.partition\.kind.*kind: iid"):
             labels(data)
 

@@ -53,6 +53,7 @@ def test_titles_and_names_do_not_change_a_matrix(graph_of, writer, names, n):
         (",source,target,weight\n0,0,1,1\n1,1,2,1\n2,2,3,1", 4),
         ("source,target,cost,loss\n1,0,0.5,0.1\n2,0,0.5,0.2\n3,1,0.2,0.1", 4),
         ("source,target\n0,1\n1,2\n2,0", 3),
+        ("0,3,5\n2,0,2\n3,2,1", 3),
         ("2,0,0.5\n3,1,0.5\n0,1,0.5", 4),
         ("source,target,weight\n0,1,0.5\n2,1,0.5", 3),
     ],
