@@ -278,7 +278,7 @@ def test_a_second_ctrl_c_stops_at_once(place, task, capsys):
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["2", "15"])
 @pytest.mark.nightly_except("15")
 def test_a_process_that_is_told_to_stop_exits_with_130_and_resume_completes(place, number, capsys):
     changes = ["steps=1000000", "record.evaluate_every=null", "record.every=20"]
