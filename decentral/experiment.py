@@ -484,7 +484,9 @@ def _scheduler_of(config: Config) -> MakeScheduler | None:
     return lr_schedule(schedule.name, schedule.options, steps, config.steps_per_epoch, lrs)
 
 
-def build(config: Config, topology: Topology | None = None, *, check: bool = True) -> Experiment:
+def build(
+    config: Config, topology: Topology | None = None, *, check: bool = True, resumes: bool = False
+) -> Experiment:
     """Build the components of the run that `config` describes.
 
     Args:
@@ -492,6 +494,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
         topology: The run's topology, if it has already been built.
         check: Whether to verify that the components are compatible. Ray workers skip this, because
             the driver has done it.
+        resumes: Whether the run continues from a checkpoint.
 
     Raises:
         UserError: If a component is invalid, or components are incompatible. It names the key.
@@ -517,7 +520,7 @@ def build(config: Config, topology: Topology | None = None, *, check: bool = Tru
     if check:
         refuse(config_errors(config, algorithm, topology))
         check_optimizers(config, algorithm, optimizers)
-        clock = clock_options(config, topology, algorithm)
+        clock = clock_options(config, topology, algorithm, resumes)
         if make_scheduler is not None and not has_own_schedule:
             check_learning_rates(make_scheduler, optimizers[0], config.steps, algorithm)
 

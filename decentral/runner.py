@@ -240,7 +240,7 @@ def _execute(
     times = TimeSplit(REAL_TIME.now)
     check_callbacks(callbacks)
     with exclusive_generators():
-        experiment = build(config)
+        experiment = build(config, resumes=resumed is not None)
     if resumed is not None:
         experiment = resumed.adopt(experiment)
         if (result := _stored_result(experiment, resumed)) is not None:

@@ -26,17 +26,18 @@ from decentral.topology.files import EDGE_ATTRIBUTES
 
 
 def clock_options(
-    config: Config, topology: Topology | None, algorithm: Algorithm
+    config: Config, topology: Topology | None, algorithm: Algorithm, resumes: bool = False
 ) -> dict[str, Any]:
     """Return the keyword arguments of `Clock` for `config`.
 
-    The caller adds `compute_s`, `topology` and `timeline`.
+    The caller adds `compute_s`, `topology` and `timeline`. A run that `resumes` keeps a
+    `network.file` with unknown units, which earlier releases have accepted.
 
     Raises:
         UserError: If the network settings conflict with each other or with the method.
     """
     network = config.network
-    cluster = _cluster(config, topology)
+    cluster = _cluster(config, topology, resumes)
     nodes = _nodes(config, cluster)
     if network.all_reduce == "hierarchical" and nodes is None:
         raise UserError(
@@ -168,7 +169,7 @@ def _warn_of_unused_numbers(graph: nx.Graph, file: str) -> None:
         )
 
 
-def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
+def _cluster(config: Config, topology: Topology | None, resumes: bool) -> nx.Graph | None:
     """Return the graph that describes workers and links: `network.file`, or the topology's."""
     file = config.network.file
     if file is None:
@@ -178,12 +179,16 @@ def _cluster(config: Config, topology: Topology | None) -> nx.Graph | None:
         return topology.graphs[0]
     graph = read(file, "network.file", config.workers)
     if columns := graph.graph.get("unknown_columns"):
-        raise UserError(
+        error = UserError(
             f"the links of {Path(file).name} must have numbers named latency_ms or bandwidth_gbps,"
             f" in these units, but have {', '.join(columns)}; rename or remove these",
             "network.file",
         )
-    _warn_of_unused_numbers(graph, Path(file).name)
+        if not resumes:
+            raise error
+        warn_once(str(error))
+    else:
+        _warn_of_unused_numbers(graph, Path(file).name)
     if len(graph) != config.workers:
         raise UserError(
             f"{Path(file).name} has {len(graph)} nodes, but workers is {config.workers};"

@@ -65,7 +65,9 @@ class Resumed(NamedTuple):
         if isinstance(experiment.task.model, WithLoss) and data.is_before_0_6(
             self.checkpoint.format
         ):
-            experiment = build(load(self.config, {"optimizer.train_loss_module": False}))
+            experiment = build(
+                load(self.config, {"optimizer.train_loss_module": False}), resumes=True
+            )
         self._check_workers(experiment)
         task_file.check_unchanged(self.directory, experiment)
         kept = data.kept_extras(experiment, self.checkpoint.format)

@@ -46,3 +46,11 @@ def test_other_unused_numbers_get_a_warning(quick, tmp_path, key, suffix, name):
     config = quick | {key: {"file": ring(tmp_path, suffix, **{name: 5})}}
     summary = decentral.run(config, steps=1, **{"network.compute_ms": 1}).summary
     assert any(name in each and "bandwidth_gbps" in each for each in summary["warnings"])
+
+
+@pytest.mark.slow
+def test_a_stored_run_with_an_unknown_unit_resumes_with_a_warning(small, tmp_path):
+    decentral.run(small, steps=5, out=tmp_path / "run")
+    changes = {"steps": 6, "network.file": ring(tmp_path, "gml", latency=5)}
+    summary = decentral.resume(tmp_path / "run", **changes).summary
+    assert any("but have latency" in each for each in summary["warnings"])
