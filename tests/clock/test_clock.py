@@ -737,7 +737,7 @@ def test_a_table_of_links_needs_a_column_that_decentral_knows(
     if is_known:
         build(config)
         return
-    with pytest.raises(UserError, match=r"column latency_ms or .*, bandbreite; rename") as refused:
+    with pytest.raises(UserError, match=r"named latency_ms or .*, bandbreite; rename") as refused:
         build(config)
     assert refused.value.key == "network.file"
 
