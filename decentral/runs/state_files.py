@@ -87,7 +87,8 @@ def is_resumable(state: dict[str, Any]) -> bool:
     The parameters must be finite, and the method and optimizer state must contain no NaN. Buffers
     are not checked, because an attention mask, for example, may contain infinity.
     """
-    if not torch.stack(state["x"].aminmax()).isfinite().all():
+    x = state["x"]  # a shard may be empty
+    if x.numel() and not torch.stack(x.aminmax()).isfinite().all():
         return False
     leaves = tree_leaves(
         {name: value for name, value in state.items() if name not in ("buffers", CHANGED)}

@@ -64,9 +64,12 @@ def one_output(workers, seed):
 
 
 @pytest.mark.nightly
-def test_a_process_may_have_an_empty_shard(cluster, quick):
+def test_a_process_may_have_an_empty_shard(cluster, quick, tmp_path):
     config = quick | {"workers": 2, "steps": 12, "task": {"name": one_output, "batch_size": 4}}
-    runs = several(config), decentral.run(config)
+    config["checkpoint"] = {"every": 6}
+    config["record"] = {"every": 3, "evaluate_every": 6}
+    several(config, out=tmp_path, steps=6)
+    runs = several(config, out=tmp_path, auto_resume=True), decentral.run(config)
     assert_same_records(*(run.metrics.drop(columns="sim_time_s") for run in runs))
 
 
