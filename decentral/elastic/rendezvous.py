@@ -260,7 +260,7 @@ class RendezvousClient:
         number = self.number = assignment.number
         connections, nccl_groups = self._connections, self._nccl_groups
         self._members = assignment.members
-        connections.close_when_cut()
+        connections.close_when_cut(lambda: abort_groups(nccl_groups))  # NCCL has its own sockets
 
         def wait() -> None:
             with suppress(RuntimeError):  # the driver has ended

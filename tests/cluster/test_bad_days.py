@@ -177,7 +177,7 @@ from decentral.network.tcp.gloo_sockets import OwnSockets
 keepalive.IDLE_S, keepalive.EVERY_S, keepalive.CUT_S = 1, 1, 3
 with OwnSockets() as sockets:
     peers = {socket.create_connection((there, 5000)): there for there in sys.argv[1:] * 2}
-sockets.close_when_cut()
+sockets.close_when_cut(lambda: print("cut", flush=True))
 print(flush=True)
 while not (closed := select.select(peers, [], [], 0.1)[0]):
     list(peers)[1].send(b"data that nobody confirms")
@@ -198,6 +198,7 @@ def test_workers_close_their_connections_over_a_cut_link_and_keep_those_to_a_bus
         busy.send_signal(signal.SIGSTOP)
         time.sleep(4)  # longer than a silence may be
         made.part(2, 0)
+        assert worker.stdout.readline() == "cut\n"
         assert worker.stdout.readline().split() == [made.addresses[2]] * 2
 
 

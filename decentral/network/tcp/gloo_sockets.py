@@ -9,6 +9,7 @@ import socket
 import threading
 import time
 from collections import defaultdict
+from collections.abc import Callable
 from contextlib import suppress
 from datetime import timedelta
 from types import TracebackType
@@ -92,11 +93,11 @@ class OwnSockets:
             with suppress(OSError):  # some sandboxes do not have the option
                 connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, NO_LIMIT)
 
-    def close_when_cut(self) -> None:
+    def close_when_cut(self, on_cut: Callable[[], None] = lambda: None) -> None:
         """Start a thread that closes the connections to any machine that becomes unreachable.
 
         A machine is unreachable if none of its connections answers keepalive probes. Exchanges with
-        that machine then fail without waiting for their timeout.
+        that machine then fail without waiting for their timeout. The thread also calls `on_cut`.
         """
         by_machine: dict[str, list[socket.socket]] = defaultdict(list)
         for connection in [*self._sockets]:
@@ -110,8 +111,9 @@ class OwnSockets:
             while self._sockets:
                 for connections in by_machine.values():
                     with suppress(OSError):  # they have been closed
-                        if all(map(keepalive.is_silent, connections)):
+                        if connections and all(map(keepalive.is_silent, connections)):
                             _shut_down(connections)
+                            on_cut()
                 time.sleep(WATCH_S)
 
         if by_machine:
