@@ -251,7 +251,7 @@ class Day:
             "workers": WORKERS,
             "steps": self._steps,
             "engine": "ray",
-            "ray": {"address": "auto"},
+            "ray": {"address": "auto", "timeout_s": program.TIMEOUT_S},
             "task": {"name": "program:task", "batch_size": 8} | own,
             "optimizer": {"name": "sgd", "lr": 0.01},
             "algorithm": {"name": "gossip_pga", "period": program.PERIOD},
@@ -259,7 +259,7 @@ class Day:
             "record": {"every": program.PERIOD},
         }
         if self._bucket:
-            config["ray"] = {"address": "auto", "env": [*self._bucket]}
+            config["ray"]["env"] = [*self._bucket]
             config["checkpoint"] = {"every": CHECKPOINT_EVERY, "path": sites.URL}
         (self._folder / "config.yaml").write_text(json.dumps(config))
         return ["config.yaml"]

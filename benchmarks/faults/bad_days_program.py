@@ -14,7 +14,7 @@ import torch
 import decentral
 
 FEATURES, PERIOD, STEP_S = 63, 10, 0.25
-TIMEOUT_S = 130  # after which a worker of the loop counts as hanging; a stall is shorter
+TIMEOUT_S = 130  # after which a worker counts as hanging; a stall is shorter
 MODEL_BYTES = 4 * (FEATURES + 1)
 
 
