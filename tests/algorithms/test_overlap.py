@@ -18,7 +18,7 @@ from decentral.network.comm import consecutive_groups
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import open_groups
-from decentral.network.timeout import AdaptiveTimeout
+from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.optim.optimizers import optimizer
 from decentral.training.keys import Keys
@@ -152,15 +152,14 @@ def held_in_its_loop(rank):
 def deserted(rank):
     """Worker 1 does not take step 1. Returns what the others report."""
     store = dist.distributed_c10d._get_default_store()
-    timeout = AdaptiveTimeout(1.0, 60.0)
-    timeout.FLOOR_S = 0.5
-    comm = PeerComm(Mixing(path()), Transport(timeout=timeout), survives_failure=True)
+    comm = PeerComm(Mixing(path()), Transport(), survives_failure=True)
     problem = Moving(of=rank)
     replica = one_of(rank, CTA, problem, comm)
     replica.run(Segment(0, 1, CTA.between, False, record=False))
     if rank == 1:
         store.wait(["told 0", "told 2"], timedelta(seconds=20))
         return None
+    comm.transport.timeout = FixedTimeout(0.5)
     alone = replica.x - 0.1 * problem.a * (replica.x - problem.c)
     replica.run(Segment(1, 2, CTA.between, False, record=False))
     store.set(f"told {rank}", "")

@@ -23,6 +23,7 @@ from decentral.cluster.placement import (
     ranks,
     traffic,
 )
+from decentral.cluster.worker_group import WorkerGroup
 from decentral.config.reading import load
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.preflight import prepare
@@ -185,14 +186,14 @@ def test_links_between_nodes_are_reported():
 @pytest.fixture
 def scattered(cluster, monkeypatch):
     """Workers pretend to be on three nodes, in turns."""
-    whole = RayEngine._wait_for
+    whole = WorkerGroup.wait_for
 
-    def wait_for(engine, workers):
-        whole(engine, workers)
-        for handle in engine._worker_group.workers.values():
+    def wait_for(group, workers):
+        whole(group, workers)
+        for handle in group.workers.values():
             handle.node = f"node {int(handle.incarnation.split('-')[1]) % 3}"
 
-    monkeypatch.setattr(RayEngine, "_wait_for", wait_for)
+    monkeypatch.setattr(WorkerGroup, "wait_for", wait_for)
     nodes = 3 * ray.nodes()
     monkeypatch.setattr(ray, "nodes", lambda: nodes)
 

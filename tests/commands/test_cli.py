@@ -225,7 +225,7 @@ class Impatient(torch.nn.Linear):
     calls, interrupts = 0, set()
 
     def forward(self, x):
-        Impatient.calls += 1
+        Impatient.calls += self.training
         if Impatient.calls in Impatient.interrupts:
             Impatient.interrupts.remove(Impatient.calls)
             signal.raise_signal(signal.SIGINT)
@@ -253,7 +253,7 @@ def task(place):
 @pytest.mark.slow
 def test_ctrl_c_stops_after_the_segment_with_a_checkpoint(place, task, capsys):
     before = signal.getsignal(signal.SIGINT)
-    said = call(capsys, "run", "good.yaml", *INTERRUPTED, "task.at=[13]", "--out", "out", code=130)
+    said = call(capsys, "run", "good.yaml", *INTERRUPTED, "task.at=[9]", "--out", "out", code=130)
     assert signal.getsignal(signal.SIGINT) is before
     (checkpoint,) = (place / "out/checkpoints").iterdir()
     step = int(checkpoint.name.removeprefix("step-"))
@@ -270,7 +270,7 @@ def test_ctrl_c_stops_after_the_segment_with_a_checkpoint(place, task, capsys):
 
 @pytest.mark.slow
 def test_a_second_ctrl_c_stops_at_once(place, task, capsys):
-    changes = ["task.at=[13, 14]", "record.every=1000", "record.evaluate_every=null",
+    changes = ["task.at=[9, 10]", "record.every=1000", "record.evaluate_every=null",
                "algorithm.period=1000"]  # fmt: skip
     call(capsys, "run", "good.yaml", *INTERRUPTED, *changes, "--out", "out", code=130)
     assert not (place / "out/checkpoints").exists()
