@@ -98,8 +98,9 @@ def gpu_cluster(gpus: int = 4, module: str = "tests.helpers.with_gpu") -> Iterat
     path = os.pathsep.join(filter(None, [str(SOURCE.parents[2]), os.environ.get("PYTHONPATH")]))
     with mock.patch.dict(os.environ, PRELOADED, LD_PRELOAD=str(compiled()), PYTHONPATH=path):
         fork_server.start_early(module)
+    init = ray.init
     with (
-        mock.patch.object(ray, "init", functools.partial(ray.init, num_gpus=gpus)),
+        mock.patch.object(ray, "init", lambda **options: init(**options | {"num_gpus": gpus})),
         local_head.local_cluster(2 * gpus, module, True),
     ):
         yield
