@@ -1,8 +1,8 @@
 """The built-in models, which a config selects with `task.model={name: mlp, hidden: [256]}`.
 
 A model is built by a function `(shape, classes, *, options) -> Module`, where `shape` is the shape
-of a sample and `classes` the number of outputs. No model uses BatchNorm, whose running statistics
-would differ between workers.
+of a sample and `classes` the number of outputs. No model uses BatchNorm by default, because its
+statistics differ between workers whose data differ.
 """
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -56,9 +56,9 @@ def resnet(
     *,
     depth: PositiveInt = 20,
     width: PositiveInt = 16,
-    norm: Literal["group", "evo"] = "group",
+    norm: Literal["group", "batch", "evo"] = "group",
 ) -> nn.Module:
-    """Build the CIFAR-10 ResNet of He et al. 2016 (arXiv 1512.03385), without BatchNorm.
+    """Build the CIFAR-10 ResNet of He et al. 2016 (arXiv 1512.03385); `norm=batch` is BatchNorm.
 
     Args:
         shape: the shape of an image, [channels, height, width].
@@ -66,7 +66,8 @@ def resnet(
         depth: the number of layers. Each of the three stages has (depth - 2) / 6 blocks.
         width: the stages have 1, 2 and 4 times this number of channels.
         norm: `group` is GroupNorm and ReLU, with 8 channels per group, or a single group if 8 does
-            not divide the channels. `evo` is `EvoNorm`, which benchmarks on heterogeneous data use.
+            not divide the channels. `batch` is BatchNorm over each worker's batch, and ReLU, as in
+            the paper. `evo` is `EvoNorm`, which benchmarks on heterogeneous data use.
 
     Raises:
         UserError: if `depth` is not 6 k + 2 for some k >= 1.
@@ -163,6 +164,8 @@ def _conv_and_norm(
     convolution = nn.Conv2d(in_channels, width, 3, stride, 1, bias=bias)
     if norm == "evo":
         return [_kaiming_init(convolution), EvoNorm(width)]
+    if norm == "batch":
+        return [convolution, nn.BatchNorm2d(width)]
     return [convolution, nn.GroupNorm(width // 8 if width % 8 == 0 else 1, width)]
 
 

@@ -198,6 +198,30 @@ def test_models_are_as_large_as_those_of_the_benchmark(name, options, parameters
     assert sum(parameter.numel() for parameter in model.parameters()) == parameters
 
 
+@pytest.mark.slow
+def test_the_resnet_with_batchnorm_averages_the_statistics_of_its_workers(tmp_path):
+    write(tmp_path / "images.npz")
+    model = {"name": "resnet", "depth": 8, "width": 4, "norm": "batch"}
+    options = {"file": str(tmp_path / "images.npz"), "model": model}
+    task = images(2, 0, **options)
+    kinds = [type(layer) for layer in task.model.modules()]
+    assert (kinds.count(torch.nn.BatchNorm2d), kinds.count(torch.nn.GroupNorm)) == (7, 0)
+    config = {
+        "workers": 2,
+        "steps": 1,
+        "task": {"name": "images", "sampling": "full", **options},
+        "algorithm": "parallel_sgd",
+        "optimizer": {"name": "sgd", "lr": 0.1},
+    }
+    trained = decentral.run(config).model
+    task.model.train()(torch.stack([task.train[i][0] for i in range(len(task.train))]))
+    torch.testing.assert_close(next(running_means(trained)), next(running_means(task.model)))
+
+
+def running_means(model):
+    return (value for name, value in model.named_buffers() if name.endswith("running_mean"))
+
+
 def test_vgg11_refuses_small_images(tmp_path):
     write(tmp_path / "images.npz")
     with pytest.raises(UserError, match=r"needs 32x32 pixels; got 8x8\. Use cnn"):
