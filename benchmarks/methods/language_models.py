@@ -3,9 +3,7 @@
     python -m benchmarks.methods.language_models --texts books.jsonl \
         --out benchmarks/results/methods/language_models.json
 
-Each line of books.jsonl is a book: {"author": "...", "title": "...", "text": "..."}. To make such a
-file, download novels as plain text from Project Gutenberg, remove the licence, and write each with
-json.dumps. The benchmark takes the eight authors with the most text.
+benchmarks/common/books.py builds books.jsonl. The eight authors with the most text are used.
 
 Every run trains the same small GPT on 20 tokens for each parameter, counted over all workers. The
 batch of a step is also the same over all workers, so more workers have smaller batches. The table

@@ -3,8 +3,11 @@
 import json
 from types import SimpleNamespace
 
+import pytest
+import typer
 from typer.testing import CliRunner
 
+from benchmarks.common import books
 from benchmarks.common.driver import Report, Seed, build_app
 from tests.helpers.small_benchmarks import (
     MORE_RESULTS,
@@ -42,3 +45,16 @@ def test_a_driver_writes_the_results_of_a_failed_check_and_exits_with_1(tmp_path
     assert CliRunner().invoke(app, ["b", "--seed", "3", "--out", str(out)]).exit_code == 1
     result = json.loads(out.read_text(encoding="utf-8"))
     assert (result["benchmark"], result["seed"]) == ("b", 3)
+
+
+def test_the_listed_books_are_cleaned_and_other_texts_are_reported(tmp_path, capsys):
+    out = tmp_path / "books.jsonl"
+    with pytest.raises(typer.BadParameter, match="207 of 207 books are missing"):
+        books.main(tmp_path, out)
+    for name in books.LIST.read_text(encoding="utf-8").splitlines():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(b"# Title\r\n-------\r\n\r\nOne \r\n\r\n\r\ntwo")
+    books.main(tmp_path, out)
+    first = json.loads(out.read_text(encoding="utf-8").splitlines()[0])
+    assert [*first.values()] == ["Alexandre Dumas", "The Count of Monte Cristo", "One\n\ntwo\n"]
+    assert "differs from the file of the stored results" in capsys.readouterr().out
