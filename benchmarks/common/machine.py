@@ -10,6 +10,8 @@ from typing import Any
 
 import torch
 
+from decentral.version import VERSION
+
 
 def describe(started: float, packages: Sequence[str] = ()) -> dict[str, Any]:
     """Describe the processor, its load and the installed versions.
@@ -18,7 +20,7 @@ def describe(started: float, packages: Sequence[str] = ()) -> dict[str, Any]:
         started: The load average when the benchmark began, `os.getloadavg()[0]`.
         packages: Packages to list besides decentral, torch and numpy.
     """
-    names = "decentral", "torch", "numpy", *packages
+    names = "torch", "numpy", *packages
     return {
         "cpu": _cpu_model(),
         "cores": os.cpu_count(),
@@ -27,6 +29,7 @@ def describe(started: float, packages: Sequence[str] = ()) -> dict[str, Any]:
         "system": platform.system(),
         "versions": {
             "python": platform.python_version(),
+            "decentral": VERSION,
             **{name: importlib.metadata.version(name) for name in names},
         },
     }
