@@ -28,24 +28,26 @@ def test_its_links_lead_to_files():
 
 
 def test_the_folders_that_it_lists_exist():
-    folders = re.findall(r"^\| `(\w+)/` \|", README.read_text(), flags=re.MULTILINE)
+    folders = re.findall(r"`(\w+)/`", README.read_text())
     assert "decentral" in folders
     assert [folder for folder in folders if not (ROOT / folder).is_dir()] == []
 
 
 def test_its_headline_has_the_measured_times():
     file = ROOT / "benchmarks/results/networks/beside_ray_train_transformer.json"
-    runs = {run["method"]: run for run in json.loads(file.read_text())["runs"]}
-    names = "parallel_sgd, 4 bits", "DDP, fp16 hook", "gossip_pga, 4 bits", "DDP, PowerSGD rank 8"
-    rows = [runs[name] for name in (*names, "gossip_pga, 4 bits, overlap", "DDP, one machine")]
-    shown = [int(seconds) for seconds in re.findall(r"(\d+) s\b", README.read_text())]
-    assert shown == [round(row["parts_s"]["training"]) for row in rows]
-    excess = [round(row["loss"] - runs["DDP, fp16 hook"]["loss"], 3) for row in rows]
-    assert [max(each, 0) for each in excess] == [0, 0, 0, 0, 0.001, 0]
+    runs = json.loads(file.read_text())["runs"]
+    reference = runs[0]["parts_s"]["training"]
+    assert runs[0]["method"] == "DDP, fp16 hook"
+    measured = []
+    for run in runs:
+        seconds = run["parts_s"]["training"]
+        measured.append([run["steps"], run["loss"], round(seconds), round(reference / seconds, 2)])
+    rows = re.findall(r"\| (\d+) \| ([\d.]+) \| (\d+) \| ([\d.]+) \|", README.read_text())
+    assert [[*map(float, row)] for row in rows] == measured
 
 
-def test_the_keys_that_it_recommends_are_valid():
-    recommended = re.findall(r"`(algorithm=.*?)`", README.read_text())
+def test_the_keys_that_the_manual_recommends_are_valid():
+    recommended = re.findall(r"`(algorithm=.*?)`", (ROOT / "docs/plan.md").read_text())
     assert recommended
     for keys in recommended:
         build(load("quickstart", parse_overrides(keys.split())))

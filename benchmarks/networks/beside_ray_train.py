@@ -6,7 +6,7 @@
         --out benchmarks/results/networks/beside_ray_train_transformer.json
 
 The data option selects the job: the ResNet or the transformer.
-Rates and lengths come from ray_train_tuning.py. Rows that are already in the file are not repeated.
+Recipes and lengths come from ray_train_tuning.py. Rows that are in the file are not repeated.
 Hosts are network namespaces on which Ray is already running, so this needs root and iproute2.
 """
 
@@ -28,6 +28,7 @@ from benchmarks.networks.ray_train_tuning import (
     DDP,
     FP16,
     METHODS,
+    SEARCHES,
     Books,
     Cifar,
     choose_job,
@@ -38,17 +39,7 @@ from decentral.training.gradient_buckets import bucket_bytes
 
 ROWS = {
     "resnet": [DDP, FP16, "gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"],
-    "transformer": [
-        "DDP, one machine",
-        FP16,
-        f"{FP16}, 2 batches",
-        "DDP, PowerSGD rank 8",
-        "DDP, PowerSGD rank 16",
-        "gossip_pga, 4 bits",
-        "gossip_pga, 4 bits, overlap",
-        "local_sgd, 4 bits",
-        "parallel_sgd, 4 bits",
-    ],
+    "transformer": [FP16, *SEARCHES["transformer"].methods],
 }
 STEP_S = 0.4
 RESULTS = Path(__file__).parents[1] / "results/networks"
@@ -68,8 +59,8 @@ def time_job(
     bucket_mb: float | None,
 ) -> dict[str, Any]:
     """Run the command of one row, and return its test loss and its times."""
-    method, lr, steps, options = METHODS[name], tuned["lr"], tuned["steps"], None
-    config = jobs.config(job, method, lr, steps, folder=folder, step_s=STEP_S)
+    method, recipe, steps, options = METHODS[name], jobs.Recipe.of(tuned), tuned["steps"], None
+    config = jobs.config(job, method, recipe, steps, folder=folder, step_s=STEP_S)
     if method.algorithm is None:
         # DDP gets the batches and the buckets of the other rows. Its default bucket would hold
         # most of this small model, which it could then not send during the backward pass.
@@ -84,7 +75,7 @@ def time_job(
     result = json.loads(Path(out, "result.json").read_text())
     parts = {"start": result["began"] - called, "training": result["training_s"]}
     parts["end"] = seconds - sum(parts.values())
-    row = {"method": name, "lr": lr, "steps": steps, "loss": result["loss"]}
+    row = {"method": name, **recipe.stored(), "steps": steps, "loss": result["loss"]}
     return row | {"seconds": seconds, "parts_s": parts}
 
 

@@ -1,4 +1,4 @@
-"""Tunes the rate and the length of each run of beside_ray_train.py, in one process.
+"""Tunes the recipe and the length of each run of beside_ray_train.py, in one process.
 
     python -m benchmarks.networks.ray_train_tuning --cifar cifar10.npz \
         --out benchmarks/results/networks/ray_train_tuning.json
@@ -22,23 +22,18 @@ import typer
 import decentral
 from benchmarks.common import machine
 from benchmarks.common.driver import Out, console
-from benchmarks.networks.whole_job import best_rate
+from benchmarks.networks.whole_job import RATE_FACTOR, best_rate
 from benchmarks.networks.whole_job_programs import ddp, jobs
-from benchmarks.networks.whole_job_programs.jobs import Method
+from benchmarks.networks.whole_job_programs.jobs import Method, Recipe
 
 DDP, FP16 = "DDP", "DDP, fp16 hook"
 PGA = {"name": "gossip_pga", "period": 8}
 METHODS = {
     DDP: Method(),
-    "DDP, one machine": Method(hosts=1),
     FP16: Method(fp16=True),
-    **{f"{FP16}, {count} batches": Method(fp16=True, accumulate=count) for count in (2, 4)},
-    **{f"DDP, PowerSGD rank {rank}": Method(powersgd=rank) for rank in (4, 8, 16)},
+    "DDP, PowerSGD rank 8": Method(powersgd=8),
     "gossip_pga": Method(PGA),
     "gossip_pga, 4 bits": Method(PGA | {"bits": 4}),
-    "gossip_pga, 4 bits, period 4": Method(PGA | {"bits": 4, "period": 4}),
-    "gossip_pga, 4 bits, period 32": Method(PGA | {"bits": 4, "period": 32}),
-    "gossip_pga, 4 bits, overlap": Method(PGA | {"bits": 4, "overlap": True}),
     "local_sgd": Method({"name": "local_sgd", "period": 8}),
     "local_sgd, 4 bits": Method({"name": "local_sgd", "period": 4, "bits": 4}),
     "parallel_sgd, 4 bits": Method({"name": "parallel_sgd", "bits": 4}),
@@ -51,65 +46,84 @@ Books = Annotated[
 ]
 
 
-class MethodSearch(NamedTuple):
-    """How one method is tuned.
+ADAMW_START = Recipe(lr=0.006, beta1=0.6, weight_decay=0.04, embedding_ratio=10)
+RecipeLoss = Callable[[Recipe], float]
 
-    Attributes:
-        length: The length at which its rate is tuned, and which is tried first. DDP's is 1.
-        first_rate: The learning rate at which the search begins. Defaults to DDP's best.
-        rate_of: An earlier method whose rate it takes, instead of tuning its own.
-        variants: Methods that run only once, with the rate and `length` of this one.
-    """
 
-    length: float = 1
-    first_rate: float | None = None
-    rate_of: str | None = None
-    variants: tuple[str, ...] = ()
+def tune_sgd(loss: RecipeLoss, method: Method) -> Recipe:
+    """Return a rate that is better than both of its neighbours."""
+    return Recipe(best_rate(lambda lr: loss(Recipe(lr)), 0.1))
+
+
+def moved(recipe: Recipe, setting: str, sign: int) -> Recipe:
+    """Return an AdamW recipe with one setting moved forward (`sign` is 1) or back (-1)."""
+    lr, beta1, decay, ratio, _ = recipe
+    factor = RATE_FACTOR**sign
+    changes = {
+        "all rates": {"lr": lr / factor},
+        "beta1": {"beta1": beta1 + 0.15 * sign},
+        "embedding's rate": {"embedding_ratio": ratio * 2**sign},
+        "weight decay": {"weight_decay": decay / 3**sign},
+        "other rates": {"lr": lr * factor, "embedding_ratio": ratio / factor},
+    }
+    return recipe._replace(**changes[setting])
+
+
+def tune_setting(loss: RecipeLoss, best: Recipe, setting: str) -> Recipe:
+    """Move a setting forward, and then further if that helped, or else back. Return the best."""
+    forward = moved(best, setting, 1)
+    has_helped = loss(best) > loss(forward)
+    second = moved(forward, setting, 1) if has_helped else moved(best, setting, -1)
+    return min(best, forward, second, key=loss)
+
+
+def tune_adamw(loss: RecipeLoss, method: Method) -> Recipe:
+    """Return the best recipe of 12 trials: the start, two for each setting, and clipping."""
+    sends_models = method.algorithm is not None and method.algorithm["name"] != "parallel_sgd"
+    best = ADAMW_START.for_local_adam(method.hosts) if sends_models else ADAMW_START
+    for setting in ("all rates", "beta1", "embedding's rate", "weight decay"):
+        best = tune_setting(loss, best, setting)
+    best = min(best, best._replace(clip_norm=1.0), key=loss)
+    return tune_setting(loss, best, "other rates")
 
 
 class Search(NamedTuple):
     """What is tuned for a job.
 
     Attributes:
-        steps: The length of DDP's run.
-        first_rate: The learning rate at which DDP's search begins.
+        steps: The length of DDP's run, at which all recipes are tuned.
+        best_recipe: Tunes the recipe of a method.
         lengths: The lengths to choose from, relative to `steps`.
-        methods: The other methods.
+        methods: The other methods, each with the length that is tried first.
     """
 
     steps: int
-    first_rate: float
+    best_recipe: Callable[[RecipeLoss, Method], Recipe]
     lengths: tuple[float, ...]
-    methods: dict[str, MethodSearch]
+    methods: dict[str, float]
 
 
 SEARCHES = {
     "resnet": Search(
         steps=120,
-        first_rate=0.1,
+        best_recipe=tune_sgd,
         lengths=(1, 1.1, 1.2, 1.4, 1.6, 2),
-        methods=dict.fromkeys(
-            ("gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"),
-            MethodSearch(),
-        ),
+        methods={
+            "gossip_pga": 1,
+            "gossip_pga, 4 bits": 1,
+            "local_sgd": 1,
+            "parallel_sgd, 4 bits": 1,
+        },
     ),
     "transformer": Search(
         steps=600,
-        first_rate=0.0045,
-        lengths=tuple(percent / 100 for percent in (*range(25, 200, 5), *range(200, 401, 10))),
+        best_recipe=tune_adamw,
+        lengths=tuple(percent / 100 for percent in range(100, 201, 5)),
         methods={
-            "DDP, one machine": MethodSearch(3.5, 0.002),
-            f"{FP16}, 2 batches": MethodSearch(0.6),
-            "DDP, PowerSGD rank 8": MethodSearch(1.15, 0.0045, variants=("DDP, PowerSGD rank 4",)),
-            "DDP, PowerSGD rank 16": MethodSearch(1.05, rate_of="DDP, PowerSGD rank 8"),
-            "gossip_pga, 4 bits": MethodSearch(
-                1.25,
-                0.0045,
-                variants=("gossip_pga, 4 bits, period 4", "gossip_pga, 4 bits, period 32"),
-            ),
-            "gossip_pga, 4 bits, overlap": MethodSearch(1.35, rate_of="gossip_pga, 4 bits"),
-            "local_sgd, 4 bits": MethodSearch(1.3, rate_of="gossip_pga, 4 bits"),
-            "parallel_sgd, 4 bits": MethodSearch(rate_of=DDP),
+            "DDP, PowerSGD rank 8": 1.15,
+            "parallel_sgd, 4 bits": 1,
+            "gossip_pga, 4 bits": 1.25,
+            "local_sgd, 4 bits": 1.45,
         },
     ),
 }
@@ -132,9 +146,11 @@ def shortest_run(runs: list[dict[str, Any]], method: str) -> dict[str, Any]:
     return min(own, key=lambda run: (max(run["loss"], target), run["steps"], run["loss"]))
 
 
-def held_out_loss(job: str, folder: str, method: Method, steps: int, lr: float, seed: int) -> float:
+def held_out_loss(
+    job: str, folder: str, method: Method, steps: int, recipe: Recipe, seed: int
+) -> float:
     """Train in this process, and return the held-out loss."""
-    config = jobs.config(job, method, lr, steps, folder=folder, step_s=0.0) | {"seed": seed}
+    config = jobs.config(job, method, recipe, steps, folder=folder, step_s=0.0) | {"seed": seed}
     if not method.powersgd:
         config |= {"record": RECORD, "network": {"compute_ms": 1}}
         return decentral.run(config).summary["final"]["eval_loss"]
@@ -148,39 +164,38 @@ def held_out_loss(job: str, folder: str, method: Method, steps: int, lr: float, 
 
 
 def mean_loss(
-    done: machine.FinishedRuns, job: str, folder: str, method: str, steps: int, lr: float
+    done: machine.FinishedRuns, job: str, folder: str, method: str, steps: int, recipe: Recipe
 ) -> float:
     """Return the mean held-out loss over the seeds. Simulate the runs unless `done` has them."""
-    key = {"method": method, "steps": steps, "lr": float(f"{lr:.3g}")}
+    recipe = Recipe(**recipe.stored())
     for run in done.runs:
-        if key.items() <= run.items():
+        if (run["method"], run["steps"], Recipe.of(run)) == (method, steps, recipe):
             return run["loss"]
     losses = [
-        held_out_loss(job, folder, METHODS[method], steps, key["lr"], seed)
+        held_out_loss(job, folder, METHODS[method], steps, recipe, seed)
         for seed in range(done.settings["seeds"])
     ]
     loss = round(fmean(losses), 3)  # as in the file
-    done.add(key | {"loss": loss, "losses": losses})
+    done.add({"method": method, "steps": steps, **recipe.stored(), "loss": loss, "losses": losses})
     return loss
 
 
-def tune(loss: Callable[[str, int, float], float], search: Search) -> None:
-    """Find each method's best rate, and then its shortest run that has DDP's loss."""
-    rates = {DDP: best_rate(partial(loss, DDP, search.steps), search.first_rate)}
-    target = loss(DDP, search.steps, rates[DDP])
-    for method, how in search.methods.items():
-        steps = round(how.length * search.steps)
-        if how.rate_of:
-            lr = rates[how.rate_of]
-        else:
-            first_rate = how.first_rate or rates[DDP]
-            lr = rates[method] = best_rate(partial(loss, method, steps), first_rate)
-        for variant in how.variants:
-            loss(variant, steps, lr)
-        is_too_long = loss(method, steps, lr) <= target
-        index = search.lengths.index(how.length)
-        for length in search.lengths[index :: -1 if is_too_long else 1]:
-            if (loss(method, round(length * search.steps), lr) <= target) != is_too_long:
+def tune(loss: Callable[[str, int, Recipe], float], search: Search) -> None:
+    """Find each method's best recipe, and then its shortest run that has DDP's loss."""
+    recipes = {
+        method: search.best_recipe(partial(loss, method, search.steps), METHODS[method])
+        for method in (DDP, *search.methods)
+    }
+    target = loss(DDP, search.steps, recipes[DDP])
+
+    def reaches_target(method: str, length: float) -> bool:
+        return loss(method, round(length * search.steps), recipes[method]) <= target
+
+    for method, first_length in search.methods.items():
+        is_long_enough = reaches_target(method, first_length)
+        index = search.lengths.index(first_length)
+        for length in search.lengths[index :: -1 if is_long_enough else 1]:
+            if reaches_target(method, length) != is_long_enough:
                 break
 
 
@@ -191,7 +206,7 @@ def main(
     seeds: Annotated[int, typer.Option(min=1)] = 3,
     out: Out = None,
 ) -> None:
-    """Find the rate and the number of steps with which each method reaches DDP's loss."""
+    """Find the recipe and the number of steps with which each method reaches DDP's loss."""
     job, file = choose_job(cifar, books)
     search = SEARCHES[job]._replace(steps=steps or SEARCHES[job].steps)
     settings = {"job": job, "steps": search.steps, "seeds": seeds}
@@ -201,7 +216,8 @@ def main(
         tune(partial(mean_loss, done, job, folder), search)
     for method in (DDP, *search.methods):
         run = shortest_run(done.runs, method)
-        console.print(f"{method}: loss {run['loss']} after {run['steps']} steps at {run['lr']}")
+        recipe = Recipe.of(run).stored()
+        console.print(f"{method}: loss {run['loss']} after {run['steps']} steps with {recipe}")
 
 
 if __name__ == "__main__":

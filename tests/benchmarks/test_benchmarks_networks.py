@@ -32,7 +32,8 @@ def test_ray_train_trains_the_transformer_as_the_simulator_does(outputs, tmp_pat
     (real,) = json.loads(out.read_text(encoding="utf-8"))["runs"]
     jobs.JOBS["transformer"].prepare(tmp_path / "books.jsonl", tmp_path)
     source = {"folder": str(tmp_path), "step_s": 0.0}
-    simulated = decentral.run(jobs.config("transformer", METHODS[DDP], real["lr"], 20, **source))
+    recipe = jobs.Recipe.of(real)
+    simulated = decentral.run(jobs.config("transformer", METHODS[DDP], recipe, 20, **source))
     # The file has four digits.
     assert real["loss"] == pytest.approx(simulated.summary["final"]["eval_loss"], abs=1e-3)
 
@@ -54,8 +55,9 @@ def test_powersgd_is_tuned_with_the_batches_and_the_recipe_of_ddp(tmp_path):
     jobs.JOBS["transformer"].prepare(Path(write_books(tmp_path)[1]), tmp_path)
 
     def loss(powersgd):  # PowerSGD's first steps are exact
-        method = jobs.Method(hosts=2, accumulate=2, powersgd=powersgd)
-        return ray_train_tuning.held_out_loss("transformer", str(tmp_path), method, 6, 0.003, 1)
+        method = jobs.Method(hosts=2, powersgd=powersgd)
+        recipe = jobs.Recipe(0.003, beta1=0.5, weight_decay=0.3, embedding_ratio=5, clip_norm=1.0)
+        return ray_train_tuning.held_out_loss("transformer", str(tmp_path), method, 6, recipe, 1)
 
     assert loss(8) == pytest.approx(loss(None), abs=1e-4)  # float32
 
@@ -64,17 +66,29 @@ def test_powersgd_is_tuned_with_the_batches_and_the_recipe_of_ddp(tmp_path):
 def test_tuning_finds_the_shortest_length_from_any_first_one(first):
     runs = []
 
-    def loss(method, steps, lr):
-        value = abs(lr - 1) + (100 if method == DDP else 115) / steps
+    def loss(method, steps, recipe):
+        value = abs(recipe.lr - 0.15) + (100 if method == DDP else 115) / steps
         runs.append({"method": method, "steps": steps, "loss": value})
         return value
 
     lengths = (1, 1.1, 1.2, 1.3, 1.4)
-    search = ray_train_tuning.Search(
-        100, 1, lengths, {"other": ray_train_tuning.MethodSearch(first)}
-    )
+    search = ray_train_tuning.Search(100, ray_train_tuning.tune_sgd, lengths, {"local_sgd": first})
     ray_train_tuning.tune(loss, search)
-    assert ray_train_tuning.shortest_run(runs, "other")["steps"] == 120
+    assert ray_train_tuning.shortest_run(runs, "local_sgd")["steps"] == 120
+
+
+@pytest.mark.parametrize("name", [DDP, "gossip_pga, 4 bits"])
+def test_each_row_of_the_transformer_gets_twelve_trials(name):
+    tried = set()
+
+    def loss(recipe):
+        tried.add(recipe)
+        distance = abs(recipe.beta1 - 0.45) + abs(recipe.embedding_ratio - 40)
+        return distance + (recipe.clip_norm is None)
+
+    best = ray_train_tuning.tune_adamw(loss, METHODS[name]).stored()
+    assert len(tried) == 12
+    assert (best["beta1"], best["embedding_ratio"], best.get("clip_norm")) == (0.45, 40, 1.0)
 
 
 def test_the_speed_up_is_that_of_the_training_over_the_fp16_hook(capsys):

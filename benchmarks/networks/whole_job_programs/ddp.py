@@ -3,7 +3,6 @@
 import copy
 import time
 from collections import defaultdict
-from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
@@ -23,12 +22,11 @@ EXACT_STEPS = 10  # before PowerSGD begins; its default is 1,000
 
 
 def save_batches(config: dict[str, Any]) -> None:
-    """Save the sample indices of a run, [steps, accumulate, processes, batch], beside its data."""
-    steps, accumulate = config["steps"], config["gradient"]["accumulate"]
+    """Save the sample indices of a run, [steps, processes, batch], beside its data."""
     sampler = build(load(config)).sampler([*range(config["workers"])])
-    hosts = torch.stack([*map(sampler.indices, range(steps * accumulate))])
+    hosts = torch.stack([*map(sampler.indices, range(config["steps"]))])
     processes = hosts.unflatten(-1, (-1, PROCESSES)).transpose(-1, -2).flatten(1, 2)
-    torch.save(processes.unflatten(0, (steps, -1)), f"{config['task']['folder']}/batches.pt")
+    torch.save(processes, f"{config['task']['folder']}/batches.pt")
 
 
 def rate_factor(step: int, warmup: int, steps: int) -> float:
@@ -88,12 +86,10 @@ def train(
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
     dist.barrier()
     began = time.time()
-    for batches in torch.load(f"{folder}/batches.pt").chunk(size, dim=2)[rank].flatten(2):
-        for count, batch in enumerate(batches, 1):
-            with nullcontext() if count == len(batches) else ddp.no_sync():
-                (job.loss(ddp(x[batch]), y[batch]) / len(batches)).backward()
-        if job.clip_norm:
-            torch.nn.utils.clip_grad_norm_(model.parameters(), job.clip_norm)
+    for batch in torch.load(f"{folder}/batches.pt").chunk(size, dim=1)[rank].flatten(1):
+        job.loss(ddp(x[batch]), y[batch]).backward()
+        if clip_norm := config["gradient"]["clip_norm"]:
+            torch.nn.utils.clip_grad_norm_(model.parameters(), clip_norm)
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
