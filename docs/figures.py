@@ -2,7 +2,7 @@
 
 python docs/figures.py        # writes docs/figures/ and docs/report.png; requires Chromium
 
-The README shows the report too.
+The README links to the picture of the report.
 """
 
 import os

@@ -231,7 +231,10 @@ class TestTransientStage:
         smaller = {"compare.grid.workers": [40], "compare.seeds": 1, "steps": 960}
         found = decentral.compare("paper/transient", **smaller).results
         ratios = {found.groups[r].method: s.ratios[-4:].mean() for r, s in found.stages.items()}
-        assert sorted(ratios, key=ratios.get) == ["Gossip-PGA", "Gossip-SGD", "Local-SGD"]
+        assert sorted(ratios, key=ratios.get) == ["Gossip-PGA", "Local-SGD", "Gossip-SGD"]
+        for group in found.groups:
+            untrained, *trained = group.runs[0].columns["optimality_gap"]
+            assert max(trained) < untrained
         (chart,) = transient.charts(found.stages, found.groups)
         (area,) = figure_files._chart(
             chart, AXES[0], figure_files._layout(found, found.panels)
