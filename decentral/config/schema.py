@@ -420,8 +420,8 @@ class CheckpointConfig(Keys):
     """When and where the run saves checkpoints; see docs/run_directory.md."""
 
     every: Interval | None = None
-    """Steps between checkpoints, or `epoch`; the last step has one too. By default, a checkpoint is
-    saved only when you stop the run."""
+    """Steps between checkpoints, or `epoch`; the last step has one too. By default, there are no
+    periodic checkpoints."""
     keep: PositiveInt = 2
     """The number of most recent checkpoints to keep."""
     path: Annotated[str, Field(min_length=1)] | None = None

@@ -142,6 +142,7 @@ class Comm(ABC):
         mixing: The mixing matrices, or None if neighbours do not average.
 
     Attributes:
+        n: The number of workers.
         bytes_sent: Bytes sent by this worker, or by all workers if they are stacked.
         events: The computations and exchanges since the last `take_events`.
         history: Past messages that may arrive late, which a checkpoint must store. Only the

@@ -93,7 +93,7 @@ class WaitingAdvice:
         ]
         if self._experiment.algorithm.quantized_bits:
             remedies.append("To find a method that averages less often, run `decentral plan`")
-        return ". ".join([waiting, *remedies, "See docs/gpu_clusters.md"])
+        return ". ".join([waiting, *remedies, "See docs/plan.md"])
 
     def _hides_gradients(self, workers: int) -> bool:
         """Estimate whether the run would hardly wait if it averaged quantized gradients instead.

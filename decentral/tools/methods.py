@@ -112,6 +112,7 @@ def _choice(row: dict[str, str]) -> str:
     advice = _ADVICE.search(row["summary"])
     assert advice is not None, f"{row['name']} does not say when to take it"
     sends = re.sub(r"all-reduce of | to each neighbour| at a global average", "", row["sends"])
+    sends = sends.replace("within a group; D", "within a group or among all workers")
     if row["requires"] != "nothing":
         sends = sends.partition(";")[0]
     holds = row["holds"].replace("nothing", "")

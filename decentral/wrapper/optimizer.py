@@ -385,6 +385,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
             self._optimizers.add_param_group(param_group)
 
     def state_dict(self) -> dict[str, Any]:
+        """Return the state of the optimizers and the method, without the model's."""
         state_dict = super().state_dict()
         add_step_zero(state_dict["state"].values())
         return state_dict | self._optimizers.nested_state()

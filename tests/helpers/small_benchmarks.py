@@ -98,7 +98,8 @@ MORE_RESULTS = {
     "bad_days_spot",
     "beside_ray_train_transformer",
     "equal_steps",  # of the sweeps that tests/sweeps/test_worth.py loads, and `lora.py --quantized`
-    *(f"exchange_100ms_{n}_{settings}" for n in (2, 4) for settings in ("default", "advised")),
+    "exchange_100ms_2_advised",
+    "exchange_100ms_4_advised",
     "exchange_1ms",
     "language_models_larger",
     "language_models_million",
