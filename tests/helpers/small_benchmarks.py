@@ -41,6 +41,7 @@ SMALL = {
     "papers": ["--only", "deep_digits", "--steps", "6", "--seeds", "1", "--processes", "1"],
     # The first 14 runs have all methods.
     "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
+    "local_adam": ["--steps", "1"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
@@ -176,6 +177,7 @@ def write_novels_and_encoder(folder):
 
 DATA = {
     "language_models": write_books,
+    "local_adam": lambda folder: ["--books", write_books(folder)[1]],
     "lora": write_pretrained,
     "outer_settings": write_text_and_books,
     "sites_lora": write_pretrained,
