@@ -56,7 +56,7 @@ def tune_sgd(loss: RecipeLoss, method: Method) -> Recipe:
 
 
 def moved(recipe: Recipe, setting: str, sign: int) -> Recipe:
-    """Return an AdamW recipe with one setting moved forward (`sign` is 1) or back (-1)."""
+    """Return an AdamW recipe with one setting changed. `sign`, 1 or -1, is the direction."""
     lr, beta1, decay, ratio, _ = recipe
     factor = RATE_FACTOR**sign
     changes = {
@@ -70,7 +70,7 @@ def moved(recipe: Recipe, setting: str, sign: int) -> Recipe:
 
 
 def tune_setting(loss: RecipeLoss, best: Recipe, setting: str) -> Recipe:
-    """Move a setting forward, and then further if that helped, or else back. Return the best."""
+    """Try two more values of one setting, and return the recipe with the lowest loss."""
     forward = moved(best, setting, 1)
     has_helped = loss(best) > loss(forward)
     second = moved(forward, setting, 1) if has_helped else moved(best, setting, -1)
