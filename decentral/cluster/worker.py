@@ -440,7 +440,10 @@ class ClusterWorker:
             return None
         group, subgroup = connected
         self._timeout.reset()
-        transport = Transport(group, device, self._timeout, backend, owns_group=True)
+        disconnected = self._rendezvous.disconnected
+        transport = Transport(
+            group, device, self._timeout, backend, owns_group=True, disconnected=disconnected
+        )
         mixing = experiment.mixing(topology, members)
         return PeerComm(mixing, transport, subgroup, self.on_any_process, survives_failure=True)
 

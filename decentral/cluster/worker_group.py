@@ -6,7 +6,6 @@ rendezvous server (elastic/). `decentral.launch` calls one user function on each
 """
 
 import importlib.util
-import sys
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -22,7 +21,7 @@ from decentral.config.schema import Config
 from decentral.elastic import heartbeat
 from decentral.elastic.rendezvous_server import RendezvousResult, RendezvousServer
 from decentral.errors import StepError, WorkerError
-from decentral.messages import receiver, say, say_once, warn
+from decentral.messages import receiver, say, warn
 from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.failures import Failure
 
@@ -483,11 +482,6 @@ class WorkerGroup:
                 parts = self.stop_reason, reason, self._ending()
                 raise WorkerError("; ".join(filter(None, parts)))
             self.stop_reason = self.stop_reason or reason
-        if handle.has_state and sys.platform == "darwin":
-            say_once(
-                "on macOS, gloo cannot interrupt an exchange with a failed worker, so the others"
-                " may wait for their whole timeout; lower ray.timeout_s or timeout_s of wrap"
-            )
         ends = self.is_stopping or self.stop_reason is not None
         if not ends and (needs.on_failure == "replace" or not handle.has_state):
             self._replace(handle, description)

@@ -68,6 +68,7 @@ class RendezvousClient:
 
     Attributes:
         number: The number of the last rendezvous whose workers connected; 0 before the first.
+        disconnected: Set once the connections of the last call of `connect` have been closed.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class RendezvousClient:
     ):
         self.heartbeat = heartbeat or Heartbeat(clock)
         self.number = 0
+        self.disconnected = threading.Event()
         self._local_rank = local_rank
         self._channel = channel
         self._store = store
@@ -120,6 +122,7 @@ class RendezvousClient:
         """Close the connections of the last rendezvous. The peers notice immediately."""
         self._connections.close()
         abort_groups(self._nccl_groups)
+        self.disconnected.set()
 
     def end(self) -> None:
         """Close all connections and the listening socket. No further rendezvous is possible."""
@@ -192,6 +195,7 @@ class RendezvousClient:
         store = self.store_of(assignment)
         self._nccl_groups = []
         self._connections = OwnSockets()
+        self.disconnected = threading.Event()
         if self._port is None:
             self._port = listen(self._address)
         store.set(f"port/{rank}", f"{self._port.getsockname()[1]} {self._address}")
@@ -258,9 +262,16 @@ class RendezvousClient:
         ends any exchange that is blocked on the failed member.
         """
         number = self.number = assignment.number
-        connections, nccl_groups = self._connections, self._nccl_groups
+        connections = self._connections
+        nccl_groups = self._nccl_groups
+        disconnected = self.disconnected
         self._members = assignment.members
-        connections.close_when_cut(lambda: abort_groups(nccl_groups))  # NCCL has its own sockets
+
+        def end_waits() -> None:
+            abort_groups(nccl_groups)  # NCCL has its own sockets
+            disconnected.set()
+
+        connections.close_when_cut(end_waits)
 
         def wait() -> None:
             with suppress(RuntimeError):  # the driver has ended
@@ -272,7 +283,7 @@ class RendezvousClient:
                         break
                     self._clock.sleep(0.2)
                 connections.close()
-                abort_groups(nccl_groups)
+                end_waits()
                 if self.number == number:
                     self._alerts.set(leaving_key(number, self._channel.name), "")
 

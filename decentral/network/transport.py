@@ -5,6 +5,7 @@
 
 import os
 import sys
+import threading
 from collections.abc import Callable, Sequence
 from concurrent import futures
 from contextlib import suppress
@@ -23,10 +24,13 @@ from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp import gloo, pipelined
 from decentral.network.tcp.groups import connections_of, is_aborted, sends_from_host
 from decentral.network.tcp.messages import BARRIER, CONFIRMATION, HEADER, cut, first_tag, parts
+from decentral.network.tcp.waiter import Disconnected, Waiter
 from decentral.network.timeout import AdaptiveTimeout
 
 P = ParamSpec("P")
 Work = dist.Work | pipelined.Reduction
+# Operations, each with its peer. A collective has the peer None.
+Works = list[tuple[int | None, Work | futures.Future[Work]]]
 
 # Keeps the exchanges in flight alive. gloo drops a message whose tensor has been freed, and the
 # receiver would then mistake the next message for it.
@@ -74,6 +78,8 @@ class Transport:
             NCCL has no other timeout for an all-reduce.
         header_group: A gloo group of the same processes, for `start_header`. It is needed if
             `group` has only NCCL, which cannot send from host memory.
+        disconnected: Set when the group's connections have been closed after a worker failure.
+            An exchange through gloo then fails without waiting for its timeout.
     """
 
     def __init__(
@@ -84,6 +90,7 @@ class Transport:
         backend: str | None = None,
         owns_group: bool = False,
         header_group: dist.ProcessGroup | None = None,
+        disconnected: threading.Event | None = None,
     ):
         group = group or dist.group.WORLD
         assert group is not None, "torch.distributed is initialised"
@@ -94,6 +101,7 @@ class Transport:
         self.stopwatch = Stopwatch(device)  # times the exchanges of a `PeerComm`
         self._group: dist.ProcessGroup | None = group
         self._owns_group = owns_group
+        self.waiter = None if disconnected is None else Waiter(disconnected)
         self.finishes_at_exit = False
         self.connections = connections_of(group)
         self._pipelined = pipelined.of(group)
@@ -384,8 +392,8 @@ class Transport:
         options.reduceOp = dist.ReduceOp(operation)
         options.timeout = self.timeout.duration
         reusable = [total] if from_gpu and self.in_host_memory else []
-        exchange = Exchange(self, [total], reusable, queue=queue)
-        if self.finishes_at_exit or queue is not None:
+        exchange = Exchange(self, [total], reusable, queue=queue, group=group)
+        if self.finishes_at_exit or queue is not None or self.waiter is not None:
             _in_flight.add(exchange)
         pipeline = self._pipelined if group is self.group else None
 
@@ -417,7 +425,7 @@ class Transport:
         if self._owns_group:
             self.group.set_timeout(options.timeout)
         # Send bytes, because backends do not support every dtype.
-        exchange = Exchange(self, [sent], [])
+        exchange = Exchange(self, [sent], [], group=self.group)
         for part in parts(sent.view(-1).view(torch.uint8), self.connections):
             exchange.add(0, root, self.group.broadcast, [part], options)
         exchange.wait()
@@ -459,7 +467,7 @@ class Transport:
         self._posted_headers.clear()
         if self._pipelined is not None:
             self._pipelined.abandon()
-        for exchange in [each for each in _in_flight if each.transport is self]:
+        for exchange in [each for each in _in_flight.copy() if each.transport is self]:
             exchange.abandon()
 
     @property
@@ -529,6 +537,7 @@ class Exchange:
         is_header: Whether this is the small check that precedes an exchange. It shares the timeout
             of that exchange.
         queue: Starts the operations after its copies from the GPU. By default, they start at once.
+        group: The process group, if the operations are collectives.
     """
 
     def __init__(
@@ -540,10 +549,10 @@ class Exchange:
         pieces: int = 1,
         is_header: bool = False,
         queue: CopyQueue | None = None,
+        group: dist.ProcessGroup | None = None,
     ):
-        # For each unfinished piece, its operations and their peers. A collective has the peer None.
-        self.works: list[list[tuple[int | None, Work | futures.Future[Work]]]]
-        self.works = [[] for _ in range(pieces)]
+        self.works: list[Works] = [[] for _ in range(pieces)]  # of each unfinished piece
+        self._group = group
         self._queue = queue
         self.transport = transport
         self.received = received
@@ -573,7 +582,7 @@ class Exchange:
         try:
             self.works[number].append((peer, start(*args, **kwargs)))
         except RuntimeError as error:
-            raise self._failed(peer, error) from error
+            raise self._failed(peer, str(error)) from error
         finally:
             if is_profiled:
                 torch.autograd._enable_record_function(True)
@@ -600,20 +609,13 @@ class Exchange:
         if self._timeout is not None:
             # The worker may have computed since the start, and its peers may take longer for that.
             self._timeout = max(self._timeout, transport.timeout.duration)
-        while self.works[0]:
-            peer, work = self.works[0].pop(0)
-            try:
-                if isinstance(work, futures.Future):
-                    work = work.result()
-                work.wait(*([] if self._timeout is None else [self._timeout]))
-                if not transport.in_host_memory and is_aborted(transport.group):
-                    raise RuntimeError("the group was aborted before the exchange had finished")
-            except RuntimeError as error:
-                del work
-                raise self._failed(peer, error) from error
+        if (reason := self._wait_for_piece()) is not None:
+            peer = next((peer for peer, _ in self.works[0]), None)
+            raise self._failed(peer, reason)
         del self.works[0]
         if not self.works:
             _in_flight.discard(self)
+            self._group = None
             if not self._is_header:
                 transport.timeout.reset()
             transport.reuse(*self._reusable)
@@ -622,16 +624,64 @@ class Exchange:
             return received
         return self.received
 
+    def _wait_for_piece(self) -> str | None:
+        """Wait for the operations of the next piece. Return the reason if one of them fails."""
+        transport = self.transport
+        wait = partial(_wait_for, self.works[0], self._timeout)
+        try:
+            reason = wait() if self._waiter is None else self._waiter.wait(wait)
+        except Disconnected:
+            return "the connections were closed during a message"
+        if reason is None and not transport.in_host_memory and is_aborted(transport.group):
+            return "the group was aborted before the exchange had finished"
+        return reason
+
+    @property
+    def _waiter(self) -> Waiter | None:
+        """The transport's waiter, unless NCCL is used: its waits affect the caller's stream."""
+        uses_gloo = self.transport.in_host_memory or self._is_header
+        return self.transport.waiter if uses_gloo else None
+
     def abandon(self) -> None:
         """Drop the pending operations without waiting for them."""
         _in_flight.discard(self)
+        if self._group is not None and self._waiter is not None:
+            _keep_until_finished(self._group, [work for piece in self.works for work in piece])
         self.works.clear()
+        self._group = None
 
-    def _failed(self, peer: int | None, error: RuntimeError) -> TransportError:
+    def _failed(self, peer: int | None, reason: str) -> TransportError:
         """Abandon all exchanges of the transport, and return the error to raise."""
         self.abandon()
         self.transport.abandon_messages()
-        return TransportError(peer, str(error), self.transport.timeout.remaining_s)
+        return TransportError(peer, reason, self.transport.timeout.remaining_s)
+
+
+def _wait_for(works: Works, timeout: timedelta | None) -> str | None:
+    """Wait for `works` in order, and remove those that succeed. Return the first error's text."""
+    while works:
+        _, work = works[0]
+        try:
+            if isinstance(work, futures.Future):
+                work = work.result()
+            work.wait(*([] if timeout is None else [timeout]))
+        except RuntimeError as error:
+            return str(error)
+        del works[0]
+    return None
+
+
+def _keep_until_finished(group: dist.ProcessGroup, collectives: Works) -> None:
+    """Keep a reference to `group` in a background thread, until its `collectives` have ended.
+
+    Releasing a gloo group waits for its collectives, which may end only with their timeout.
+    """
+
+    def keep(_: dist.ProcessGroup) -> None:
+        for collective in collectives:
+            _wait_for([collective], None)
+
+    threading.Thread(target=keep, args=(group,), name="decentral-release", daemon=True).start()
 
 
 @cache

@@ -242,14 +242,18 @@ class ElasticPeers(Peers):
         members, replica_groups = assignment.members, self._replica_groups_of(assignment)
         groups = consecutive_groups(len(members), self.algorithm.schedule.groups)
         connected = group_of_one(), None
+        disconnected = None
         if replica_groups.exchanges:
             connected = self._rendezvous.connect(assignment, self._launched.worker, groups)
+            disconnected = self._rendezvous.disconnected
         if connected is None:
             return None
         group, local = connected
         self._topology = self._topology_of(members)
         device = str(self.replica.x.device)
-        transport = Transport(group, device, self._timeout, "gloo", owns_group=True)
+        transport = Transport(
+            group, device, self._timeout, "gloo", owns_group=True, disconnected=disconnected
+        )
         mixing = self.algorithm.mixing(self._topology)
         comm = create_comm(replica_groups, mixing, transport, local, survives_failure=True)
         comm.continue_from(self.comm.bytes_sent)

@@ -59,6 +59,34 @@ def test_shrink_continues_without_a_killed_worker(cluster, quick):
     assert " died" in failure.what
 
 
+@pytest.mark.parametrize("closes_sockets", [True, False], ids=["linux", "other systems"])
+def test_a_death_in_the_middle_of_a_message_costs_no_timeout(cluster, quick, closes_sockets):
+    """The model has 34 MB, which is more than the buffers of a connection hold."""
+
+    def die_after_sending(worker):
+        transport = worker._joined.transport
+        start = transport.start_exchange
+
+        def start_and_die(*arguments, **options):
+            time.sleep(1)  # the neighbours' messages then begin as soon as the receives are posted
+            start(*arguments, **options)
+            os.kill(os.getpid(), signal.SIGKILL)
+
+        transport.start_exchange = start_and_die
+
+    def forget_sockets(worker):
+        worker._rendezvous._connections.forget()
+
+    task = quick["task"] | {"model": {"name": "mlp", "hidden": [2048, 2048]}}
+    settings = {"task": task, "steps": 6, "record": {"every": 3}, "ray": {"timeout_s": 3600}}
+    with running(quick, workers=3, on_worker_failure="shrink", **settings) as run:
+        if not closes_sockets:
+            run.engine.ask(forget_sockets)
+        run.on(1, die_after_sending)
+        run.end()
+    assert [(failure.lost, failure.left) for failure in run.coordinator.failures] == [([1], 2)]
+
+
 @pytest.mark.system
 def test_replace_restores_the_number_of_workers(cluster, quick):
     """The others continue while the process of the new worker starts."""

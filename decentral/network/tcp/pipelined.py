@@ -7,6 +7,7 @@ each shard, so all get the same bits. `Transport` uses it for groups from `for_d
 
 import atexit
 import threading
+import time
 from contextlib import suppress
 from datetime import timedelta
 from typing import NamedTuple
@@ -22,6 +23,7 @@ from decentral.network.tcp.messages import first_tag, parts
 Operation = dist.ReduceOp.RedOpType
 COMBINE = {dist.ReduceOp.SUM: torch.add, dist.ReduceOp.MIN: torch.minimum}
 EXIT_S = 10.0  # how long an exiting process waits for an all-reduce in flight
+ABORT_S = 0.5  # how long to wait for an aborted all-reduce; see waiter.py for why it may not end
 
 
 class Stage(NamedTuple):
@@ -146,8 +148,9 @@ class PipelinedAllReduce:
             thread.join(patience_s)
         for group in self._in_flight[:1]:
             self._close_connections(group)
+        deadline = time.monotonic() + ABORT_S
         for thread in self._last.values():
-            thread.join()
+            thread.join(max(0.0, deadline - time.monotonic()))
 
     def _close_connections(self, group: dist.ProcessGroup) -> None:
         """Close the group's connections, to wake the all-reduce thread if it is blocked in gloo.

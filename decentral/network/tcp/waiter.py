@@ -1,0 +1,64 @@
+"""Lets a worker stop waiting for gloo once its connections have been closed.
+
+If a connection closes, gloo fails only the operations that have not begun. A message that is being
+sent or received waits for its whole timeout, and Python cannot abort that wait. So `Transport`
+leaves the wait to another thread, which it can abandon.
+"""
+
+import threading
+import weakref
+from collections.abc import Callable
+from concurrent import futures
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+Jobs = SimpleQueue[tuple[Callable[[], Any], futures.Future[Any]] | None]
+
+CHECK_S = 0.1  # between two checks whether the connections have been closed
+
+
+class Disconnected(Exception):
+    """Raised when the connections were closed before a wait had ended."""
+
+
+class Waiter:
+    """Runs blocking calls in one background thread, in order.
+
+    Args:
+        disconnected: Set by whoever closes the connections on which the calls wait.
+    """
+
+    def __init__(self, disconnected: threading.Event):
+        self._disconnected = disconnected
+        self._jobs: Jobs = SimpleQueue()
+        # A ThreadPoolExecutor would delay the process's exit until an abandoned call has ended.
+        thread = threading.Thread(
+            target=_run_jobs, args=(self._jobs,), name="decentral-waiter", daemon=True
+        )
+        thread.start()
+        weakref.finalize(self, self._jobs.put, None)
+
+    def wait(self, call: Callable[[], T]) -> T:
+        """Return the result of `call`. Raise Disconnected if it blocks on closed connections."""
+        result: futures.Future[T] = futures.Future()
+        self._jobs.put((call, result))
+        while True:
+            try:
+                result.exception(CHECK_S)  # waits, without raising the error of `call`
+            except futures.TimeoutError:
+                if self._disconnected.is_set():
+                    raise Disconnected from None
+            else:
+                return result.result()
+
+
+def _run_jobs(jobs: Jobs) -> None:
+    """Run the calls in `jobs` until it yields None."""
+    while (job := jobs.get()) is not None:
+        call, result = job
+        try:
+            result.set_result(call())
+        except Exception as error:
+            result.set_exception(error)
+        del job, call, result  # a reference to an operation keeps its connection open
