@@ -44,6 +44,8 @@ ROWS = {
 STEP_S = 0.4
 RESULTS = Path(__file__).parents[1] / "results/networks"
 TUNINGS = {"resnet": "ray_train_tuning.json", "transformer": "ray_train_tuning_transformer.json"}
+# A tuning file of version 0.9 has only the transformer's rates. It assumes these settings.
+FIXED_IN_0_9 = {"beta1": 0.9, "weight_decay": 0.1, "embedding_ratio": 10, "clip_norm": 1.0}
 
 
 def model_bytes(job: str) -> int:
@@ -97,6 +99,14 @@ def print_table(runs: list[dict[str, Any]]) -> None:
         print("|", " | ".join(map(str, cells)), "|")
 
 
+def tuned_run(job: str, runs: list[dict[str, Any]], method: str) -> dict[str, Any]:
+    """Return the length and the whole recipe that the tuning `runs` have chosen for `method`."""
+    run = shortest_run(runs, DDP if method == FP16 else method)
+    if job == "transformer" and "beta1" not in run:
+        return FIXED_IN_0_9 | run
+    return run
+
+
 def main(
     cifar: Cifar = None,
     books: Books = None,
@@ -130,7 +140,7 @@ def main(
         for name in method or ROWS[job]:
             if all(run["method"] != name for run in done.runs):
                 console.print(f"running {name}")
-                tuned = shortest_run(tried["runs"], DDP if name == FP16 else name)
+                tuned = tuned_run(job, tried["runs"], name)
                 tuned = tuned | {"steps": steps or tuned["steps"]}
                 done.add(time_job(on_head, job, folder, name, tuned, bucket_mb))
     print_table(done.runs)

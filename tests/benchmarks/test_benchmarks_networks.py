@@ -91,6 +91,18 @@ def test_each_row_of_the_transformer_gets_twelve_trials(name):
     assert (best["beta1"], best["embedding_ratio"], best.get("clip_norm")) == (0.45, 40, 1.0)
 
 
+def test_a_tuning_file_with_only_rates_gets_the_settings_that_it_was_tuned_with():
+    old = {"method": DDP, "steps": 600, "lr": 0.003, "loss": 4.2}
+    new = old | {"beta1": 0.6, "weight_decay": 0.04, "embedding_ratio": 5}
+
+    def recipe(job, run):
+        return jobs.Recipe.of(beside_ray_train.tuned_run(job, [run], beside_ray_train.FP16))
+
+    assert recipe("transformer", old) == (0.003, 0.9, 0.1, 10, 1.0)
+    assert recipe("transformer", new) == (0.003, 0.6, 0.04, 5, None)
+    assert recipe("resnet", old) == jobs.Recipe(0.003)
+
+
 def test_the_speed_up_is_that_of_the_training_over_the_fp16_hook(capsys):
     def row(method, loss, start, training):
         parts = {"start": start, "training": training, "end": 1}
