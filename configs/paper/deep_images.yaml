@@ -1,9 +1,9 @@
 # Gossip-PGA's table of deep learning (see deep_digits.yaml beside this file) on CIFAR-10, with the
-# network that He et al. 2016 trained on it, GroupNorm in the place of BatchNorm: 8 workers, one-peer
-# exponential graph, H = 6, the paper's ratio of communication to computing.
+# ResNet-20 of He et al. 2016: 8 workers, BatchNorm, one-peer exponential graph, H = 6, and the
+# paper's ratio of communication to computing.
 # The first run downloads the images, 170 MB (docs/own_task.md).
-# 5 runs of 50 epochs, for a GPU: run it with sim.device=cuda. We have run only five epochs,
-# on a CPU: see docs/paper.md.
+# 5 runs of 50 epochs, for a GPU: run it with sim.device=cuda. To compare equal simulated time
+# instead of equal steps, add compare.budget.seconds. docs/paper.md has a short run on a CPU.
 name: paper-deep-images
 workers: 8
 steps: 19500
@@ -12,7 +12,7 @@ task:
   data: cifar10
   batch_size: 16
   augment: true
-  model: {name: resnet, depth: 20}
+  model: {name: resnet, depth: 20, norm: batch}
 optimizer: {name: sgd, lr: 0.1, momentum: 0.9, nesterov: true, weight_decay: 1.0e-4}
 lr_schedule: {name: linear_to_zero, warmup: 400}
 algorithm: {name: parallel_sgd}
