@@ -29,7 +29,7 @@ from decentral.network.timeout import AdaptiveTimeout
 
 P = ParamSpec("P")
 Work = dist.Work | pipelined.Reduction
-# Operations, each with its peer. A collective has the peer None.
+# Pairs of a peer's rank and an operation. The rank is None if the operation has no single peer.
 Works = list[tuple[int | None, Work | futures.Future[Work]]]
 
 # Keeps the exchanges in flight alive. gloo drops a message whose tensor has been freed, and the
@@ -551,7 +551,7 @@ class Exchange:
         queue: CopyQueue | None = None,
         group: dist.ProcessGroup | None = None,
     ):
-        self.works: list[Works] = [[] for _ in range(pieces)]  # of each unfinished piece
+        self.works: list[Works] = [[] for _ in range(pieces)]  # one list per unfinished piece
         self._group = group
         self._queue = queue
         self.transport = transport

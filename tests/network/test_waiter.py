@@ -37,7 +37,7 @@ def two_groups():
         return [*threads.map(connect, range(2))]
 
 
-def new_threads_end(earlier):
+def join_new_threads(earlier):
     for thread in set(threading.enumerate()) - earlier:
         thread.join()
 
@@ -57,7 +57,7 @@ def test_an_exchange_with_a_silent_peer_fails_when_the_worker_is_disconnected(ki
     transport.close()
     del transport
     groups.clear()
-    new_threads_end(earlier)
+    join_new_threads(earlier)
 
 
 def test_a_pipelined_all_reduce_is_abandoned_even_if_its_thread_stays_blocked(monkeypatch):
@@ -73,7 +73,7 @@ def test_a_pipelined_all_reduce_is_abandoned_even_if_its_thread_stays_blocked(mo
         transport.start_sum(torch.ones(5)).wait()
     del transport
     released.set()
-    new_threads_end(earlier)
+    join_new_threads(earlier)
 
 
 def test_a_waiter_returns_results_and_errors_until_a_call_blocks():

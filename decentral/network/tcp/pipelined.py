@@ -23,7 +23,7 @@ from decentral.network.tcp.messages import first_tag, parts
 Operation = dist.ReduceOp.RedOpType
 COMBINE = {dist.ReduceOp.SUM: torch.add, dist.ReduceOp.MIN: torch.minimum}
 EXIT_S = 10.0  # how long an exiting process waits for an all-reduce in flight
-ABORT_S = 0.5  # how long to wait for an aborted all-reduce; see waiter.py for why it may not end
+ABORT_S = 0.5  # timeout for joining an aborted all-reduce, which may stay blocked (waiter.py)
 
 
 class Stage(NamedTuple):

@@ -15,7 +15,7 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 Jobs = SimpleQueue[tuple[Callable[[], Any], futures.Future[Any]] | None]
 
-CHECK_S = 0.1  # between two checks whether the connections have been closed
+CHECK_S = 0.1  # the interval at which a wait checks for closed connections
 
 
 class Disconnected(Exception):
@@ -25,8 +25,10 @@ class Disconnected(Exception):
 class Waiter:
     """Runs blocking calls in one background thread, in order.
 
+    A call that blocks delays all later calls, so only one thread may use a waiter at a time.
+
     Args:
-        disconnected: Set by whoever closes the connections on which the calls wait.
+        disconnected: An event that is set when the connections have been closed.
     """
 
     def __init__(self, disconnected: threading.Event):
