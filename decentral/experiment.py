@@ -30,6 +30,7 @@ from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
+from decentral.optim.elastic_schedule import with_fitted_schedule
 from decentral.optim.lr_schedules import MakeScheduler, lr_schedule
 from decentral.optim.optimizers import MakeOptimizer, factories
 from decentral.optim.output_layers import output_layer_warnings
@@ -512,7 +513,7 @@ def build(
     split = None  # it may take long, so all checks that can come first do
     if lacks_epoch(config):
         split = split_task(config)
-        config = with_samples(config, sum(map(len, split[1])))
+        config = with_fitted_schedule(with_samples(config, sum(map(len, split[1]))))
     make_scheduler = _scheduler_of(config)
     # A user's schedule may depend on the parameter groups, and so on the model.
     has_own_schedule = config.lr_schedule is not None and ":" in config.lr_schedule.name

@@ -23,6 +23,7 @@ from decentral.config.schema import Config, ScaleConfig
 from decentral.errors import UserError
 from decentral.experiment import Experiment, build, split_task
 from decentral.messages import say, warn, warn_once
+from decentral.optim.elastic_schedule import shortened_options
 from decentral.optim.lr_schedules import check_schedule, length_option, warmup_length
 from decentral.optim.own_schedule import without_own_warmup
 from decentral.records import clipping_rule, data_files, run_directory
@@ -340,6 +341,9 @@ def _with_stored_keys(before: Config, config: Config) -> Config:
         stored["ray.fragments_per_shard"] = before.ray.fragments_per_shard
     if config.task.name == "table" and "reading" not in config.task.options:
         stored["task.reading"] = before.task.options.get("reading")
+    if config.lr_schedule != before.lr_schedule:
+        options = shortened_options(before.model_copy(update={"lr_schedule": config.lr_schedule}))
+        stored |= {f"lr_schedule.{name}": value for name, value in options.items()}
     config = load(config, stored)
     if lacks_epoch(config):
         config = with_samples(config, sum(map(len, split_task(config)[1])))

@@ -214,6 +214,44 @@ def test_an_elastic_run_with_all_workers_equals_a_fixed_run():
     assert same_model(decentral.run(config), decentral.run(config, workers=4))
 
 
+@pytest.mark.parametrize(
+    ("options", "warmup"),
+    [
+        ({"name": "cosine", "warmup": 24}, 6),  # of the 72 steps of one worker
+        ({"name": "cosine", "warmup": 18, "T_max": 18}, 9),  # of the 36 steps of two workers
+    ],
+)
+def test_a_warmup_that_only_fewer_workers_can_finish_keeps_its_share(tmp_path, options, warmup):
+    config = CONFIG | {"workers": {"min": 1, "max": 4}, "lr_schedule": options}
+    stopped = decentral.run(config, out=tmp_path, auto_resume=True, watcher=Diary(4))
+    assert any(f"shortened to warmup={warmup}" in line for line in stopped.summary["warnings"])
+    result = decentral.run(config, out=tmp_path, auto_resume=True)
+    rising = LR * np.arange(1, warmup + 1) / warmup
+    falling = cosine(np.arange(18 - warmup), 18 - warmup)
+    assert [*result.metrics.lr] == pytest.approx([*rising, *falling])
+
+
+@pytest.mark.parametrize(
+    ("keys", "warmup"),
+    [
+        ({"workers": 4}, 24),
+        ({"workers": {"min": 1, "max": 4}}, 72),
+        ({"workers": {"min": 1, "max": 4}, "steps_per_epoch": 5}, 24),
+        ({"workers": {"min": 1, "max": 4}, "lr_schedule.interval": "epoch"}, 3),
+    ],
+)
+def test_a_warmup_that_no_number_of_workers_can_finish_is_refused(keys, warmup):
+    with pytest.raises(UserError, match="must be below"):
+        decentral.run(CONFIG, **keys | {"lr_schedule.warmup": warmup})
+
+
+@pytest.mark.parametrize(("length", "warns"), [(72, True), (18, False)])
+def test_an_elastic_run_warns_of_a_decay_that_it_cannot_finish(length, warns):
+    keys = {"workers": {"min": 1, "max": 4}, "lr_schedule.T_max": length}
+    warnings = decentral.run(CONFIG, **keys).summary.get("warnings", [])
+    assert any("T_max=72 does not end" in line for line in warnings) == warns
+
+
 def test_a_run_that_began_with_a_fixed_rate_keeps_it_and_warns(tmp_path):
     config = CONFIG | ELASTIC | {"faults": HALVED, "lr_schedule": None}
     decentral.run(config, out=tmp_path, workers=4, watcher=Diary(2))
