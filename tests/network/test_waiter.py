@@ -38,8 +38,10 @@ def two_groups():
 
 
 def join_new_threads(earlier):
+    """Wait for the threads that decentral has started since `earlier`, and for no others."""
     for thread in set(threading.enumerate()) - earlier:
-        thread.join()
+        if thread.name.startswith("decentral-"):
+            thread.join()
 
 
 @pytest.mark.parametrize("kind", EXCHANGES)
