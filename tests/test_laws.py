@@ -92,7 +92,9 @@ def the_saved_model_has_the_reported_loss(config, whole, step, folder):
     x, y = task.test[:]
     is_rounded = whole.config.dtype == "bfloat16" or "'base'" in str(config)
     losses = whole.metrics.set_index("step").eval_loss
-    steps = {"model.pt": whole.config.steps}
+    last = whole.summary["final"]["step"]
+    assert last == whole.config.steps or "epochs" in config  # absent workers lengthen an epoch
+    steps = {"model.pt": last}
     steps |= {"best_model.pt": whole.summary["best"]["step"]} if whole.best_model else {}
     for file, step in steps.items():
         task.model.double().eval().load_state_dict(torch.load(whole.directory / file))
