@@ -1,4 +1,4 @@
-"""Detects a learning-rate schedule that is too long for an elastic run with `epochs`.
+"""Shortens a learning-rate schedule whose warm-up is too long for an elastic run with `epochs`.
 
 The schedule of such a run counts the steps of `workers.max`. In version 0.9, it counted the steps
 of the workers that started, so a config for that version may assume more steps.
@@ -23,13 +23,14 @@ def counts_steps_of_maximum(config: Config) -> bool:
 
 
 def shortened_options(config: Config) -> dict[str, Any]:
-    """Return the options that shorten the schedule, if only fewer workers can finish its warm-up.
+    """Return the schedule options to override so that the warm-up ends before the run does.
 
-    The schedule keeps its shape. Its original length is the end of its decay, or else the number
-    of steps of `workers.min`. The result is empty for any other schedule.
+    The result is empty unless the warm-up is too long for a run with `workers.max`, but not for a
+    run with `workers.min`. The whole schedule is rescaled, so it keeps its shape. Its original
+    length is taken from an option such as `T_max`, or else from the run with `workers.min`.
 
     Raises:
-        UserError: If such a schedule is invalid.
+        UserError: If the schedule needs shortening, and has an invalid option.
     """
     if not counts_steps_of_maximum(config):
         return {}
@@ -38,13 +39,12 @@ def shortened_options(config: Config) -> dict[str, Any]:
     name = config.lr_schedule.name
     options = config.lr_schedule.options
     warmup = without_own_warmup(name, options).get("warmup")
-    original = math.ceil(config.steps * config.workers / config.min_workers)
-    if not isinstance(warmup, int) or not config.steps <= warmup < original:
+    longest_run = math.ceil(config.steps * config.workers / config.min_workers)
+    if not isinstance(warmup, int) or not config.steps <= warmup < longest_run:
         return {}
-    lr_schedule(name, options, original)  # validates the options
+    lr_schedule(name, options, longest_run)  # validates the options
     decay = length_option(name, options)
-    if decay is not None:
-        original = warmup + options[decay]
+    original = longest_run if decay is None else warmup + options[decay]
     return stretch_options(name, options, original, config.steps)
 
 

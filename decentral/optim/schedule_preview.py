@@ -126,7 +126,7 @@ def _mistakes(config: Config, rates: np.ndarray, timing: Timing) -> Iterator[str
     decay = length_option(config.lr_schedule.name, options)
     if decay is not None and options[decay] > length and counts_steps_of_maximum(config):
         yield (
-            f"{decay}={options[decay]} does not end within the {length} steps of workers.max, also"
+            f"{decay}={options[decay]} does not end within the {length} steps of workers.max, even"
             f" if fewer workers are present; set {decay}=auto"
         )
     for fraction, share in VANISHED:
