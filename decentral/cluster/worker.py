@@ -7,6 +7,7 @@ workers hold a rendezvous (elastic/group.py) and finish the call together.
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, TypeVar
 
 import numpy as np
@@ -19,7 +20,7 @@ from decentral.cluster.worker_evaluation import Request, Share, WorkerEvaluation
 from decentral.cluster.worker_files import WorkerFiles
 from decentral.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
 from decentral.config.user_code import user_traceback
-from decentral.elastic.group import ElasticGroup
+from decentral.elastic.group import ConnectionPlan, ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import (
     EvaluationError,
@@ -104,7 +105,7 @@ class ClusterWorker:
         self._replica: SynchronousReplica | PeerReplica | None = None
         self._elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
-        self._has_begun = False
+        self.has_begun = False
         self._has_rewound = False
         self._has_stream = isinstance(experiment.task.train, Stream)
         self._segments: Sequence[Segment] = ()  # the segments that the driver requested last
@@ -198,7 +199,7 @@ class ClusterWorker:
             changed = state.pop(CHANGED, {})
             self._changed.load_state_dict(self._model.module, self._experiment.task.loss, changed)
             self._trained.load_state_dict(state)
-            self._has_begun = True
+            self.has_begun = True
 
         self._files.load(storage, folder, files, sources[self._number], apply)
 
@@ -224,7 +225,7 @@ class ClusterWorker:
         self.steps = segments[0].start
         self._follow(segments[0].order)
         self._began = time.perf_counter()
-        self._has_begun = True
+        self.has_begun = True
         error = None
         try:
             if all(map(self._run_segment, segments)):
@@ -399,27 +400,8 @@ class ClusterWorker:
         dist.all_to_all_single(received := torch.empty_like(sent), sent)
         return bool(received.any())
 
-    def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
-        """Switch training to the workers in `assignment`, which `comm` has just connected.
-
-        The data is divided among these workers, and new workers receive the mean state of the
-        others.
-        """
-        if self._experiment.config.ray.peer_backend == "nccl":
-            # NCCL opens its connections at the first collective; point to point needs them.
-            # All name step 0, because a new worker does not know the step yet.
-            comm.mean(torch.zeros(1, device=self._model.device), 0, counted=False)
-        self._members = assignment.members
-        if self._replica is None:
-            sampler = self._parts.sampler(assignment.members)
-            self._build(sampler, comm, self._rendezvous.store_of(assignment))
-        elif self._order is None:
-            self._use_sampler(None)
-        self._change_workers(assignment)
-        self._follow(self._order)
-
-    def connect(self, assignment: Assignment) -> PeerComm | None:
-        """Connect to the workers in `assignment`. Return the communicator, or None on failure.
+    def plan_connection(self, assignment: Assignment) -> ConnectionPlan:
+        """Return how this process connects to the workers in `assignment`.
 
         Raises:
             WorkerError: If the topology cannot be built for this number of workers.
@@ -432,68 +414,70 @@ class ClusterWorker:
             raise WorkerError(
                 f"there is no topology for the {len(members)} workers that are left: {error}"
             ) from None
-        groups = consecutive_groups(len(members), experiment.algorithm.schedule.groups)
-        backend = experiment.config.ray.peer_backend
-        device = self._model.device
-        connected = self._rendezvous.connect(assignment, self._number, groups, backend)
-        if connected is None:
-            return None
-        group, subgroup = connected
-        self._timeout.reset()
-        disconnected = self._rendezvous.disconnected
-        transport = Transport(
-            group, device, self._timeout, backend, owns_group=True, disconnected=disconnected
-        )
         mixing = experiment.mixing(topology, members)
-        return PeerComm(mixing, transport, subgroup, self.on_any_process, survives_failure=True)
+        return ConnectionPlan(
+            worker=self._number,
+            groups=consecutive_groups(len(members), experiment.algorithm.schedule.groups),
+            device=self._model.device,
+            backend=experiment.config.ray.peer_backend,
+            timeout=self._timeout,
+            create_comm=partial(
+                PeerComm, mixing, on_any_process=self.on_any_process, survives_failure=True
+            ),
+        )
 
-    def _change_workers(self, assignment: Assignment) -> None:
-        """Adapt the replica to the workers in `assignment`. New workers get the mean state.
+    def switch_to(self, assignment: Assignment, comm: PeerComm) -> None:
+        """Divide the data among the workers in `assignment`, and set this worker's weights."""
+        self._members = assignment.members
+        if self._replica is None:
+            sampler = self._parts.sampler(assignment.members)
+            self._build(sampler, comm, self._rendezvous.store_of(assignment))
+        elif self._order is None:
+            self._use_sampler(None)
+        self._set_weights(assignment.members)
 
-        If a failure interrupted a global average or a measurement of the consensus distance, repeat
-        that operation with these workers.
-        """
+    def begin_together(self, assignment: Assignment, root: int) -> None:
+        """Rebuild the replica if it was built for other workers. All have the same model."""
+        if self._trained.comm is not self._joined:
+            store = self._rendezvous.store_of(assignment)
+            self._replica = self._parts.replica(self._gradient, self._joined, store)
+            self._set_weights(assignment.members)
+
+    def transfer_state(self, assignment: Assignment, root: int) -> None:
+        """Give the new workers the step and the `blank_state` of the worker of rank `root`."""
         comm = self._joined
-        replica = self._trained
-        members = assignment.members
-        root = next(row for row, worker in enumerate(members) if worker not in assignment.new)
-        is_start = not self._has_begun
-        if assignment.new:
-            is_start = comm.share(is_start, root, self.steps)
-        if is_start:
-            if replica.comm is not comm:  # it was built for other workers
-                store = self._rendezvous.store_of(assignment)
-                self._replica = self._parts.replica(self._gradient, comm, store)
-            self._set_weights(members)
-            return
-        assert isinstance(replica, SynchronousReplica), "asynchronous runs have fixed members"
-        self._set_weights(members)
+        blank = blank_state(self._synchronous) if comm.rank == root else None
+        blank = comm.share(blank, root, self.steps)
+        if self._number in assignment.new and blank is not None:
+            self._initial_state.restore()
+            self._synchronous.load_state_dict(with_zeros(blank))
+            self.steps = assignment.step
+            self.has_begun = True
+
+    def change_workers(self, assignment: Assignment, root: int) -> None:
+        """Adapt the replica and the data order to the members. New workers get the mean state."""
         new = None
         if assignment.new:
-            is_new = self._number in assignment.new
-            blank = blank_state(replica) if comm.rank == root else None
-            blank = comm.share(blank, root, self.steps)
-            if is_new and blank is not None:
-                self._initial_state.restore()
-                replica.load_state_dict(with_zeros(blank))
-                self.steps = assignment.step
-                self._has_begun = True
-            new = torch.tensor(is_new, device=self._model.device)
-        change_workers(replica, comm, new)
+            new = torch.tensor(self._number in assignment.new, device=self._model.device)
+        change_workers(self._synchronous, self._joined, new)
+        self._follow(self._order)
+
+    def repeat_average(self, is_owed: bool) -> None:
+        """Repeat a global average that `is_owed`, and the consensus distance of a record."""
         ended = next(
             (i for i, _ in enumerate(self._reports) if self._segments[i].stop == self.steps), None
         )
         records = ended is not None and self._segments[ended].record
-        if assignment.averages or records:
-            between = self._experiment.algorithm.between
-            rest = Segment(self.steps, self.steps, between, assignment.averages, records)
-            report = replica.run(rest)
-            if ended is not None and records:
-                changed = dict.fromkeys(UNREPEATABLE_FIELDS) | {
-                    "deviation": report.deviation,
-                    "sketch": report.sketch,
-                }
-                self._reports[ended] = replace(self._reports[ended], **changed)
+        if not (is_owed or records):
+            return
+        between = self._experiment.algorithm.between
+        report = self._synchronous.run(Segment(self.steps, self.steps, between, is_owed, records))
+        if ended is not None and records:
+            changed = dict.fromkeys(UNREPEATABLE_FIELDS) | {
+                "deviation": report.deviation,
+                "sketch": report.sketch,
+            }
+            self._reports[ended] = replace(self._reports[ended], **changed)
 
     def _set_weights(self, members: Sequence[int]) -> None:
         """Set this worker's averaging weight and loss scale for the given `members`."""
@@ -513,3 +497,10 @@ class ClusterWorker:
         """The replica that this worker trains. It exists after the first rendezvous."""
         assert self._replica is not None, "a rendezvous comes first"
         return self._replica
+
+    @property
+    def _synchronous(self) -> SynchronousReplica:
+        """The replica of a run whose members have changed."""
+        replica = self._trained
+        assert isinstance(replica, SynchronousReplica), "asynchronous runs have fixed members"
+        return replica

@@ -6,29 +6,82 @@ state, and a missed global average is repeated.
 """
 
 import weakref
-from collections.abc import Callable, Mapping
-from typing import Any, Protocol, TypeVar
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import numpy as np
+import torch.distributed as dist
 
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.network.peer import PeerComm
+from decentral.network.tcp.groups import group_of_one
+from decentral.network.timeout import AdaptiveTimeout
+from decentral.network.transport import Transport
 
 T = TypeVar("T")
 
 
+class ConnectionPlan(NamedTuple):
+    """How one process connects to the members of a rendezvous.
+
+    Attributes:
+        worker: The number of the process's worker.
+        groups: The ranks in each subgroup.
+        device: The device of the tensors that the process exchanges.
+        backend: "gloo" or "nccl".
+        timeout: Provides the timeout of each exchange.
+        create_comm: Returns the communicator, given the transport and the worker's subgroup.
+        has_peers: False if other processes of the worker exchange on behalf of this process.
+    """
+
+    worker: int
+    groups: Sequence[np.ndarray]
+    device: str
+    backend: str
+    timeout: AdaptiveTimeout
+    create_comm: Callable[[Transport, dist.ProcessGroup | None], PeerComm]
+    has_peers: bool = True
+
+
 class Trainee(Protocol):
-    """The interface that an `ElasticGroup` requires of its worker."""
+    """The interface that an `ElasticGroup` requires of its worker.
+
+    `ElasticGroup._join` calls the methods from `plan_connection` to `repeat_average` in the order
+    in which they are listed, on all members. `root` is the rank of a member that is not new.
+    """
 
     @property
     def steps(self) -> int:
         """The number of steps that the worker has finished."""
         ...
 
-    def connect(self, assignment: Assignment) -> PeerComm | None:
-        """Connect to the workers in `assignment`. Return None if that fails."""
+    @property
+    def has_begun(self) -> bool:
+        """Whether the worker has started to train, or has loaded a state."""
         ...
 
-    def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
-        """Switch to `comm`, send the training state to new workers, and redo a failed average."""
+    def plan_connection(self, assignment: Assignment) -> ConnectionPlan:
+        """Return how this process connects to the workers in `assignment`."""
+        ...
+
+    def switch_to(self, assignment: Assignment, comm: PeerComm) -> None:
+        """Adopt the members of `assignment` and their communicator, without communicating."""
+        ...
+
+    def begin_together(self, assignment: Assignment, root: int) -> None:
+        """Prepare the first step of a run. The next three methods are then not called."""
+        ...
+
+    def transfer_state(self, assignment: Assignment, root: int) -> None:
+        """Give the new workers the parts of `root`'s state that are copied instead of averaged."""
+        ...
+
+    def change_workers(self, assignment: Assignment, root: int) -> None:
+        """Adapt the method's state to the members, and give new workers the others' mean."""
+        ...
+
+    def repeat_average(self, is_owed: bool) -> None:
+        """Take the global average if it `is_owed`, and repeat any interrupted measurement."""
         ...
 
     def has_failed(self) -> bool:
@@ -111,15 +164,56 @@ class ElasticGroup:
                 return result, False
 
     def _join(self, assignment: Assignment) -> bool:
-        """Connect to the assigned workers and transfer the state. Return True on success."""
-        comm = self._trainee.connect(assignment)
-        if self._trainee.on_any_process(comm is None) or comm is None:
+        """Connect to the assigned workers and transfer the state. Return True on success.
+
+        After a failed exchange, the sequence continues without the peers, because the other
+        processes of this worker may wait for this process in any part of it.
+        """
+        trainee = self._trainee
+        plan = trainee.plan_connection(assignment)
+        comm = self._connect(assignment, plan)
+        if trainee.on_any_process(comm is None) or comm is None:
             return False
         self.comm = comm
         self.client.begin(assignment)
+        is_new = [worker in assignment.new for worker in assignment.members]
+        root = is_new.index(False)
         with comm.doing("state"):
-            self._trainee.transfer_state(assignment, comm)
-        if self._trainee.has_failed():
+            if plan.backend == "nccl":
+                comm.start_nccl()
+            trainee.switch_to(assignment, comm)
+            has_begun = comm.share(trainee.has_begun, root, trainee.steps)
+            if has_begun:
+                if assignment.new:
+                    trainee.transfer_state(assignment, root)
+                trainee.change_workers(assignment, root)
+                trainee.repeat_average(assignment.averages)
+            else:
+                trainee.begin_together(assignment, root)
+        if trainee.has_failed():
             return False
         self.client.report_joined()
         return True
+
+    def _connect(self, assignment: Assignment, plan: ConnectionPlan) -> PeerComm | None:
+        """Open the process groups, and return their communicator. Return None on failure."""
+        if plan.has_peers:
+            groups = self.client.connect(assignment, plan.worker, plan.groups, plan.backend)
+            if groups is None:
+                return None
+            everyone, subgroup = groups
+            disconnected = self.client.disconnected
+        else:
+            everyone = group_of_one()
+            subgroup = None
+            disconnected = None
+        plan.timeout.reset()
+        transport = Transport(
+            everyone,
+            plan.device,
+            plan.timeout,
+            plan.backend,
+            owns_group=True,
+            disconnected=disconnected,
+        )
+        return plan.create_comm(transport, subgroup)

@@ -112,6 +112,11 @@ class PeerComm(Comm):
         finally:
             self._purpose = before
 
+    def start_nccl(self) -> None:
+        """Start NCCL with a collective, which must precede point-to-point messages."""
+        # All name step 0, because a new worker does not know the step yet.
+        self.mean(torch.zeros(1, device=self.transport.device), 0, counted=False)
+
     def start_deferred(self) -> None:
         """Start the `deferred` exchange, if there is one."""
         start, self.deferred = self.deferred, None

@@ -12,12 +12,13 @@ from contextlib import suppress
 from typing import Any, ClassVar, NoReturn, TypeVar
 
 import torch
+import torch.distributed as dist
 from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
 from decentral.config.choices import Choices
 from decentral.elastic.control_channel import ControlChannel
-from decentral.elastic.group import ElasticGroup
+from decentral.elastic.group import ConnectionPlan, ElasticGroup
 from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import UserError
 from decentral.messages import warn
@@ -121,6 +122,11 @@ class ElasticPeers(Peers):
     @property
     def module(self) -> nn.Module:
         return self.model.module
+
+    @property
+    def has_begun(self) -> bool:
+        """Whether this worker has taken a step or loaded a state."""
+        return not self.is_new
 
     def run_step(self, segment: Segment, skips: bool = False) -> None:
         """Run the one step in `segment`. Schedule a rendezvous after a failure or on request.
@@ -233,31 +239,31 @@ class ElasticPeers(Peers):
         """Return whether `value` is true on any process of this worker."""
         return bool(self.replica_groups.sum(torch.tensor(float(value))) > 0)
 
-    def connect(self, assignment: Assignment) -> PeerComm | None:
-        """Connect to the workers that a rendezvous lists in `assignment`. Return None on failure.
+    def plan_connection(self, assignment: Assignment) -> ConnectionPlan:
+        """Return how this process connects to the workers in `assignment`.
 
         On each of these workers, this process connects to the process that has the same model
         shard.
         """
-        members, replica_groups = assignment.members, self._replica_groups_of(assignment)
-        groups = consecutive_groups(len(members), self.algorithm.schedule.groups)
-        connected = group_of_one(), None
-        disconnected = None
-        if replica_groups.exchanges:
-            connected = self._rendezvous.connect(assignment, self._launched.worker, groups)
-            disconnected = self._rendezvous.disconnected
-        if connected is None:
-            return None
-        group, local = connected
-        self._topology = self._topology_of(members)
-        device = str(self.replica.x.device)
-        transport = Transport(
-            group, device, self._timeout, "gloo", owns_group=True, disconnected=disconnected
+        members = assignment.members
+        replica_groups = self._replica_groups_of(assignment)
+
+        def create(transport: Transport, subgroup: dist.ProcessGroup | None) -> PeerComm:
+            self._topology = self._topology_of(members)
+            mixing = self.algorithm.mixing(self._topology)
+            comm = create_comm(replica_groups, mixing, transport, subgroup, survives_failure=True)
+            comm.continue_from(self.comm.bytes_sent)
+            return comm
+
+        return ConnectionPlan(
+            worker=self._launched.worker,
+            groups=consecutive_groups(len(members), self.algorithm.schedule.groups),
+            device=str(self.replica.x.device),
+            backend="gloo",
+            timeout=self._timeout,
+            create_comm=create,
+            has_peers=replica_groups.exchanges,
         )
-        mixing = self.algorithm.mixing(self._topology)
-        comm = create_comm(replica_groups, mixing, transport, local, survives_failure=True)
-        comm.continue_from(self.comm.bytes_sent)
-        return comm
 
     def _replica_groups_of(self, assignment: Assignment) -> ReplicaGroups:
         """Return this process's `ReplicaGroups` for the workers that a rendezvous has assigned."""
@@ -266,43 +272,67 @@ class ElasticPeers(Peers):
         number = members.index(self._launched.worker)
         return self.replica_groups._replace(workers=members, number=number, sizes=sizes)
 
-    @torch.no_grad()
-    def transfer_state(self, assignment: Assignment, comm: PeerComm) -> None:
-        """Switch to the new connection `comm` after a rendezvous, and initialize joining workers.
-
-        Joining workers receive the mean model and state of the existing workers. If `assignment`
-        says that a global average is due, all workers then take it.
-        """
-        self.comm, self.model.replica_groups = comm, self._replica_groups_of(assignment)
+    def switch_to(self, assignment: Assignment, comm: PeerComm) -> None:
+        """Use `comm`, which connects the workers in `assignment`, for all further exchanges."""
+        self.comm = comm
+        self.model.replica_groups = self._replica_groups_of(assignment)
         self._is_due = False
         if self.method.pace is not None:
             self.method.pace = MeasuredPace(comm, self.replica_groups, self.replica.x.device)
+
+    @torch.no_grad()
+    def begin_together(self, assignment: Assignment, root: int) -> None:
+        """Start all workers from the weights of the worker of rank `root`."""
         is_new = self._launched.worker in assignment.new
-        members, module = assignment.members, unwrapped(self.module)
-        root = next(i for i, worker in enumerate(members) if worker not in assignment.new)
+        module = unwrapped(self.module)
+        self._take_tensors([*module.parameters(), *module.buffers()], root, is_new)
+        self._adapt_replica(root, new=None)
+        self._update_module()
+
+    @torch.no_grad()
+    def transfer_state(self, assignment: Assignment, root: int) -> None:
+        """Give joining workers the state that is not averaged, from the worker of rank `root`."""
+        is_new = self._launched.worker in assignment.new
+        module = unwrapped(self.module)
+        self._take_blank_state(module, root, is_new)
+        self._take_tensors(self._never_averaged(module), root, is_new)
+
+    @torch.no_grad()
+    def change_workers(self, assignment: Assignment, root: int) -> None:
+        """Adapt the method to the members. Joining workers get the mean model and state."""
         new = None
-        begins, progress = self.comm.share(
-            (self.is_new, self.position.tensor(comm.n, comm.rank, comm.bytes_sent)),
-            root,
-            self.steps,
-        )
-        if begins:  # all start from the weights of the first
-            self._take_tensors([*module.parameters(), *module.buffers()], root, is_new)
-        elif assignment.new:
-            self._take_blank_state(module, root, is_new)
-            self._take_tensors(self._never_averaged(module), root, is_new)
+        if assignment.new:
+            is_new = self._launched.worker in assignment.new
             new = torch.tensor(is_new, device=self.replica.x.device)
-        # A failure may have changed this worker's schedule.
-        self.position.load_schedule(progress, with_average=not self.is_new)
-        self.model.gather()
-        with self.optimizers.exchanging():
-            change_workers(self.replica, self.comm, new)
-        if assignment.averages:
+        self._adapt_replica(root, new)
+
+    @torch.no_grad()
+    def repeat_average(self, is_owed: bool) -> None:
+        """Take a global average if it `is_owed`, and copy the replica into the user's module."""
+        if is_owed:
             between = self.algorithm.between
             self.replica.run(
                 Segment(self.steps, self.steps, between, global_average=True, record=False)
             )
             self.optimizers.average_remembered(self.replica.mean_)
+        self._update_module()
+
+    def _adapt_replica(self, root: int, new: Tensor | None) -> None:
+        """Adopt the schedule of `root`, and switch the replica to the current workers.
+
+        `new` says whether this worker receives the mean of the others. It is None if none does.
+        """
+        comm = self.comm
+        # A failure may have changed this worker's schedule.
+        position = self.position.tensor(comm.n, comm.rank, comm.bytes_sent)
+        position = comm.share(position, root, self.steps)
+        self.position.load_schedule(position, with_average=self.has_begun)
+        self.model.gather()
+        with self.optimizers.exchanging():
+            change_workers(self.replica, comm, new)
+
+    def _update_module(self) -> None:
+        """Copy the replica into the user's module. This does not count as a change by the user."""
         self.model.scatter()
         self._loaded_weights.forget()
         self.method.replaced.forget()

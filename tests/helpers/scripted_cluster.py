@@ -135,6 +135,8 @@ class Cluster:
 class Worker:
     """An actor, and the trainee of an elastic group. A step adds its number to its model."""
 
+    has_begun = True  # the start of a run needs no special treatment
+
     def __init__(self, cluster, number, incarnation):
         self.cluster, self.number, self._incarnation = cluster, number, incarnation
         self.is_alive, self.steps, self.x = True, 0, 0.0
@@ -147,7 +149,7 @@ class Worker:
         self.heartbeat = self.client.heartbeat
         self.heartbeat.timeout = FixedTimeout(cluster.timeout_s, cluster.clock)
         self.heartbeat.start(store, channel.name)
-        self._elastic = ElasticGroup(self.client, self)
+        self._elastic = Group(self.client, self)
 
     def _call_in_thread(self, function, *arguments):
         answer = Future()
@@ -221,23 +223,37 @@ class Worker:
         if counted:
             self.x = sum(counted) / len(counted)
 
-    def connect(self, assignment):
-        return Comm(self, assignment)
+    def plan_connection(self, assignment):
+        return SimpleNamespace(backend="gloo", comm=Comm(self, assignment))
 
-    def transfer_state(self, assignment, comm):
+    def switch_to(self, assignment, comm):
         self.steps = assignment.step
+
+    def transfer_state(self, assignment, root):
         if self.number in assignment.new and assignment.step:
             self.reach("join")
             if self.client.has_failure:  # the others have closed their connections meanwhile
-                comm.leave(self.steps)
+                self._elastic.comm.leave(self.steps)
+
+    def change_workers(self, assignment, root):
         if assignment.averages or assignment.new:
             self._average("state", without=assignment.new)
+
+    def repeat_average(self, is_owed):
+        """Do nothing, because `change_workers` gives the mean to all workers."""
 
     def has_failed(self):
         return self._elastic.comm.failure is not None
 
     def on_any_process(self, value):
         return value
+
+
+class Group(ElasticGroup):
+    """An elastic group that opens no process group."""
+
+    def _connect(self, assignment, plan):
+        return plan.comm
 
 
 class Store:
@@ -288,6 +304,9 @@ class Comm:
                     return {}
                 worker.sleep(0)
         return received
+
+    def share(self, value, root, step):
+        return value
 
     def doing(self, purpose):
         return nullcontext()
