@@ -2,11 +2,13 @@
 
 import gc
 import threading
+import time
 import weakref
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -34,7 +36,7 @@ from decentral.network import copy_queue
 from decentral.network.comm import PeerError
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.tcp.groups import abort_groups, open_group
+from decentral.network.tcp.groups import abort_groups, open_group, start_communicator
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport, TransportError
 from decentral.runs.coordinator import Coordinator
@@ -725,3 +727,33 @@ def refused_batch(rank):
 
 def test_an_error_leaves_no_batch_of_nccl_open():
     assert run_on_gpus(2, refused_batch) == [[2.0] * 4] * 2
+
+
+def started_late(rank):
+    """Worker 1 starts NCCL only after worker 0 has given up and aborted the group."""
+    store = dist.distributed_c10d._get_default_store()
+    group = open_group(dist.PrefixStore("own", store), rank, 2, timedelta(hours=1), "nccl")
+    nccl = group._get_backend(torch.device("cuda"))
+    if rank == 1:
+        store.wait(["given up"])
+        start_communicator(group, torch.device("cuda"), timedelta(hours=1))
+    else:
+        transport = Transport(
+            group, "cuda", FixedTimeout(1.0), "nccl", disconnected=threading.Event()
+        )
+        with (
+            mock.patch("decentral.network.transport.MIN_NCCL_START_S", 0.0),
+            pytest.raises(TransportError, match="NCCL did not start within 1 s"),
+        ):
+            transport.start_nccl(group)
+        while not nccl.is_starting:
+            time.sleep(0.01)
+        abort_groups([group])
+        assert not nccl.aborted.is_set()
+        store.set("given up", "")  # the abandoned start must not block this connection
+        assert nccl.aborted.wait(60)
+    dist.barrier()
+
+
+def test_a_start_of_nccl_times_out_and_its_late_communicator_is_aborted():
+    run_on_gpus(2, started_late, backend="gloo")

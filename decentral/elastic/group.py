@@ -180,7 +180,7 @@ class ElasticGroup:
         root = is_new.index(False)
         with comm.doing("state"):
             if plan.backend == "nccl":
-                comm.start_nccl()
+                comm.start_nccl(assignment.step)
             trainee.switch_to(assignment, comm)
             has_begun = comm.share(trainee.has_begun, root, trainee.steps)
             if has_begun:

@@ -112,10 +112,15 @@ class PeerComm(Comm):
         finally:
             self._purpose = before
 
-    def start_nccl(self) -> None:
-        """Start NCCL with a collective, which must precede point-to-point messages."""
-        # All name step 0, because a new worker does not know the step yet.
-        self.mean(torch.zeros(1, device=self.transport.device), 0, counted=False)
+    def start_nccl(self, step: int) -> None:
+        """Create the NCCL communicators of all workers and of this worker's group.
+
+        Call this before the first exchange, which would otherwise create a communicator in a wait
+        that nothing can end. Point-to-point messages are batched, so they need no further one.
+        """
+        self._unless_failed(step, self.transport.start_nccl, self.transport.group)
+        if self._own_group is not None:
+            self._unless_failed(step, self.transport.start_nccl, self._own_group)
 
     def start_deferred(self) -> None:
         """Start the `deferred` exchange, if there is one."""

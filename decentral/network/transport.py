@@ -22,10 +22,15 @@ from decentral.network.comm import accumulation_dtype, all_finite, is_finite
 from decentral.network.copy_queue import CopyQueue
 from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp import gloo, pipelined
-from decentral.network.tcp.groups import connections_of, is_aborted, sends_from_host
+from decentral.network.tcp.groups import (
+    connections_of,
+    is_aborted,
+    sends_from_host,
+    start_communicator,
+)
 from decentral.network.tcp.messages import BARRIER, CONFIRMATION, HEADER, cut, first_tag, parts
 from decentral.network.tcp.waiter import Disconnected, Waiter
-from decentral.network.timeout import AdaptiveTimeout
+from decentral.network.timeout import AdaptiveTimeout, FixedTimeout
 
 P = ParamSpec("P")
 Work = dist.Work | pipelined.Reduction
@@ -37,6 +42,7 @@ Works = list[tuple[int | None, Work | futures.Future[Work]]]
 _in_flight: set["Exchange"] = set()
 
 MAX_POSTED_BYTES = 2**20  # see `Transport._posts_ahead`
+MIN_NCCL_START_S = 60.0  # the minimum timeout of NCCL's start, which takes longer than an exchange
 
 Messages = Sequence[tuple[int, Tensor]]  # pairs of the peer's rank and a tensor
 
@@ -118,6 +124,29 @@ class Transport:
         self._unused: dict[tuple[int, torch.dtype], list[Tensor]] = {}  # by size and dtype
         self._posted: dict[tuple[int, _Kind], Exchange] = {}  # receives posted in advance
         self._posted_headers: dict[int, Exchange] = {}
+
+    def start_nccl(self, group: dist.ProcessGroup) -> None:
+        """Create the NCCL communicator of `group`. All of its processes must call this.
+
+        Raises:
+            TransportError: If NCCL fails or times out, or the worker is disconnected meanwhile.
+        """
+        assert self.waiter is not None, "the transport has a `disconnected` event"
+        timeout = FixedTimeout(max(MIN_NCCL_START_S, self.timeout.seconds))
+        start = partial(start_communicator, group, self.device, timeout.duration)
+        aborted = "the group was aborted while NCCL was starting"
+        try:
+            with timeout:
+                self.waiter.wait(start, timeout)
+        except Disconnected:
+            raise TransportError(None, aborted) from None
+        except TimeoutError:
+            reason = f"NCCL did not start within {timeout.seconds:.0f} s"
+            raise TransportError(None, reason) from None
+        except RuntimeError as error:
+            raise TransportError(None, str(error)) from None
+        if is_aborted(group):
+            raise TransportError(None, aborted)
 
     def start_exchange(
         self,

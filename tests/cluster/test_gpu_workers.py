@@ -53,6 +53,43 @@ def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path,
     assert_same_weights(result, decentral.run(config, engine="sim", **{"task.at": 0}))
 
 
+def dying_while_nccl_starts(workers, seed, folder: str, size: int):
+    """Worker 1 dies in a step. Then worker 0 dies in the start of its group of `size` workers."""
+    first, second = Path(folder, "first"), Path(folder, "second")
+    start = pretended_gpu.Nccl.start
+
+    def start_or_die(nccl):
+        is_due = first.exists() and not second.exists() and not nccl.has_started
+        if is_due and (nccl.rank(), nccl.size()) == (0, size):
+            nccl.store.wait([f"started/{rank}" for rank in range(1, size)])
+            second.touch()
+            os._exit(1)
+        start(nccl)
+
+    if torch.cuda.is_available():  # only on workers
+        pretended_gpu.Nccl.start = start_or_die
+    return bucketed_task.task(workers, seed, at=3, flag=str(first))
+
+
+@pytest.mark.parametrize("size", [3, 2], ids=["everyone", "subgroup"])
+@pytest.mark.nightly_except("subgroup")
+def test_the_others_continue_if_a_second_worker_dies_while_nccl_starts(tmp_path, size):
+    changes = {
+        "workers": 4,
+        "algorithm": {"name": "hierarchical_sgd", "period": 4, "group_period": 1, "groups": 2},
+        "topology": None,
+        "task.name": f"{__name__}:dying_while_nccl_starts",
+        "task.folder": str(tmp_path),
+        "task.size": size,
+        "on_worker_failure": "shrink",
+        "ray.send_early": False,
+        "ray.timeout_s": 3600,  # the driver's alert must end each wait
+    }
+    summary = decentral.run(load(ON_GPUS, changes)).summary
+    assert summary["status"] == "done"
+    assert sorted(worker for each in summary["failures"] for worker in each["lost"]) == [0, 1]
+
+
 class Hits:
     def reset(self):
         self.hits = self.seen = 0

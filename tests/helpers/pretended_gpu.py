@@ -8,6 +8,8 @@ group instead of an operation's, and lets the host wait only if there is a timeo
 
 - It does not report a dead peer. A wait lasts until its timeout, or until the group is aborted, and
   then returns normally. Memory that never arrived holds zeros.
+- The first operation of a group from `open_group` blocks until all ranks have begun theirs. It also
+  blocks the connection to the store. No timeout ends this wait, and an abort meanwhile is lost.
 - An aborted group refuses new operations.
 - A batch that is left open belongs to the thread, and makes its later operations fail.
 """
@@ -177,7 +179,7 @@ def pretend() -> None:
     for name in ("allreduce", "broadcast", "send", "recv"):
         setattr(group, name, _as_nccl(name, getattr(group, name)))
     group._start_coalescing = _start_coalescing
-    group.abort = lambda self: _aborted(self).set()
+    group.abort = _abort
     group._end_coalescing = _end_coalescing
 
 
@@ -191,6 +193,11 @@ def _storage_on_host(storage: torch.UntypedStorage) -> torch.UntypedStorage:
 
 def _aborted(group: dist.ProcessGroup) -> threading.Event:
     return getattr(group._get_backend(torch.device("cuda")), "aborted", threading.Event())
+
+
+def _abort(group: dist.ProcessGroup) -> None:
+    if not getattr(group._get_backend(torch.device("cuda")), "is_starting", False):
+        _aborted(group).set()
 
 
 def _start_coalescing(group: dist.ProcessGroup, device: torch.device) -> None:
@@ -271,9 +278,22 @@ class Nccl(dist.ProcessGroupGloo):
         own._timeout = options._timeout
         super().__init__(store, rank, size, own)
         self.aborted = threading.Event()
+        self.is_starting = False
+        self.has_started = False
+        self.store = store
         _KEPT[:] = [*_KEPT[-7:], self]
         if os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1":
             BLOCKING.append(self)
+
+    def start(self) -> None:
+        """Wait for all ranks as ncclCommInitRank does, unless that has been done."""
+        if self.has_started:
+            return
+        self.is_starting = True
+        self.store.set(f"started/{self.rank()}", "")
+        self.store.wait([f"started/{rank}" for rank in range(self.size())], timedelta(days=1))
+        self.is_starting = False
+        self.has_started = True
 
 
 BLOCKING: list[Nccl] = []  # those in which the host always waits
@@ -316,6 +336,8 @@ def _as_nccl(name: str, start: Callable[..., dist.Work]) -> Callable[..., Any]:
             raise dist.DistBackendError(Nccl.error)
         if _aborted(group).is_set():
             raise dist.DistBackendError("NCCL communicator was aborted")
+        if (backend := group._get_backend(tensor.device)) in BLOCKING:
+            backend.start()
         assert name in ("send", "recv") or not hasattr(_own, "works"), "an open batch swallows it"
         LAUNCHES.append((name, tensor.numel()))
         if name == "recv":

@@ -71,15 +71,32 @@ def open_group(
         options = dist.ProcessGroupNCCL.Options()
         options._timeout = timeout
         options.global_ranks_in_group = [*range(n)]
+        # NCCL's start may block on the store for ever, and with it all users of that connection.
+        nccl_store = dist.PrefixStore("cuda", store.clone())
         # Waits need deadlines, as with gloo. NCCL reads this variable once, in the constructor.
         before = os.environ.get(BLOCKING_WAIT)
         os.environ[BLOCKING_WAIT] = "1"
-        nccl = dist.ProcessGroupNCCL(dist.PrefixStore("cuda", store), rank, n, options)
+        nccl = dist.ProcessGroupNCCL(nccl_store, rank, n, options)
         os.environ.pop(BLOCKING_WAIT)
         if before is not None:
             os.environ[BLOCKING_WAIT] = before
         group._register_backend(torch.device("cuda"), kinds.NCCL, nccl)
     return group
+
+
+def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: timedelta) -> None:
+    """Create the NCCL communicator of `group` by running its first collective.
+
+    This blocks until all processes of `group` have called it. Neither `timeout` nor an abort ends
+    that wait, so call this in a thread that can be abandoned. A nonblocking communicator is no
+    alternative, because torch polls it while holding the lock that an abort requires.
+    """
+    group.set_timeout(timeout)
+    work = group.allreduce([torch.zeros(1, device=device)])
+    if is_aborted(group):
+        group.abort()  # the first abort missed the communicator if it did not exist yet
+    else:
+        work.wait()
 
 
 def abort_groups(groups: list[dist.ProcessGroup]) -> None:

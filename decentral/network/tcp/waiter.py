@@ -2,7 +2,7 @@
 
 If a connection closes, gloo fails only the operations that have not begun. A message that is being
 sent or received waits for its whole timeout, and Python cannot abort that wait. So `Transport`
-leaves the wait to another thread, which it can abandon.
+leaves the wait to another thread, which it can abandon. It does the same with NCCL's start.
 """
 
 import threading
@@ -11,6 +11,8 @@ from collections.abc import Callable
 from concurrent import futures
 from queue import SimpleQueue
 from typing import Any, TypeVar
+
+from decentral.network.timeout import AdaptiveTimeout
 
 T = TypeVar("T")
 Jobs = SimpleQueue[tuple[Callable[[], Any], futures.Future[Any]] | None]
@@ -41,8 +43,17 @@ class Waiter:
         thread.start()
         weakref.finalize(self, self._jobs.put, None)
 
-    def wait(self, call: Callable[[], T]) -> T:
-        """Return the result of `call`. Raise Disconnected if it blocks on closed connections."""
+    def wait(self, call: Callable[[], T], timeout: AdaptiveTimeout | None = None) -> T:
+        """Return the result of `call`.
+
+        Args:
+            call: The blocking call.
+            timeout: A timeout whose context the caller has entered, if `call` has none of its own.
+
+        Raises:
+            Disconnected: If `call` still blocks after the connections have been closed.
+            TimeoutError: If `call` still blocks after `timeout`.
+        """
         result: futures.Future[T] = futures.Future()
         self._jobs.put((call, result))
         while True:
@@ -51,6 +62,8 @@ class Waiter:
             except futures.TimeoutError:
                 if self._disconnected.is_set():
                     raise Disconnected from None
+                if timeout is not None and timeout.remaining_s == 0:
+                    raise TimeoutError from None
             else:
                 return result.result()
 
