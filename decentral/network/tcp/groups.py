@@ -1,6 +1,7 @@
 """Opens the process groups for exchanges between workers, outside of torch's group registry."""
 
 import os
+import threading
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -100,11 +101,23 @@ def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: 
 
 
 def abort_groups(groups: list[dist.ProcessGroup]) -> None:
-    """Abort the NCCL `groups`, and remove them from the list. Two threads may do so at once."""
+    """Abort the NCCL `groups`, and remove them from the list. Two threads may do so at once.
+
+    An abort waits for all kernels on the GPU, including those that only the abort of another group
+    ends. So the aborts run concurrently. NCCL's group calls cannot combine them, because those
+    calls apply to one thread, and torch runs each abort in a new thread.
+    """
     _aborted.update([*groups])  # first, because an abort ends the waits of other threads
+    threads = []
     with suppress(IndexError):
         while True:
-            groups.pop().abort()
+            thread = threading.Thread(
+                target=groups.pop().abort, name="decentral-abort", daemon=True
+            )
+            thread.start()
+            threads.append(thread)
+    for thread in threads:
+        thread.join()
 
 
 def is_aborted(group: dist.ProcessGroup) -> bool:
