@@ -7,8 +7,10 @@ import torch.cuda.nccl
 from ray._private.worker import global_worker
 
 from decentral.errors import NodeError
+from decentral.messages import warn
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
+DUMP_ON_TIMEOUT = "TORCH_NCCL_DUMP_ON_TIMEOUT"
 ORDERS_SINCE = (2, 26)  # the first NCCL that has NCCL_LAUNCH_ORDER_IMPLICIT
 
 
@@ -45,6 +47,23 @@ def restore_visible_gpus() -> None:
 def _devices_at_start() -> dict[str, list[str] | None] | None:
     """Return the visible devices at Ray's start, by resource. Only a private attribute has them."""
     return getattr(global_worker, "original_visible_accelerator_ids", None)
+
+
+def ignore_errors_of_other_workers() -> None:
+    """Keep torch from ending this process after an NCCL timeout or error in another worker.
+
+    Torch's watchdog announces such an error under a key without a prefix, and all workers share
+    one store. By default, each process that sees the key writes a debug dump and aborts 8 minutes
+    later. The key is never removed, so replacements would end too. Call this before the first NCCL
+    group is created, which reads the variable.
+    """
+    if os.environ.get(DUMP_ON_TIMEOUT, "0").lower() not in ("0", "n", "no", "f", "false"):
+        warn(
+            "Workers ignore %s, because with it an NCCL error in one worker would end all workers."
+            " Unset it to avoid this warning.",
+            DUMP_ON_TIMEOUT,
+        )
+    os.environ[DUMP_ON_TIMEOUT] = "0"
 
 
 def order_communicators() -> None:

@@ -215,6 +215,7 @@ def one_kernel_at_a_time(workers, seed, flag: str):
 
     if torch.cuda.is_available():  # only on workers
         assert os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
+        assert not dist.group.WORLD._get_backend(torch.device("cuda")).dumps_on_timeout
         dist.all_to_all_single = serial(dist.all_to_all_single)
         for name in "allreduce", "_end_coalescing":
             setattr(dist.ProcessGroup, name, serial(getattr(dist.ProcessGroup, name)))

@@ -278,6 +278,7 @@ class Nccl(dist.ProcessGroupGloo):
         own._timeout = options._timeout
         super().__init__(store, rank, size, own)
         self.aborted = threading.Event()
+        self.dumps_on_timeout = os.environ.get("TORCH_NCCL_DUMP_ON_TIMEOUT") != "0"
         self.is_starting = False
         self.has_started = False
         self.store = store
