@@ -3,10 +3,15 @@
 The command line turns these errors into exit codes.
 """
 
+import re
 from types import ModuleType
 from typing import Any
 
 WITHOUT_NCCL = "Set ray.backend=gloo to train without NCCL"
+# Errors of a GPU that the program has caused. It would cause them on any other GPU too.
+PROGRAM_FAULTS = re.compile(
+    "device-side assert|out of memory|invalid (argument|configuration|device ordinal)|BLAS_STATUS"
+)
 
 
 class UserError(ValueError):
@@ -119,6 +124,24 @@ def is_connection_loss(error: BaseException) -> bool:
     """Return whether the death of another process may have caused this error of torch."""
     words = "gloo/", "NCCL", "Connection reset", "Connection closed", "Broken pipe", "TCPStore"
     return isinstance(error, RuntimeError) and any(word in str(error) for word in words)
+
+
+def is_device_fault(error: BaseException | None) -> bool:
+    """Return whether `error`, or an error that led to it, may mean that a GPU is broken.
+
+    The process cannot use its GPU again after most of these errors, such as an ECC error. An
+    unknown error of the GPU counts as a fault, because replacing one worker costs little.
+    """
+    while error is not None:
+        text = first_line(error)
+        # Older versions of torch have no AcceleratorError.
+        is_of_device = type(error).__name__ == "AcceleratorError" or (
+            isinstance(error, RuntimeError) and re.match("(CUDA|HIP)( driver)? error", text)
+        )
+        if is_of_device:
+            return not PROGRAM_FAULTS.search(text)
+        error = error.__context__
+    return False
 
 
 def first_line(error: BaseException) -> str:

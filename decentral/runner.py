@@ -18,7 +18,7 @@ from decentral.errors import UserError, first_line
 from decentral.evaluation.directions import direction_warnings
 from decentral.experiment import Experiment, build
 from decentral.imports import without_garbage_collection
-from decentral.messages import say, sent_to, warn
+from decentral.messages import muted, say, sent_to, warn
 from decentral.network.wall_clock import REAL_TIME
 from decentral.records import run_directory
 from decentral.records.notebook import default_watcher, result_of
@@ -29,12 +29,13 @@ from decentral.records.time_split import TimeSplit
 from decentral.runs.advice import announce
 from decentral.runs.best_model import BestModel
 from decentral.runs.callbacks import Callback, check_callbacks
+from decentral.runs.checkpoints import Checkpoints, NotResumable
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.model_files import read_state, set_aside
 from decentral.runs.output import Output
 from decentral.runs.preflight import tried, with_evaluation
-from decentral.runs.resuming import Resumed, resumed_or_cleared, resumed_run
+from decentral.runs.resuming import Resumed, cleared, resumed_or_cleared, resumed_run
 from decentral.runs.threads import exclusive_generators
 from decentral.runs.training_loop import TrainingLoop
 from decentral.runs.waiting_advice import advisers
@@ -114,7 +115,8 @@ def run(
         WorkerError: If a worker fails.
         RunError: If the run cannot continue for another reason.
         KeyboardInterrupt: After Ctrl-C has stopped the run, with a checkpoint in `out`.
-        SystemExit: Likewise after SIGTERM, or a SIGHUP that the script does not handle.
+        SystemExit: Likewise after SIGTERM, after a SIGHUP that the script does not handle, or if
+            Ray announces the shutdown of this machine.
 
     Examples:
         >>> import decentral
@@ -218,9 +220,25 @@ def execute(
     """Run a validated config, and write to the run directory `out` unless it is None."""
     lock = nullcontext() if out is None else run_directory.locked(out)
     with sent_to(watcher.say), lock, _turn(config):
-        resumed = resumed_or_cleared(out, config) if out and auto_resume else None
-        config = config if resumed is None else resumed.config
-        return _execute(config, out, watcher, callbacks, resumed, auto_resume)
+        if out is None or not auto_resume:
+            return _execute(config, out, watcher, callbacks, None, auto_resume)
+
+        def start(resumed: Resumed | None) -> Result:
+            effective = config if resumed is None else resumed.config
+            return _execute(effective, out, watcher, callbacks, resumed, auto_resume)
+
+        try:
+            return start(resumed_or_cleared(out, config))
+        except NotResumable as error:
+            # A checkpoint that the user has not asked for must not keep the run from starting.
+            if Checkpoints.of(config.checkpoint, out).has_permanent():
+                raise
+            refusal = str(error)
+        with exclusive_generators(), muted():
+            build(config)  # invalid input must be refused before the old records are removed
+        finished = cleared(out, config)
+        warn(f"starting from step 0, because the automatic checkpoint is of no use: {refusal}")
+        return start(finished)
 
 
 def _turn(config: Config) -> AbstractContextManager[None]:

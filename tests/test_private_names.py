@@ -19,6 +19,7 @@ PACKAGE = Path(decentral.__file__).parent
 # Each file, with what it needs them for.
 ALLOWED = {
     "validation.py": "the base class of norms",
+    "cluster/draining.py": "the nodes that are about to shut down, with a fallback",
     "cluster/local_head.py": "starts a cluster that only this user can reach",
     "cluster/nccl_setup.py": "the GPUs with which Ray was started, with a fallback",
     "cluster/ray_cluster.py": "keeps Ray from replacing signal handlers, with a fallback",

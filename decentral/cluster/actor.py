@@ -10,38 +10,21 @@ import ray
 import torch
 import torch.distributed as dist
 
+from decentral.cluster import call_errors
 from decentral.cluster.nccl_setup import (
     ignore_errors_of_other_workers,
     order_communicators,
     show_gpus_of_node,
 )
 from decentral.cluster.shipping import DriverContext
-from decentral.config.user_code import user_traceback
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.heartbeat import Heartbeat
 from decentral.elastic.rendezvous import RendezvousClient
-from decentral.errors import NodeError, StepError, is_connection_loss
 from decentral.messages import sent_to
 from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
 
 START_S = 300.0  # minimum timeout for the other processes of a worker, which may still be starting
-
-
-class CallError(NamedTuple):
-    """An error in a worker process.
-
-    Attributes:
-        description: The error, worded to follow the worker's name.
-        may_be_connection_loss: Whether the death of another process may have caused the error.
-        is_node_specific: Whether the machine lacks something, so that another machine may work.
-        missing: The module that could not be imported, if that is the cause.
-    """
-
-    description: str
-    may_be_connection_loss: bool
-    is_node_specific: bool = False
-    missing: str | None = None
 
 
 class Place(NamedTuple):
@@ -116,16 +99,8 @@ class ProcessActor:
         try:
             with self._heartbeat.working():
                 return function(self, *arguments)
-        except StepError as error:
-            return CallError(
-                f"failed at step {error.step}: {error.reason}", may_be_connection_loss=False
-            )
-        except NodeError as error:
-            return CallError(str(error), may_be_connection_loss=False, is_node_specific=True)
         except Exception as error:
-            traceback = user_traceback(error)
-            lost = self.place.processes > 1 and is_connection_loss(error)
-            return CallError(f"failed: {traceback}", lost, missing=missing_module(error))
+            return call_errors.of_process(error, self.place.processes)
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:
         """Connect to the driver and to the worker's other processes, unless already connected.
@@ -184,10 +159,3 @@ class ProcessActor:
             self._unsent.append((text, is_warning))
         else:
             self._channel.send(kind="message", text=text, is_warning=is_warning)
-
-
-def missing_module(error: BaseException | None) -> str | None:
-    """Return the name of the module whose failed import led to `error`, or None."""
-    while error is not None and not isinstance(error, ModuleNotFoundError):
-        error = error.__context__
-    return None if error is None else error.name

@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 import psutil
 import ray
 
+from decentral.cluster.call_errors import converting_ray_errors
 from decentral.config.schema import Config, RayConfig
 from decentral.errors import UserError
 from decentral.messages import warn
@@ -57,11 +58,13 @@ def _capacity(config: RayConfig, needs: Resources, nodes: Sequence[Resources]) -
     return count_slots({name: need / processes for name, need in needs.items()}, nodes) / processes
 
 
+@converting_ray_errors()
 def _nodes() -> list[Resources]:
     """Return the resources of each live node of the cluster."""
     return [node["Resources"] for node in ray.nodes() if node["Alive"]]
 
 
+@converting_ray_errors()
 def live_addresses() -> set[str]:
     """Return the address of each live node of the cluster."""
     return {node["NodeManagerAddress"] for node in ray.nodes() if node["Alive"]}
@@ -105,7 +108,7 @@ def warn_about_memory(config: RayConfig, workers: int, model_bytes: int) -> None
 
 
 def workers_to_start(config: Config) -> int:
-    """Return the number of workers to start on the cluster.
+    """Return the number of workers to start if the whole cluster is free.
 
     This is `config.workers`. If `config.min_workers` is set, it is reduced to the number that fit.
 

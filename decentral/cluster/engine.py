@@ -10,7 +10,9 @@ the remaining workers finish the segments together.
     actor.py           one process, as a Ray actor
     shipping.py        gives that process the driver's paths, variables and script
     worker.py          the worker in that process: trains, and joins a rendezvous after a failure
-    worker_files.py    writes and reads its checkpoint files
+    call_errors.py     decides what an exception of a worker or of Ray means
+    draining.py        finds the nodes that are about to shut down
+    transfers.py       makes the workers write and read checkpoints, through worker_files.py
     worker_start.py    builds the task and the worker in that process
     poison_samples.py  finds samples that kill every process that reads them
 """
@@ -19,9 +21,9 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from itertools import chain
 from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
@@ -31,7 +33,9 @@ from torch import Tensor
 from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster import placement
 from decentral.cluster.actor import ProcessActor
+from decentral.cluster.call_errors import converting_ray_errors
 from decentral.cluster.capacity import live_addresses, workers_to_start
+from decentral.cluster.draining import Drains
 from decentral.cluster.evaluation_suspects import Position, position_key
 from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect
@@ -39,7 +43,7 @@ from decentral.cluster.ray_processes import Needs
 from decentral.cluster.shared_evaluation import SharedEvaluation
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.stream_replay import NEXT_BATCH
-from decentral.cluster.watchdog import STALL_FACTOR
+from decentral.cluster.transfers import Transfers
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_group import LostWorker, WorkerGroup, needs_of
 from decentral.cluster.worker_handle import WorkerHandle
@@ -47,6 +51,7 @@ from decentral.cluster.worker_start import (
     Start,
     join,
     load_task,
+    on_worker,
     parts_of,
     try_on_worker,
     weights_of,
@@ -59,7 +64,6 @@ from decentral.records.failures import Failure
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import STOP_DELAY_S, Engine
 from decentral.runs.preflight import tried
-from decentral.runs.shared_tensors import Digests, in_common
 from decentral.states import pickled_as_arrays
 from decentral.tasks import Stream
 from decentral.tasks.data_order import DataOrder
@@ -70,8 +74,6 @@ if TYPE_CHECKING:
 
     Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
-
-TRANSFER_POLL_S = 0.02
 
 Orders = dict[int, DataOrder]
 
@@ -85,11 +87,11 @@ class RayEngine(Engine):
         clock: Measures the timeouts after which a worker counts as hanging.
     """
 
+    @converting_ray_errors()
     def __init__(self, experiment: Experiment, clock: WallClock = REAL_TIME):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
         self.experiment = experiment
-        self._clock = clock
         self._reports: deque[Report] = deque()  # received, but not yet returned by `run`
         self._error: WorkerError | None = None  # raised after those reports have been returned
         self._last_members: tuple[int, ...] = ()  # the workers of those reports, after an error
@@ -99,7 +101,10 @@ class RayEngine(Engine):
         self._reported = 0  # steps whose reports `run` has returned
         self._missed_at: list[int] = []  # the steps at which workers failed in the last call
         self._wants_stop: Callable[[], bool] = lambda: False
-        self._saving: dict[str, tuple[int, ...]] = {}  # the workers that write, by folder
+        self._wants_pause: Callable[[], bool] = lambda: False
+        self._is_call_long = False  # whether the current call has taken `STOP_DELAY_S`
+        self._drains = Drains(clock)
+        self._saved_drains = self._drains.nodes  # those that were known at the last checkpoint
         stays = ray.is_initialized()
         model_bytes = experiment.parameters * experiment.dtype.itemsize
         self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
@@ -111,15 +116,24 @@ class RayEngine(Engine):
                 _needs_of(experiment), workers, self._begin, self._stop_message, stays, clock
             )
             self._cluster.callback(self._worker_group.close)
-            self._start(workers)
+            self._transfers = Transfers(
+                self._worker_group, self._call_members, config.ray.timeout_s, clock
+            )
+            self._cluster.callback(self._transfers.abandon_saves, "the run has ended")
+            self._start()
         except BaseException:
             self.close()
             raise
+        self._worker_group.while_waiting = self._while_waiting
         experiment = self.experiment
         self._poison_samples = PoisonSamples(experiment)
         call = partial(self._call_members, phase="the evaluation")
         self._evaluation = SharedEvaluation(
-            experiment, call, lambda: self.machines, self._last_positions
+            experiment,
+            call,
+            lambda: self.machines,
+            self._last_positions,
+            lambda: self._wants_stop(),
         )
 
     @property
@@ -172,6 +186,21 @@ class RayEngine(Engine):
         """Whether `run` has reports or an error of later segments to deliver."""
         return bool(self._reports) or self._error is not None
 
+    @property
+    def draining_nodes(self) -> frozenset[str]:
+        """The ids of the run's nodes whose shutdown Ray has announced so far."""
+        return self._drains.nodes
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the driver or Ray's head is on one of the `draining_nodes`."""
+        return self._drains.ends_run
+
+    def can_save_at(self, step: int) -> bool:
+        """Return whether the members hold an intact state of `step`, after a WorkerError."""
+        is_at_step = self._step == step and not self.is_ahead
+        return is_at_step and self._worker_group.can_save
+
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
         if not self.experiment.algorithm.rule.asynchronous:
@@ -180,6 +209,10 @@ class RayEngine(Engine):
     def stop_when(self, wants_stop: Callable[[], bool]) -> None:
         """Poll `wants_stop` during long calls, and tell the workers once it returns True."""
         self._wants_stop = wants_stop
+
+    def pause_when(self, wants_pause: Callable[[], bool]) -> None:
+        """Poll `wants_pause` during long calls for steps, and end the call if it returns True."""
+        self._wants_pause = wants_pause
 
     def bytes_sent(self) -> int:
         """Return the total bytes that all workers have sent, including failed workers."""
@@ -201,7 +234,11 @@ class RayEngine(Engine):
         the next calls of this method return them.
         """
         if not self._reports and self._error is None:
-            self._run_segments([segment, *ahead])
+            try:
+                self._run_segments([segment, *ahead])
+            except WorkerError as error:
+                self._error = error  # workers may have taken steps that no report covers
+                raise
         if not self._reports:
             assert self._error is not None, "a call yields a report or an error"
             raise self._error
@@ -225,7 +262,11 @@ class RayEngine(Engine):
             group.write_note(NEXT_BATCH, str(segments[-1].batches_of(stop, accumulate).start))
         try:
             answers = self._call_members(
-                ClusterWorker.run, segments, phase="training", earliest_stop=segments[0].start + 1
+                ClusterWorker.run,
+                segments,
+                group.stops.ended,
+                phase="training",
+                earliest_stop=segments[0].start + 1,
             )
         except WorkerError as error:
             if group.members:
@@ -234,6 +275,7 @@ class RayEngine(Engine):
             self._note_deaths(group.take_lost(), segments, orders, machines)
             parts = [str(error), poison.suspicion, self._evaluation.suspects.suspicion]
             raise WorkerError("; ".join(filter(None, parts))) from None
+        group.end_pause()
         lost = group.take_lost()
         self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
         orders = self._orders(segments, members, known)
@@ -287,7 +329,7 @@ class RayEngine(Engine):
         The loss of a whole machine says nothing about the data.
         """
         for worker, step, has_died in lost:
-            if has_died and worker in machines and machines[worker] in live_addresses():
+            if has_died and worker in machines and _is_alive(machines[worker]):
                 self._poison_samples.note_death(worker, step, segments, orders)
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
@@ -337,7 +379,7 @@ class RayEngine(Engine):
 
     def _last_positions(self, worker: int, machine: str) -> list[Position]:
         """Return what a failed worker's processes were evaluating, unless `machine` is lost."""
-        if machine not in live_addresses():
+        if not _is_alive(machine):
             return []
         processes = range(self.experiment.config.ray.processes_per_worker)
         notes = [self._worker_group.read_note(position_key(worker, each)) for each in processes]
@@ -365,32 +407,26 @@ class RayEngine(Engine):
                     "checkpoint.path",
                 )
 
-    def save(self, storage: Storage, folder: str) -> None:
+    def checkpoint_bytes(self) -> int:
+        """Estimate the size of the files that `save` would write now."""
+        return self._transfers.checkpoint_bytes()
+
+    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
         """Make each worker start writing its state to `folder` in the background."""
-        phase = "the checkpoint"
+        files = self._transfers.save(storage, folder)
+        self._saved_drains = self._drains.nodes
+        return files
 
-        def find_shared(only: list[Digests] | None) -> list[Digests]:
-            digests = self._call_members(ClusterWorker.digests, only, phase=phase)
-            return [*map(in_common, zip(*digests.values(), strict=True))]
-
-        candidates = find_shared(None)  # compares samples, so that few tensors are hashed whole
-        shared = find_shared(candidates) if any(candidates) else candidates
-        self._saving[folder] = self.members
-        self._call_members(ClusterWorker.save, storage, folder, shared, self.members, phase=phase)
-
-    def saved(self, folder: str, wait: bool) -> list[Written] | None:
-        """Return the files that `save` wrote to `folder`, or None while writing is in progress.
-
-        If `wait` is true, block until writing ends. Raise StorageError if a file was not written.
-        """
+    def watch_saves(self) -> None:
+        """Fail the futures of `save` whose workers have died or stalled."""
+        workers = self._worker_group.workers
         try:
-            files = self._transferred(folder, self._saving[folder], wait)
+            if any(workers[worker].calls for worker in self._worker_group.members):
+                raise self._error or WorkerError("an error has interrupted the workers")
+            self._transfers.watch_saves()
         except WorkerError as error:
             self._error = error  # the caller only warns, but the run must not train any further
-            raise
-        if files is not None and (gone := sorted({*self._saving.pop(folder)} - {*self.machines})):
-            raise StorageError(f"worker {gone[0]} failed before it had written its file")
-        return files
+            self._transfers.abandon_saves(str(error))
 
     def load(
         self,
@@ -404,33 +440,7 @@ class RayEngine(Engine):
         `files` holds the expected size and hash of each file. Raise StorageError if reading fails.
         """
         self._evaluation.forget_mean()
-        self._call_members(ClusterWorker.load, storage, folder, files, sources)
-        self._transferred(folder, self.members, wait=True)
-
-    def _transferred(self, folder: str, workers: Sequence[int], wait: bool) -> list[Written] | None:
-        """Poll the transfers of the surviving `workers`. If all have ended, return their files.
-
-        Raises:
-            StorageError: If a transfer has failed, or if none makes progress.
-        """
-        limit_s = STALL_FACTOR * self.experiment.config.ray.timeout_s
-        before, since = None, self._clock.now()
-        while True:
-            present = sorted({*workers} & {*self.machines})
-            answers = self._worker_group.ask(present, on_worker, ClusterWorker.transferred, folder)
-            states = [*chain(*answers.values())]
-            if not (progress := [state for state in states if isinstance(state, int)]):
-                break
-            if not wait:
-                return None
-            if progress != before:
-                before, since = progress, self._clock.now()
-            elif self._clock.now() - since > limit_s:
-                raise StorageError(f"a transfer has made no progress for {limit_s:.0f} s")
-            time.sleep(TRANSFER_POLL_S)
-        if errors := [state for state in states if isinstance(state, StorageError)]:
-            raise errors[0]
-        return [file for state in states if isinstance(state, list) for file in state]
+        self._transfers.load(storage, folder, files, sources)
 
     def ask(
         self, function: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
@@ -448,14 +458,14 @@ class RayEngine(Engine):
 
     # Managing the workers.
 
-    def _start(self, count: int) -> None:
-        """Start the first `count` workers, placing neighbours on the same node if possible."""
+    def _start(self) -> None:
+        """Start the first workers, placing neighbours on the same node if possible."""
         worker_group = self._worker_group
         experiment = self.experiment
         algorithm, config = experiment.algorithm, experiment.config.ray
-        topology = experiment.topology_of(range(count))
         self._start_with: Start | None = None
-        worker_group.reserve(self._try_on_driver)
+        count = worker_group.reserve(self._try_on_driver)
+        topology = experiment.topology_of(range(count))
         for worker in range(count):
             worker_group.start(worker)
         self._try_on_driver()
@@ -541,16 +551,33 @@ class RayEngine(Engine):
         group = self._worker_group
         if group.server.is_requested:
             group.rendezvous(self.members, join_rendezvous)
-        began = self._clock.now()
-
-        def forward_stop() -> None:
-            if self._clock.now() - began >= STOP_DELAY_S and self._wants_stop():
-                group.request_stop()
-            if earliest_stop is not None:
-                group.decide_stop(earliest_stop)
-
+        on_poll = (lambda: None) if earliest_stop is None else partial(self._pause, earliest_stop)
         workers = [worker for worker in self.members if only in (None, worker)]
-        return group.ask(workers, on_worker, method, *arguments, phase=phase, on_poll=forward_stop)
+        return group.ask(
+            workers,
+            on_worker,
+            method,
+            *arguments,
+            phase=phase,
+            on_poll=on_poll,
+            keeps_state=earliest_stop is None,
+        )
+
+    def _while_waiting(self, waited_s: float) -> None:
+        """Look for draining nodes, and forward a stop to the workers if their call is long."""
+        group = self._worker_group
+        self._drains.poll(self.machines.values())
+        group.is_in_a_hurry = self._drains.nodes != self._saved_drains
+        self._is_call_long = waited_s >= STOP_DELAY_S
+        if self._is_call_long and self._wants_stop():
+            group.stops.stop()
+
+    def _pause(self, earliest: int) -> None:
+        """End a long call for steps early, if the run must save or stop. See `decide_stop`."""
+        group = self._worker_group
+        if self._is_call_long and (group.stop_reason is not None or self._wants_pause()):
+            group.stops.pause()
+        group.decide_stop(earliest)
 
     def _stop_message(self) -> str:
         """Return the end of the error message for a worker failure that stops the run."""
@@ -579,16 +606,15 @@ def _needs_of(experiment: Experiment) -> Needs:
     return replace(needs, on_failure="stop") if must_stop else needs
 
 
+def _is_alive(machine: str) -> bool:
+    """Return whether Ray confirms that the machine with this address is alive."""
+    try:
+        return machine in live_addresses()
+    except WorkerError:
+        return False
+
+
 # Functions that run in a worker's process.
-
-
-def on_worker(
-    process: ProcessActor,
-    function: "Callable[[ClusterWorker, Unpack[Ts]], T]",
-    *arguments: "Unpack[Ts]",
-) -> T:
-    """Call `function` with this process's `ClusterWorker` as the first argument."""
-    return function(process.state, *arguments)
 
 
 def join_rendezvous(process: ProcessActor) -> None:

@@ -13,7 +13,6 @@ from typing import Any
 
 import ray
 import torch.distributed as dist
-from ray.exceptions import RayActorError
 from ray.util.placement_group import (
     PlacementGroup,
     placement_group,
@@ -53,6 +52,7 @@ class Needs:
         has_nccl_peers: Whether workers communicate with each other through NCCL.
         shares_gpus: Whether a process that uses NCCL also sees the other GPUs of its node.
         timeout_s: How long workers wait for a worker that makes no progress.
+        is_elastic: Whether the run may start with `min_workers`.
     """
 
     workers: int
@@ -68,10 +68,7 @@ class Needs:
     has_nccl_peers: bool = False
     shares_gpus: bool = True
     timeout_s: float = 600.0
-
-
-class ProcessDied(Exception):
-    """Raised when a process died before it answered a call."""
+    is_elastic: bool = False
 
 
 class RayProcesses:
@@ -122,6 +119,15 @@ class RayProcesses:
             finally:
                 remove_placement_group(whole)
 
+    def try_to_reserve(self, worker: int) -> bool:
+        """Reserve resources for `worker` if they are free now. Return True on success."""
+        place = placement_group(self._bundles(worker), strategy="PACK")
+        if self._are_placed([place], ROOM_S):
+            self._places[worker] = place
+            return True
+        remove_placement_group(place)
+        return False
+
     def move(self, worker: int, avoided: Collection[str]) -> bool:
         """Move the reservation of `worker` to a node outside `avoided`. Return True on success."""
         nodes = live_addresses() - {*avoided}
@@ -163,7 +169,7 @@ class RayProcesses:
         """
         processes = self._needs.processes[worker]
         resources = self._resources(worker)
-        if worker not in self._places:
+        if worker not in self._places or self._state_of(worker) == "REMOVED":
             self._places[worker] = placement_group(self._bundles(worker), strategy="PACK")
         place = self._places[worker]
         return [
@@ -227,15 +233,15 @@ class RayProcesses:
         return done
 
     def answer(self, call: Any) -> Any:
-        """Return the result of a finished call. Raise ProcessDied if its process died."""
-        try:
-            return ray.get(call)
-        except RayActorError as error:
-            raise ProcessDied from error
+        """Return the result of a finished call, or raise what Ray raises for it."""
+        return ray.get(call)
 
     def has_room(self, worker: int) -> bool:
         """Return whether Ray has reserved the resources of `worker`."""
-        return placement_group_table(self._places[worker])["state"] == "CREATED"
+        return self._state_of(worker) == "CREATED"
+
+    def _state_of(self, worker: int) -> str:
+        return placement_group_table(self._places[worker])["state"]
 
     def free_resources(self) -> Mapping[str, float]:
         return ray.available_resources()

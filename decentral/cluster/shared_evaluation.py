@@ -58,6 +58,7 @@ class SharedEvaluation:
         call: Calls the workers.
         members: Returns the machine of each current worker, in the order of the workers.
         last_positions: Returns what a failed worker on a given machine was evaluating.
+        wants_stop: Returns whether the run is about to stop.
 
     Attributes:
         suspects: The samples on which workers have died.
@@ -69,9 +70,11 @@ class SharedEvaluation:
         call: Call,
         members: Callable[[], Mapping[int, str]],
         last_positions: Callable[[int, str], list[Position]],
+        wants_stop: Callable[[], bool] = lambda: False,
     ):
         self.suspects = EvaluationSuspects(experiment)
         self._last_positions = last_positions
+        self._wants_stop = wants_stop
         self._experiment = experiment
         self._call = call
         self._members = members
@@ -102,6 +105,8 @@ class SharedEvaluation:
             answers = self._evaluate(own_models, evaluators, grace_s)
             if answers.keys() >= {*evaluators}:
                 break
+            if self._wants_stop() and math.isfinite(grace_s):
+                raise EvaluationInterrupted  # the next worker might be dropped on the same batch
         else:
             raise EvaluationError(
                 self._with_suspicion(f"a worker has failed in each of {MAX_ATTEMPTS} attempts")

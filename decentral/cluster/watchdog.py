@@ -2,9 +2,11 @@
 
 A worker hangs if others have waited for it for their whole timeout, while it has neither made
 progress nor waited for a peer itself. So a slow worker is never dropped. Dead processes and
-machines need no timeout: Ray and TCP keepalive report them.
+machines need no timeout: Ray and TCP keepalive report them. If the run must save soon, the timeout
+is only a little longer than a recent step.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
@@ -19,6 +21,10 @@ SILENT_S = 5.0  # a process without a heartbeat for this long may be frozen
 # If nobody waits for a stalled worker, dropping it frees nobody. It gets this multiple of the
 # timeout, for example while the file server of all workers is down.
 STALL_FACTOR = 6
+URGENT_S = 15.0  # the minimum timeout of a run that must save soon
+URGENT_FACTOR = 1.5  # that timeout as a multiple of the longest recent time without progress
+MEMORY_FACTOR = 4  # such a time is recent for this multiple of its duration
+MAX_ELAPSED_S = 5.0  # between two checks; the driver was suspended for the rest, as by Ctrl-Z
 MAX_NAMED = 2  # workers in one message
 
 
@@ -79,6 +85,26 @@ class _Activity:
         return f"is in {' and '.join(sorted(locations))}"
 
 
+class _RecentStalls:
+    """The times without progress after which workers have continued, in one phase of a run."""
+
+    def __init__(self) -> None:
+        self._stalls: list[tuple[float, float]] = []  # the duration, and the time left to keep it
+
+    @property
+    def longest_s(self) -> float:
+        return max((stall_s for stall_s, _ in self._stalls), default=0.0)
+
+    def add(self, stall_s: float) -> None:
+        if URGENT_FACTOR * stall_s > URGENT_S:
+            self._stalls.append((stall_s, MEMORY_FACTOR * stall_s))
+
+    def age(self, elapsed_s: float) -> None:
+        """Forget old stalls, such as that of a first step which has compiled the model."""
+        aged = [(stall_s, left_s - elapsed_s) for stall_s, left_s in self._stalls]
+        self._stalls = [(stall_s, left_s) for stall_s, left_s in aged if left_s > 0]
+
+
 class Watchdog:
     """Finds workers that hang, and reports long waits to the user.
 
@@ -93,6 +119,7 @@ class Watchdog:
         self._timeout_s = timeout_s
         self._clock = clock
         self._reported: set[tuple[str, str, float]] = set()  # phase, cause and duration
+        self._stalls = defaultdict[str, _RecentStalls](_RecentStalls)  # by phase
         self.begin("the run")
 
     def begin(self, phase: str) -> None:
@@ -102,8 +129,16 @@ class Watchdog:
         self._activities: dict[str, _Activity] = {}  # by incarnation
         self._checked_at = self._clock.now()
 
+    def end(self, workers: Sequence[WorkerHandle]) -> None:
+        """Note that `workers` have finished the call."""
+        stalls = self._stalls[self._phase]
+        stalls.age(min(self._clock.now() - self._checked_at, MAX_ELAPSED_S))
+        for handle in workers:
+            if handle.incarnation in self._activities:
+                stalls.add(self._activities[handle.incarnation].stalled_s)
+
     def check(
-        self, workers: Sequence[WorkerHandle], is_starting: bool = False
+        self, workers: Sequence[WorkerHandle], is_starting: bool = False, is_urgent: bool = False
     ) -> list[tuple[WorkerHandle, str]]:
         """Return the workers that hang, each with a description that follows its name.
 
@@ -111,18 +146,24 @@ class Watchdog:
             workers: The workers that depend on each other.
             is_starting: Whether they are building their task. That has no timeout, because a
                 replacement would only repeat the same downloads.
+            is_urgent: Whether the run must save soon, because it is about to stop.
         """
         now = self._clock.now()
-        elapsed_s = now - self._checked_at
+        elapsed_s = min(now - self._checked_at, MAX_ELAPSED_S)
         if elapsed_s < CHECK_S or not workers:
             return []
         self._checked_at = now
+        stalls = self._stalls[self._phase]
+        stalls.age(elapsed_s)
         waiting: list[_Activity] = []
         busy: list[tuple[WorkerHandle, _Activity]] = []
         for handle in workers:
             activity = self._activities.setdefault(handle.incarnation, _Activity(self._timeout_s))
             statuses = {name: self._status_of(name) for name in handle.busy_processes}
+            stalled_s = activity.stalled_s
             activity.update(statuses, handle.is_over or handle.is_waiting, elapsed_s)
+            if not activity.stalled_s:
+                stalls.add(stalled_s)
             if activity.waiting_s is None:
                 busy.append((handle, activity))
             else:
@@ -146,14 +187,17 @@ class Watchdog:
         )
         self._report(self._phase, busy, waited_s, advice)
 
+        urgent_s = max(URGENT_S, URGENT_FACTOR * stalls.longest_s)
         hanging = []
         for handle, activity in busy:
             if waiting and activity.stalled_s:
                 activity.awaited_s += elapsed_s
             counted_s = activity.awaited_s if waiting else activity.stalled_s
+            description = f"has not answered for {activity.stalled_s:.0f} s"
             if counted_s > timeout_s + CHECK_S:
-                description = f"has not answered for {activity.stalled_s:.0f} s (see {setting})"
-                hanging.append((handle, description))
+                hanging.append((handle, f"{description} (see {setting})"))
+            elif is_urgent and waiting and activity.stalled_s > urgent_s:
+                hanging.append((handle, f"{description}, and the others must save"))
         return hanging
 
     def _report(

@@ -29,6 +29,7 @@ from decentral.errors import (
     UserError,
     WorkerError,
     is_connection_loss,
+    is_device_fault,
 )
 from decentral.evaluation.averaged_model import mean_of_workers
 from decentral.evaluation.diagnostics import diagnostics_of
@@ -39,8 +40,8 @@ from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.records.storage import Storage, StorageError, Written
-from decentral.runs.shared_tensors import Digests, digests
-from decentral.runs.state_files import CHANGED
+from decentral.runs.shared_tensors import Digests, digests, file_bytes
+from decentral.runs.state_files import CHANGED, failing_only_the_checkpoint
 from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler, Stream
 from decentral.tasks.data_order import DataOrder
@@ -174,17 +175,39 @@ class ClusterWorker:
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
         self._replica = self._parts.replica(self._gradient, comm, store)
 
-    def digests(self, only: Sequence[Digests] | None) -> Digests:
+    def digests(self, only: Sequence[Digests] | None) -> Digests | StorageError:
         """Hash the replica's tensors with `digests`. `only` has one selection per process."""
-        return digests(self._trained.state_dict(), None if only is None else only[self._local_rank])
+        selection = None if only is None else only[self._local_rank]
+        try:
+            with failing_only_the_checkpoint():
+                return digests(self._trained.state_dict(), selection)
+        except StorageError as error:
+            return error
+
+    def file_bytes(self, shared: Sequence[Digests], workers: int) -> int:
+        """Return the size of the tensors that `save` would write, with that number of `workers`."""
+        return file_bytes(self._saved_state(), shared[self._local_rank], workers)
 
     def save(
-        self, storage: Storage, folder: str, shared: Sequence[Digests], members: Sequence[int]
+        self,
+        storage: Storage,
+        folder: str,
+        shared: Sequence[Digests],
+        members: Sequence[int],
+        note: str,
     ) -> None:
-        """Copy this process's state, and start writing it. See `WorkerFiles.save`."""
+        """Copy this process's state, and start writing it. See `WorkerFiles.save`.
+
+        The result is left in a note for the driver, whose key begins with `note`.
+        """
+        report = partial(self._rendezvous.write_note, f"{note}/{self._number}/{self._local_rank}")
+        own_shared = shared[self._local_rank]
+        self._files.save(storage, folder, self._saved_state, own_shared, members, report)
+
+    def _saved_state(self) -> dict[str, Any]:
         state = self._trained.state_dict()
         state[CHANGED] = self._changed.state_dict(self._model.module, self._experiment.task.loss)
-        self._files.save(storage, folder, state, shared[self._local_rank], members)
+        return state
 
     def load(
         self,
@@ -203,8 +226,8 @@ class ClusterWorker:
 
         self._files.load(storage, folder, files, sources[self._number], apply)
 
-    def transferred(self, folder: str) -> int | list[Written] | StorageError:
-        """Return the progress or the result of `save` or `load` for `folder`, without waiting."""
+    def transferred(self, folder: str) -> int | StorageError | None:
+        """Return the progress of `save` or `load` for `folder`. See `WorkerFiles.poll`."""
         return self._files.poll(folder)
 
     def bytes_sent(self) -> int:
@@ -212,13 +235,18 @@ class ClusterWorker:
 
     # Collective methods, which all workers call together.
 
-    def run(self, segments: Sequence[Segment]) -> tuple[list[Report], StepError | None]:
+    def run(
+        self, segments: Sequence[Segment], ended_pause: int = 0
+    ) -> tuple[list[Report], StepError | None]:
         """Run the step ranges in `segments` in order, without a barrier between them.
 
+        `ended_pause` is the number of the driver's last request to pause, which no longer applies.
+
         Returns:
-            One report per finished range, and the error that ended the run or None. If the user
-            stops the run, the last report may cover only the first steps of its range.
+            One report per finished range, and the error that ended the run or None. After a stop or a
+            pause, the last report may cover only the first steps of its range.
         """
+        self._rendezvous.heartbeat.gate.reopen(ended_pause)
         self._rewind_data()
         self._segments = segments
         self._evaluation.hold(None)
@@ -232,6 +260,8 @@ class ClusterWorker:
                 # If connections fail now, the driver has the reports of all workers, or of none.
                 self._collective("step", self._barrier)
         except StepError as raised:
+            if is_device_fault(raised):
+                raise
             self.close()  # so that the peers notice immediately
             error = raised
         reports, self._reports = self._reports, []
@@ -275,8 +305,9 @@ class ClusterWorker:
         except EvaluationInterrupted:
             return EvaluationInterrupted()
         except Exception as error:
-            if uses_fsdp:
-                raise  # the worker's other processes may be waiting for this one
+            # Under FSDP, the worker's other processes may be waiting for this one.
+            if uses_fsdp or is_device_fault(error):
+                raise
             return EvaluationError(user_traceback(error))
 
     def diagnose(self, step: int) -> dict[str, float] | None:

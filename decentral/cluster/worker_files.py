@@ -1,9 +1,10 @@
 """Writes and reads the checkpoint files of one process of a worker, in the background.
 
-Links to a bucket may differ widely in speed. So no call waits for a transfer: the driver polls, and
-can tell a slow transfer from a worker that hangs.
+Links to a bucket may differ widely in speed. So no call waits for a transfer: the driver
+(transfers.py) polls, and can tell a slow transfer from a worker that hangs.
 """
 
+import json
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any
@@ -11,7 +12,7 @@ from typing import Any
 from decentral.records.storage import Storage, StorageError, Written, background
 from decentral.runs import shared_tensors
 from decentral.runs.shared_tensors import Digests
-from decentral.runs.state_files import apply_state, start_writing
+from decentral.runs.state_files import apply_state, failing_only_the_checkpoint, start_writing
 
 
 class WorkerFiles:
@@ -21,19 +22,41 @@ class WorkerFiles:
         self._number = number
         self._process = process
         # Both are by folder, because a stop saves while an older checkpoint is still uploading.
-        self._transfers: dict[str, tuple[Storage, Future[Any], Callable[[Any], Any]]] = {}
-        self._results: dict[str, list[Written] | StorageError] = {}
+        self._transfers: dict[str, tuple[Storage, Future[Any], Callable[[Any], None]]] = {}
+        self._errors: dict[str, StorageError] = {}
 
     def save(
-        self, storage: Storage, folder: str, state: Any, shared: Digests, members: Sequence[int]
+        self,
+        storage: Storage,
+        folder: str,
+        get_state: Callable[[], Any],
+        shared: Digests,
+        members: Sequence[int],
+        report: Callable[[str], None],
     ) -> None:
-        """Start writing `state`, and a piece of the tensors that are `shared` by all `members`."""
+        """Start writing a state, and a piece of the tensors that are `shared` by all `members`.
+
+        When writing has ended, `report` gets the written files or the error's message, as JSON.
+        """
         own, common = (self._name(kind, self._number) for kind in ("worker", "shared"))
-        contents = {own: state}
-        if shared:
-            names = [self._name("shared", worker) for worker in members]
-            contents[own], contents[common] = shared_tensors.split(state, shared, names, common)
-        self._transfers[folder] = storage, start_writing(storage, folder, state, contents), list
+        names = [self._name("shared", worker) for worker in members]
+        try:
+            with failing_only_the_checkpoint():
+                state = get_state()
+                contents = {own: state}
+                if shared:
+                    pieces = shared_tensors.split(state, shared, names, common)
+                    contents[own], contents[common] = pieces
+                writing = start_writing(storage, folder, state, contents)
+        except StorageError as error:
+            report(json.dumps(str(error)))
+            return
+
+        def write() -> None:
+            error = writing.exception()
+            report(json.dumps(writing.result() if error is None else str(error)))
+
+        self._transfers[folder] = storage, background(write), lambda _: None
 
     def load(
         self,
@@ -46,26 +69,21 @@ class WorkerFiles:
         """Start reading the state of the worker `source`. `poll` passes it to `apply`."""
         name = self._name("worker", source)
         reading = background(lambda: shared_tensors.read_state(storage, folder, name, files))
-        self._transfers[folder] = (
-            storage,
-            reading,
-            lambda state: apply_state(name, state, apply) or [],
-        )
+        self._transfers[folder] = storage, reading, lambda state: apply_state(name, state, apply)
 
-    def poll(self, folder: str) -> int | list[Written] | StorageError:
-        """Return the bytes transferred so far, or at the end, the written files or the error."""
+    def poll(self, folder: str) -> int | StorageError | None:
+        """Return the bytes transferred so far. At the end, return the error of `load`, or None."""
         if folder in self._transfers:
             storage, future, finish = self._transfers[folder]
             if not future.done():
                 return storage.transferred_bytes
             del self._transfers[folder]  # frees a state that was read
+            self._errors.pop(folder, None)
             try:
-                self._results[folder] = finish(future.result())
+                finish(future.result())
             except StorageError as error:
-                self._results[folder] = type(error)(str(error))  # without the traceback
-        if folder not in self._results:  # this process is a replacement
-            return StorageError(f"worker {self._number} failed before it had written its file")
-        return self._results[folder]
+                self._errors[folder] = type(error)(str(error))  # without the traceback
+        return self._errors.get(folder)
 
     def _name(self, kind: str, worker: int) -> str:
         return f"{kind}-{worker}{f'-{self._process}' if self._process else ''}.pt"

@@ -5,16 +5,21 @@ rendezvous server (elastic/). `decentral.launch` calls one user function on each
 `decentral run` requests the segments of the run one after another.
 """
 
-import importlib.util
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from decentral.cluster.actor import CallError, ProcessActor
+from ray.exceptions import RayError
+
+from decentral.cluster import call_errors
+from decentral.cluster.actor import ProcessActor
+from decentral.cluster.call_errors import CallError, Cause, converting_ray_errors
 from decentral.cluster.ray_cluster import CHECK_S
-from decentral.cluster.ray_processes import ROOM_S, Needs, ProcessDied, RayProcesses
+from decentral.cluster.ray_processes import ROOM_S, Needs, RayProcesses
+from decentral.cluster.stop_requests import StopRequests
 from decentral.cluster.watchdog import Watchdog
 from decentral.cluster.worker_handle import WorkerHandle
 from decentral.config.schema import Config
@@ -33,13 +38,9 @@ T = TypeVar("T")
 
 POLL_S = 0.02  # polling interval for answers and messages
 GRACE_S = 3.0  # delay before an error is handled: another process of the worker may have died
-MAX_RETRIES = 10  # consecutive worker failures that are tolerated without a finished step
+MAX_RETRIES = 10  # consecutive failures of one worker that are tolerated without a finished step
 SETTLED_S = 60.0  # a replacement that fails this soon after it joined counts as a failed attempt
 MAX_PAUSE_S = 300.0  # before the next replacement starts; the pause doubles with each failure
-ON_ALL_NODES = (
-    "install it on all machines, start from a folder that they share, or let Ray send this folder:"
-    " ray job submit --working-dir . -- decentral ..."
-)
 
 
 def needs_of(config: Config) -> Needs:
@@ -60,6 +61,7 @@ def needs_of(config: Config) -> Needs:
         ray.env or (),
         ray.backend != "gloo",
         timeout_s=ray.timeout_s,
+        is_elastic=config.min_workers is not None,
     )
 
 
@@ -99,7 +101,7 @@ class WorkerGroup:
 
     Args:
         needs: The workers' resource requirements and failure policy.
-        expected: The number of workers at the start.
+        expected: The number of workers at the start, if the cluster is free.
         begin: Issues the first call to a newly started worker.
         ending: Returns advice that is appended to the error if a worker failure ends the run.
         stays: Whether this process stays connected to the cluster after the run.
@@ -109,6 +111,9 @@ class WorkerGroup:
     Attributes:
         failures: One record per recovery, with its cause and duration.
         stop_reason: After `defer_stops`, the failure because of which the run must end, or None.
+        stops: Makes the workers stop or pause at the same step.
+        is_in_a_hurry: Whether the workers must save soon, although the run does not stop.
+        while_waiting: Called repeatedly in `ask`, with the seconds for which it has waited.
     """
 
     def __init__(
@@ -128,21 +133,24 @@ class WorkerGroup:
         self._processes = processes or RayProcesses(needs, stays)
         store = self._store = self._processes.open_store()
         self.server = RendezvousServer[WorkerHandle](store, expected, self._on_connected, clock)
-        self._send(heartbeat.Command())
+        self.stops = StopRequests(store)
+        self.is_in_a_hurry = False
+        self.while_waiting: Callable[[float], None] = lambda waited_s: None
         self._watchdog = Watchdog(self._status_of, needs.timeout_s, clock)
         self._asked: list[WorkerHandle] = []  # the workers for which `ask` waits
+        self._call_keeps_state = False  # see `ask`
+        self._has_own_error = False  # whether `poll` has met an unexpected exception
         self.failures: list[Failure] = []
         self._lost: list[LostWorker] = []  # before the last rendezvous, until `take_lost`
         self._defers_stops = False
         self.stop_reason: str | None = None
         self._failed: FailedWorkers | None = None  # since the last rendezvous
         self._incarnations = count()
-        self._expected = expected
         self._has_begun = False  # whether the first workers have connected
         self._failed_replacements = Counter[int]()  # consecutive ones, by worker
         self._restart_at: dict[int, float] = {}  # when each failed worker is started again
         self._bad_nodes = Counter[str]()  # the number of failed replacements on each node
-        self._failures_in_a_row = 0  # while the step of the rendezvous stayed at `_lost_at`
+        self._failures_in_a_row = Counter[int]()  # by worker, while the step stayed at `_lost_at`
         self._lost_at = 0
         self._reasons: deque[str] = deque(maxlen=3)  # messages of the latest failures
         self._unplaced: set[str] = set()  # the incarnations of workers that Ray cannot place
@@ -168,9 +176,10 @@ class WorkerGroup:
         return tuple(worker for worker in sorted(self.workers) if self.workers[worker].has_state)
 
     @property
-    def is_stopping(self) -> bool:
-        """Whether `request_stop` has been called."""
-        return self._command.is_stopping
+    def can_save(self) -> bool:
+        """Whether the members have finished their call, and may save although the run fails."""
+        members = [self.workers[worker] for worker in self.members]
+        return self._defers_stops and bool(members) and all(handle.is_idle for handle in members)
 
     def take_lost(self) -> list[LostWorker]:
         """Return the workers that have failed since the last call.
@@ -195,29 +204,22 @@ class WorkerGroup:
             raise WorkerError(reason)
         self.stop_reason = "; ".join(filter(None, [self.stop_reason, reason]))
 
-    def request_stop(self) -> None:
-        """Tell all processes that the user stops the run. See elastic/stop_gate.py."""
-        if not self.is_stopping:
-            self._send(heartbeat.Command(is_stopping=True))
-
     def decide_stop(self, earliest: int = 0) -> None:
-        """After `request_stop`, choose the step at which all workers stop, from `earliest` on.
+        """After a request of `stops`, choose the step at which all members stop or pause.
 
         This does nothing until every member has proposed a step, so call it after each `poll`.
         """
-        if not self.is_stopping or self._command.stop_step is not None:
-            return
-        step = earliest
-        for handle in self.workers.values():
-            if handle.is_over or not self.server.is_member(handle):
-                continue
-            for name in handle.busy_processes:
-                proposal = self._status_of(name).stop_proposal
-                if proposal is None:
-                    return
-                step = max(step, proposal)
-        self.server.admits = False  # a later worker might pass the step before it learns of it
-        self._send(heartbeat.Command(is_stopping=True, stop_step=step))
+        if self.stops.is_open:
+            members = filter(self.server.is_member, self.workers.values())
+            busy = [handle for handle in members if not handle.is_over]
+            self.stops.decide((name for each in busy for name in each.busy_processes), earliest)
+            # A later worker might pass the step before it learns of it.
+            self.server.admits = not self.stops.is_decided
+
+    def end_pause(self) -> None:
+        """Let the run continue after a pause, if one was requested."""
+        self.stops.end_pause()
+        self.server.admits = not self.stops.is_decided
 
     def write_note(self, key: str, text: str) -> None:
         """Leave `text` for `RendezvousClient.read_note`, replacing the previous note of `key`."""
@@ -227,23 +229,31 @@ class WorkerGroup:
         """Return the text of `RendezvousClient.write_note`, or "" if there is none."""
         return self._store.get(key).decode() if self._store.check([key]) else ""
 
-    def _send(self, command: heartbeat.Command) -> None:
-        self._command = command
-        heartbeat.send_command(self._store, command)
-
     def _status_of(self, process: str) -> heartbeat.Status:
         return heartbeat.read_status(self._store, process)
 
-    def reserve(self, before_waiting: Callable[[], None] = lambda: None) -> None:
-        """Reserve resources for all initial workers at once, waiting until they are free."""
-        workers = range(self._expected)
+    @converting_ray_errors()
+    def reserve(self, before_waiting: Callable[[], None] = lambda: None) -> int:
+        """Reserve resources for the initial workers, and return their number.
+
+        The workers that the run requires get their resources at once, when these are free. An
+        elastic run then takes what else is free, and does not wait for more.
+        """
+        expected = self.server.expected
+        required = range(self._needs.min_workers if self._needs.is_elastic else expected)
 
         def on_wait() -> None:
             before_waiting()
-            self._report_missing_resources(workers)
+            self._report_missing_resources(required)
 
-        self._processes.reserve(workers, on_wait)
+        self._processes.reserve(required, on_wait)
+        reserved = len(required)
+        while reserved < expected and self._processes.try_to_reserve(reserved):
+            reserved += 1
+        self.server.expected = reserved
+        return reserved
 
+    @converting_ray_errors()
     def start(self, worker: int) -> None:
         """Start the processes of `worker`. Do nothing during its back-off after a failure."""
         if self._clock.now() < self._restart_at.get(worker, 0.0):
@@ -282,7 +292,7 @@ class WorkerGroup:
         while True:
             self.server.awaited = {handle.worker for handle in handles}
             self.ask(self.server.awaited, join, phase="the rendezvous")
-            handles = [handle for handle in handles if self._is_present(handle)]
+            handles = self._present(handles)
             if not self.server.is_requested and all(handle.has_state for handle in handles):
                 return
 
@@ -293,6 +303,7 @@ class WorkerGroup:
         *arguments: "Unpack[Ts]",
         phase: str = "the run",
         on_poll: Callable[[], None] = lambda: None,
+        keeps_state: bool = False,
     ) -> dict[int, list[T]]:
         """Call `function(process, *arguments)` on all processes of `workers`, and wait for them.
 
@@ -304,6 +315,7 @@ class WorkerGroup:
             *arguments: Further arguments of `function`.
             phase: Names the work in the message about a long wait.
             on_poll: Called repeatedly during the wait.
+            keeps_state: Whether a worker can still save after `function` has raised an error.
 
         Returns:
             The results of each worker that finished the call, in the order of its processes.
@@ -313,18 +325,26 @@ class WorkerGroup:
             handle.call(function, *arguments)
         self._watchdog.begin(phase)
         self._asked = asked
+        self._call_keeps_state = keeps_state
+        began = self._clock.now()
         try:
-            while pending := [h for h in asked if self._is_present(h) and not h.is_over]:
+            while pending := [h for h in asked if self.is_present(h) and not h.is_over]:
                 self._drop_late_joiners(asked, pending)
                 list(self.poll())
+                self.while_waiting(self._clock.now() - began)
                 on_poll()
         finally:
             self._asked = []
+            self._call_keeps_state = False
+        self._watchdog.end([handle for handle in asked if handle.is_over])
         return {h.worker: [h.answers[n] for n in sorted(h.answers)] for h in asked if h.is_over}
 
-    def _is_present(self, handle: WorkerHandle) -> bool:
+    def is_present(self, handle: WorkerHandle) -> bool:
         """Return whether the worker of `handle` has been neither dropped nor replaced."""
         return self.workers.get(handle.worker) is handle
+
+    def _present(self, handles: Iterable[WorkerHandle]) -> list[WorkerHandle]:
+        return [handle for handle in handles if self.is_present(handle)]
 
     def _drop_late_joiners(self, asked: list[WorkerHandle], pending: list[WorkerHandle]) -> None:
         """Drop new workers that are still trying to join after their peers finished the call.
@@ -339,10 +359,12 @@ class WorkerGroup:
     def _drop_hanging(self) -> None:
         """Show the watchdog the workers that depend on each other, and drop those that hang."""
         unfinished = [handle for handle in self.workers.values() if not handle.has_finished]
+        is_urgent = self.stops.is_stopping or self.is_in_a_hurry
         if self._asked:
-            hanging = self._watchdog.check([*filter(self._is_present, self._asked)])
+            hanging = self._watchdog.check(self._present(self._asked), is_urgent=is_urgent)
         elif self._has_begun:
-            hanging = self._watchdog.check([*filter(self.server.is_member, unfinished)])
+            members = [*filter(self.server.is_member, unfinished)]
+            hanging = self._watchdog.check(members, is_urgent=is_urgent)
         else:
             placed = [handle for handle in unfinished if handle.node]
             hanging = self._watchdog.check(placed, is_starting=True)
@@ -351,6 +373,19 @@ class WorkerGroup:
 
     def poll(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         """Poll the workers once: handle failures, advance the rendezvous, and yield messages."""
+        try:
+            yield from self._poll()
+        except Exception as error:
+            is_known = isinstance(error, WorkerError)
+            if is_known and not call_errors.is_from_ray(error):
+                raise
+            reason = str(error) if is_known else call_errors.describe_driver_error(error)
+            if self._has_own_error or not (self._defers_stops and self.members):
+                raise self._fatal(reason) from error
+            self._has_own_error = True  # the workers get one chance to finish their call, and save
+            self.end_run(reason)
+
+    def _poll(self) -> Iterator[tuple[WorkerHandle, dict[str, Any]]]:
         self._watch_processes()
         for incarnation in self._processes.vanished():
             for handle in [*self.workers.values()]:
@@ -372,8 +407,9 @@ class WorkerGroup:
         for worker, description in self.server.complete_rendezvous().items():
             self.drop(self.workers[worker], description)
         self._drop_hanging()
-        for worker in [] if self.is_stopping else [*self._restart_at]:
-            self.start(worker)
+        if not self._is_ending:
+            for worker in [*self._restart_at]:
+                self.start(worker)
         self._report_unplaced_workers()
 
     def _watch_processes(self) -> None:
@@ -389,9 +425,11 @@ class WorkerGroup:
             process = handle.calls.pop(call)
             try:
                 answer = self._processes.answer(call)
-            except ProcessDied:
-                description = f"process {process} died" if len(handle.actors) > 1 else "died"
-                self.drop(handle, description, has_died=True)
+            except Exception as error:
+                answer = call_errors.of_ray(error)
+            if isinstance(answer, CallError) and answer.has_died:
+                subject = f"process {process} " if len(handle.actors) > 1 else ""
+                self.drop(handle, subject + answer.description, has_died=True)
                 return
             if not isinstance(answer, CallError):
                 handle.answers[process] = answer
@@ -403,23 +441,35 @@ class WorkerGroup:
             elif handle.failure is None:
                 handle.failure = self._clock.now(), answer
         for handle in list(self.workers.values()):
-            if handle.failure is None:
-                continue
-            since, failure = handle.failure
-            if len(handle.actors) > 1 and self._clock.now() - since < GRACE_S:
-                continue
-            if (module := failure.missing) is not None and _has_module(module):
-                message = (
-                    f"cannot import {module}, which only the driver's machine has; {ON_ALL_NODES}"
-                )
-                failure = CallError(message, may_be_connection_loss=False, is_node_specific=True)
-            if failure.is_node_specific and self._has_begun and not handle.has_state:
-                self.drop(handle, failure.description)
-            elif failure.may_be_connection_loss:
-                self.drop(handle, f"lost a connection: {failure.description.splitlines()[0]}")
-            else:
-                subject = handle if failure.is_node_specific else f"worker {handle.worker}"
-                raise WorkerError(f"{subject} {failure.description}")
+            if handle.failure is not None:
+                since, error = handle.failure
+                self._on_call_error(handle, error, self._clock.now() - since)
+
+    def _on_call_error(self, handle: WorkerHandle, error: CallError, waited_s: float) -> None:
+        """Replace the worker or end the run, `waited_s` seconds after a call has raised `error`."""
+        if len(handle.actors) > 1 and waited_s < GRACE_S:
+            return  # the death of another process of the worker may be the cause
+        error = call_errors.in_run(error, self._has_begun, is_new=not handle.has_state)
+        if error.cause is Cause.WORKER:
+            self.drop(handle, error.description)
+            return
+        subject = handle if error.is_node_specific else f"worker {handle.worker}"
+        reason = f"{subject} {error.description}"
+        if self._call_keeps_state and not any(each.calls for each in self._present(self._asked)):
+            for each in self._asked:
+                each.failure = None
+                each.is_idle = True
+            raise self._fatal(reason)
+        if self._call_keeps_state and waited_s < GRACE_S:
+            return  # unless the others wait for this worker, it can save with them
+        if not (self._defers_stops and set(self.members) - {handle.worker}):
+            raise self._fatal(reason)
+        self.stop_reason = self.stop_reason or reason
+        self.drop(handle, "has raised an error")
+
+    def _fatal(self, reason: str) -> WorkerError:
+        """Return the error that ends the run at once. An earlier `stop_reason` comes first."""
+        return WorkerError(self.stop_reason or reason)
 
     def _on_step_error(self, handle: WorkerHandle, error: StepError) -> None:
         """Keep other workers from waiting for a worker whose step has raised `error`.
@@ -461,11 +511,13 @@ class WorkerGroup:
             if has_died:
                 self._failed.dead.add(worker)
         if self.server.step != self._lost_at:
-            self._failures_in_a_row, self._lost_at = 0, self.server.step
-        self._failures_in_a_row += not (self._has_begun and handle.is_replacement)
+            self._failures_in_a_row.clear()
+            self._lost_at = self.server.step
+        if not (self._has_begun and handle.is_replacement):
+            self._failures_in_a_row[worker] += 1
         self._reasons.append(description)
         left = sum(other.has_state for other in self.workers.values())
-        if self.is_stopping and not left:
+        if self.stops.is_stopping and not left and self.stop_reason is None:
             raise KeyboardInterrupt("stopped without a checkpoint")
         reasons = []
         if handle.has_state and left < needs.min_workers:
@@ -474,7 +526,7 @@ class WorkerGroup:
                 if left
                 else "no workers are left"
             ]
-        elif self._failures_in_a_row > MAX_RETRIES:
+        elif self._failures_in_a_row[worker] > MAX_RETRIES:
             reasons = [f"{MAX_RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
         if reasons or needs.on_failure == "stop":
             reason = "; ".join([description, *reasons])
@@ -482,9 +534,13 @@ class WorkerGroup:
                 parts = self.stop_reason, reason, self._ending()
                 raise WorkerError("; ".join(filter(None, parts)))
             self.stop_reason = self.stop_reason or reason
-        ends = self.is_stopping or self.stop_reason is not None
-        if not ends and (needs.on_failure == "replace" or not handle.has_state):
+        if not self._is_ending and (needs.on_failure == "replace" or not handle.has_state):
             self._replace(handle, description)
+
+    @property
+    def _is_ending(self) -> bool:
+        """Whether the run will take no further steps for which a replacement could be of use."""
+        return self.stops.is_stopping or self.stop_reason is not None
 
     def _replace(self, handle: WorkerHandle, description: str) -> None:
         """Start a replacement for the worker of `handle`. `description` says how it failed.
@@ -585,24 +641,18 @@ class WorkerGroup:
 
     def close(self) -> None:
         """Stop all workers and release their resources."""
-        self._send(heartbeat.Command(is_closing=True))
+        self.stops.close()
         if any(handle.calls and handle.node for handle in self.workers.values()):
             # torch prints a stack trace if a heartbeat finds the store closed.
             self._clock.sleep(2 * heartbeat.INTERVAL_S)
         self.server.dismiss()
-        for handle in self.workers.values():
-            self._processes.end(handle.actors)
-        self._processes.close()
+        with suppress(RayError):  # Ray ends the processes when this process disconnects
+            for handle in self.workers.values():
+                self._processes.end(handle.actors)
+        with suppress(RayError):
+            self._processes.close()
         self.server.close()
         del self._store
-
-
-def _has_module(name: str) -> bool:
-    """Return whether this process can import the module `name`."""
-    try:
-        return importlib.util.find_spec(name) is not None
-    except (ImportError, ValueError):
-        return False
 
 
 def _missed_at(worker: int, result: RendezvousResult) -> int | None:

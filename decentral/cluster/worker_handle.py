@@ -4,7 +4,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
-from decentral.cluster.actor import CallError, ProcessActor
+from decentral.cluster.actor import ProcessActor
+from decentral.cluster.call_errors import CallError, converting_ray_errors
 from decentral.elastic.rendezvous_server import Participant
 from decentral.errors import StepError
 
@@ -47,7 +48,8 @@ class WorkerHandle(Participant):
         self.answers = {}
         self.is_idle = False
         calls = (actor.call.remote(function, *arguments) for actor in self.actors)
-        self.calls = {call: process for process, call in enumerate(calls)}
+        with converting_ray_errors():
+            self.calls = {call: process for process, call in enumerate(calls)}
 
     @property
     def busy_processes(self) -> list[str]:

@@ -1,16 +1,18 @@
 """Builds the driver's task again in a worker's process, verifies it, and creates the worker."""
 
 import gc
+from collections.abc import Callable
 from dataclasses import replace
 from socket import gethostname
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import ray
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.cluster.actor import ProcessActor, missing_module
+from decentral.cluster.actor import ProcessActor
+from decentral.cluster.call_errors import missing_module
 from decentral.cluster.reader_data import picklable_data
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker import ClusterWorker
@@ -18,7 +20,7 @@ from decentral.cluster.worker_parts import build_model
 from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.config.user_code import user_traceback
-from decentral.errors import WITHOUT_NCCL, NodeError, UserError
+from decentral.errors import WITHOUT_NCCL, NodeError, UserError, is_device_fault
 from decentral.experiment import Experiment, Trial, build
 from decentral.messages import warn
 from decentral.runs.preflight import tried
@@ -26,6 +28,12 @@ from decentral.tasks.fingerprint import CAUSES, FROZEN, INITIAL, Fingerprint, di
 from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
 from decentral.training.module_copies import copy_module
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVarTuple, Unpack
+
+    Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
 
 OTHER_TASK = f"has built another task than the driver. They differ in {{}}. {CAUSES}"
 
@@ -120,6 +128,8 @@ def try_on_worker(process: ProcessActor) -> Trial | UserError:
     try:
         trial = tried(experiment, model, processes).trial
     except UserError as error:
+        if is_device_fault(error):
+            raise
         return error
     del model
     gc.collect()  # the copy must leave the GPU before the worker is built
@@ -166,6 +176,15 @@ def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_la
                 f"cannot evaluate a batch of {experiment.evaluation.batch_size} samples"
                 f" (record.batch_size): {user_traceback(error)}"
             ) from None
+
+
+def on_worker(
+    process: ProcessActor,
+    function: "Callable[[ClusterWorker, Unpack[Ts]], T]",
+    *arguments: "Unpack[Ts]",
+) -> T:
+    """Call `function` with the `ClusterWorker` that `join` has built as the first argument."""
+    return function(process.state, *arguments)
 
 
 def build_again(parts: Parts) -> Loaded:

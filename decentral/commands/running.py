@@ -165,7 +165,11 @@ def launch(
         ),
     ] = None,
     save_every: Annotated[
-        int | None, Option(help="Steps between checkpoints; by default one is written at the end.")
+        str | None,
+        Option(
+            help="Steps between checkpoints, a duration such as 5m, or never; by default about 10"
+            " minutes. The last step always has one."
+        ),
     ] = None,
     record_every: Annotated[int, Option(help="Steps between records.")] = 10,
     seed: Annotated[
@@ -203,6 +207,8 @@ def launch(
     given = {name: options[name] for name in explicit}
     if "resources" in given:
         given["resources"] = parse_overrides(given["resources"])
+    if "save_every" in given:
+        given |= parse_overrides([f"save_every={given['save_every']}"])
     if "sizes" in given:
         given["sizes"] = parse_overrides([f"sizes=[{','.join(given['sizes'])}]"])["sizes"]
     if "loggers" in given:

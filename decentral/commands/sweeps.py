@@ -76,8 +76,6 @@ def compare(
             comparison = driver.conduct(sweep, show_sweep.Terminal(console))
     except KeyboardInterrupt:
         print_line(console, "stopped; the same command continues, and keeps the finished runs")
-        if sweep.points[0].config.checkpoint.every is None and sweep.resumes_runs:
-            print_line(console, "add checkpoint.every=N to keep the progress of long runs too")
         raise typer.Exit(130) from None
     if len(comparison.failed):
         print_result(False, None, failures_table(comparison))

@@ -23,6 +23,8 @@ from decentral.config.faults import Fault
 from decentral.config.keys import check_keys, written_out
 from decentral.config.options import validation_error
 from decentral.config.types import (
+    NEVER,
+    CheckpointInterval,
     Choice,
     Component,
     Count,
@@ -38,6 +40,7 @@ from decentral.config.types import (
     Section,
     Share,
     default,
+    duration_s,
 )
 from decentral.errors import UserError
 
@@ -419,13 +422,29 @@ class DiagnosticsConfig(Keys):
 class CheckpointConfig(Keys):
     """When and where the run saves checkpoints; see docs/run_directory.md."""
 
-    every: Interval | None = None
-    """Steps between checkpoints, or `epoch`; the last step has one too. By default, there are no
-    periodic checkpoints."""
+    every: CheckpointInterval | None = None
+    """Steps between checkpoints, `epoch`, a duration such as `5m`, or `never`. With an interval,
+    the last step has one too. By default, the run saves about every 10 minutes, and removes that
+    checkpoint when it finishes."""
     keep: PositiveInt = 2
     """The number of most recent checkpoints to keep."""
     path: Annotated[str, Field(min_length=1)] | None = None
     """A folder or a URL such as `s3://bucket/run`; by default inside the run directory."""
+
+    @property
+    def is_periodic(self) -> bool:
+        """Whether the user has asked for checkpoints at an interval."""
+        return self.every not in (None, NEVER)
+
+    @property
+    def every_steps(self) -> int | None:
+        """The steps between checkpoints, or None if `every` is not a number of steps."""
+        return self.every if isinstance(self.every, int) else None
+
+    @property
+    def every_s(self) -> float | None:
+        """The seconds between checkpoints, or None if `every` is not a duration."""
+        return duration_s(self.every) if isinstance(self.every, str) else None
 
 
 class SimConfig(Keys):
@@ -614,6 +633,14 @@ class Config(Keys):
         if record.evaluate_every is not None or record.evaluations in (None, 1):
             return record.evaluate_every
         return record.every * max(1, round(self.steps / (record.evaluations * record.every)))
+
+    @property
+    def saves_after_worker_failure(self) -> bool:
+        """Whether healthy workers save if a worker's failure ends the run.
+
+        With `stop` and periodic checkpoints, a resume instead repeats the steps with all workers.
+        """
+        return self.on_worker_failure != "stop" or not self.checkpoint.is_periodic
 
     def known(self, exclude: Collection[str] = ()) -> dict[str, Any]:
         """Return the config as a dictionary, without None values and the keys in `exclude`.

@@ -1,6 +1,7 @@
 """The building blocks of the config schema: bounded numbers, sections and named components."""
 
-from collections.abc import Mapping
+import re
+from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
 
 from pydantic import (
@@ -33,6 +34,37 @@ Interval = Annotated[
     WrapValidator(lambda value, validate: value if value == EPOCH else validate(value)),
     PlainSerializer(lambda value: value),
 ]
+NEVER = "never"
+_DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h)")
+_UNIT_S = {"s": 1, "m": 60, "min": 60, "h": 3600}
+
+
+def duration_s(text: str) -> float | None:
+    """Return the seconds of a duration such as `90s`, `5m` or `1.5h`, or None for another text."""
+    match = _DURATION.fullmatch(text)
+    return None if match is None else float(match[1]) * _UNIT_S[match[2]]
+
+
+def _validate_checkpoint_interval(value: Any, validate: Callable[[Any], Any]) -> Any:
+    if not isinstance(value, str):
+        return validate(value)
+    text = value.strip().lower()
+    if text not in (EPOCH, NEVER) and not duration_s(text):
+        raise ValueError(
+            f"must be a number of steps, a duration such as 90s, 5m or 2h, {EPOCH} or {NEVER}"
+        )
+    return text
+
+
+# An `Interval`, a duration, or NEVER.
+if TYPE_CHECKING:
+    CheckpointInterval = int | str
+else:
+    CheckpointInterval = Annotated[
+        PositiveInt,
+        WrapValidator(_validate_checkpoint_interval),
+        PlainSerializer(lambda value: value),
+    ]
 
 Held = TypeVar("Held")
 Other = TypeVar("Other")

@@ -143,6 +143,12 @@ def user_traceback(error: BaseException) -> str:
     return "\n".join([reason, *traceback.format_list(calls[user[0] if user else 0 :])]).rstrip()
 
 
+def has_user_frame(error: BaseException) -> bool:
+    """Return whether the traceback of `error` passes through the user's code."""
+    calls = traceback.extract_tb(error.__traceback__)
+    return not all(call.filename.startswith((*_PACKAGES, *_LIBRARIES)) for call in calls)
+
+
 def user_location(thread: int) -> str | None:
     """Return the innermost line of the user's code that the thread with this id is running."""
     frame = sys._current_frames().get(thread)

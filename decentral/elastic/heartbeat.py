@@ -1,4 +1,4 @@
-"""Tells the driver what a worker process is doing, and tells the process about a stop.
+"""Tells the driver what a worker process is doing, and tells the process about a stop or a pause.
 
 A background thread does both through the driver's store, so training never waits for it.
 cluster/watchdog.py judges the statuses, and stop_gate.py explains how workers stop.
@@ -32,7 +32,8 @@ class Status(NamedTuple):
         is_waiting: Whether the process waits for other workers.
         timeout_s: How long the process would wait for other workers; 0 if that is not known yet.
         location: The line of the user's code that the process runs, if it has made no progress.
-        stop_proposal: See `StopGate.proposal`.
+        request: See `StopGate.request`.
+        proposal: See `StopGate.proposal`.
     """
 
     beat: int = 0
@@ -40,20 +41,25 @@ class Status(NamedTuple):
     is_waiting: bool = False
     timeout_s: float = 0.0
     location: str | None = None
-    stop_proposal: int | None = None
+    request: int = 0
+    proposal: int | None = None
 
 
 class Command(NamedTuple):
     """What the driver tells all processes.
 
     Attributes:
-        is_stopping: Whether the user has asked to stop the run.
-        stop_step: See `StopGate.decision`.
+        request: The number of the open request to stop or pause, or 0.
+        step: See `StopGate.decision`.
+        ends_run: See `StopGate.ends_run`.
+        is_stopping: Whether the run is about to stop.
         is_closing: Whether the store is about to close.
     """
 
+    request: int = 0
+    step: int | None = None
+    ends_run: bool = False
     is_stopping: bool = False
-    stop_step: int | None = None
     is_closing: bool = False
 
 
@@ -62,11 +68,13 @@ class Heartbeat:
 
     Attributes:
         gate: The process must consult it before each step.
+        is_stopping: Whether the run is about to stop. Processes learn this at different times.
         timeout: The timeout of the process's exchanges, which shows whether it waits for a peer.
     """
 
     def __init__(self, clock: WallClock = REAL_TIME):
         self.gate = StopGate(clock)
+        self.is_stopping = False
         self.timeout: AdaptiveTimeout = FixedTimeout(0.0, clock)
         self._clock = clock
         self._thread: int | None = None  # the id of the thread that runs the driver's call
@@ -99,9 +107,8 @@ class Heartbeat:
             command = Command(*json.loads(store.get(COMMAND_KEY)))
             if command.is_closing:
                 return
-            if command.is_stopping:
-                self.gate.request()
-                self.gate.decision = command.stop_step
+            self.is_stopping = command.is_stopping
+            self.gate.follow(command.request, command.step, command.ends_run)
             progress = self.gate.begun + reads()
             status = Status(
                 beat=beat,
@@ -109,7 +116,8 @@ class Heartbeat:
                 is_waiting=self.gate.is_waiting or self.timeout.remaining_s > 0,
                 timeout_s=self.timeout.seconds,
                 location=user_location(thread) if progress == status.progress else None,
-                stop_proposal=self.gate.proposal,
+                request=self.gate.request,
+                proposal=self.gate.proposal,
             )
             store.set(_status_key(name), json.dumps(status))
 

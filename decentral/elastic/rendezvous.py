@@ -112,7 +112,7 @@ class RendezvousClient:
     @property
     def is_stopping(self) -> bool:
         """Whether the user has asked to stop the run. Processes learn this at different times."""
-        return self.heartbeat.gate.proposal is not None
+        return self.heartbeat.is_stopping
 
     def round_trips(self) -> dict[str, float]:
         """Return the round-trip time in seconds to each other node, by address."""

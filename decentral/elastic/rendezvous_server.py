@@ -92,6 +92,7 @@ class RendezvousServer(Generic[G]):
 
     Attributes:
         participants: The workers, by number.
+        expected: The number of workers of the first rendezvous.
         awaited: The workers that the next rendezvous must include.
         step: The step of the last rendezvous.
         admits: Whether new workers may join a run that has begun.
@@ -110,7 +111,7 @@ class RendezvousServer(Generic[G]):
         self.admits = True
         self._store = store
         self._inbox = Inbox(store)
-        self._expected = expected
+        self.expected = expected
         self._on_connected = on_connected
         self._clock = clock
         self._result = RendezvousResult(0, 0.0, (), (), [])
@@ -182,7 +183,7 @@ class RendezvousServer(Generic[G]):
             if not participant.has_state and participant.is_waiting
         ]
         if not any(participant.has_state for participant in participants):
-            if len(joining) < self._expected:
+            if len(joining) < self.expected:
                 return {}
             active, joining = joining[:1], joining[1:]  # all start from the first worker's state
         elif not active:

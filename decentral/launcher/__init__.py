@@ -47,7 +47,7 @@ def launch(
     on_worker_failure: Literal["replace", "shrink", "stop"] = "replace",
     min_workers: int | None = None,
     out: str | Path | None = None,
-    save_every: int | None = None,
+    save_every: int | str | None = None,
     record_every: int = 10,
     resume: bool = False,
     seed: int = 0,
@@ -81,8 +81,8 @@ def launch(
         min_workers: The minimum number of workers. The run starts with as many as fit, and the rest
             join when resources become free. It stops if fewer remain.
         out: The run directory to create, on storage that all machines share.
-        save_every: The number of steps between checkpoints. By default a checkpoint is written only
-            at the end.
+        save_every: The steps between checkpoints, a duration such as `"5m"`, or `"never"`. By
+            default, a run with `out` saves about every 10 minutes. It always saves at the end.
         record_every: The number of steps between records.
         resume: Whether to continue from the checkpoint in `out`. The number of workers may change.
         seed: The seed for the data order and for each worker's random numbers.
@@ -94,7 +94,8 @@ def launch(
     Raises:
         UserError: If an argument is invalid. This is checked before anything starts.
         WorkerError: If the run cannot continue after a failure.
-        KeyboardInterrupt: If a signal has stopped the run.
+        KeyboardInterrupt: If a signal, or the announced shutdown of this machine, has stopped the
+            run.
 
     Examples:
         >>> import decentral, torch

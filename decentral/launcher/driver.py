@@ -7,16 +7,22 @@ from typing import Any
 
 import ray
 
+from decentral.cluster.call_errors import converting_ray_errors
 from decentral.cluster.capacity import workers_to_start
+from decentral.cluster.draining import Drains
 from decentral.cluster.fork_server import LAUNCHED
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker_group import WorkerGroup, needs_of
 from decentral.cluster.worker_handle import WorkerHandle
+from decentral.errors import WorkerError
 from decentral.launcher.process import ProcessSettings, train
 from decentral.launcher.records import Records
 from decentral.launcher.request import Request, naming_arguments
+from decentral.launcher.worker import HAS_FAILED
+from decentral.records.checkpoint_timer import CheckpointTimer
 from decentral.records.progress import Watcher
+from decentral.wrapper.saving import folder as checkpoint_folder
 
 
 class Driver:
@@ -28,7 +34,15 @@ class Driver:
         self._watcher = watcher
         self._records = Records(request, watcher)
         self._results: dict[int, Any] = {}
+        self._stopped_at: int | None = None
+        self._timer = CheckpointTimer(request.config.checkpoint)
+        self._drains = Drains()
+        self._saved_drains = self._drains.nodes  # those that were known at the last pause
+        # The incarnations of the workers that are in `worker.steps`, and that have finished a pause.
+        self._in_loop: set[str] = set()
+        self._paused: set[str] = set()
 
+    @converting_ray_errors()
     def __enter__(self) -> "Driver":
         """Start or join the Ray cluster, and create the group that will manage the workers."""
         config = self._request.config
@@ -38,8 +52,6 @@ class Driver:
                 # Preload a module that does not import Ray, which reads the environment on import.
                 stack.push(connect(config.ray, config.workers, module=LAUNCHED))
                 expected = workers_to_start(config)
-            saves = config.checkpoint.every is not None
-            remedy = "continue from the last checkpoint with resume" if saves else ""
             sent = Shipped((self._function, self._request, ProcessSettings.current()))
             shipped: Any = ray.put(sent)  # in a call, Ray replaces the reference by its value
 
@@ -49,9 +61,7 @@ class Driver:
 
             # A user's loop may select the GPU `rank % device_count()`, so it sees only its own.
             needs = replace(needs_of(config), shares_gpus=False)
-            self._worker_group = WorkerGroup(
-                needs, expected, begin, lambda: remedy, stays_connected
-            )
+            self._worker_group = WorkerGroup(needs, expected, begin, self._remedy, stays_connected)
             stack.callback(self._worker_group.close)
             self._stack = stack.pop_all()
         return self
@@ -81,40 +91,86 @@ class Driver:
     def _run(self) -> None:
         """Start the workers, and record their messages until they have finished or stopped."""
         worker_group = self._worker_group
-        stopped_at: int | None = None
+        request = self._request
         worker_group.reserve()
-        for worker in range(self._request.config.workers):
+        if request.out is not None and request.config.saves_after_worker_failure:
+            worker_group.defer_stops()
+        for worker in range(request.config.workers):
             worker_group.start(worker)
         while not self._is_done():
             self._forward_stop()
             for handle, message in worker_group.poll():
-                kind = message.pop("kind")
-                if kind == "begin":
-                    self._records.begin(handle.incarnation, **message)
-                elif kind == "stopped":
-                    stopped_at = message["step"]
-                else:
-                    self._records.add(handle.incarnation, **message)
-            members = [
-                handle.incarnation for handle in worker_group.workers.values() if handle.has_state
-            ]
+                self._receive(handle.incarnation, message)
+            members = [handle for handle in worker_group.workers.values() if handle.has_state]
+            incarnations = {handle.incarnation for handle in members}
             self._records.save_failures(worker_group.failures)
-            self._records.write(members, worker_group.absent)
-        if stopped_at is not None:
-            raise KeyboardInterrupt(f"stopped after step {stopped_at}")
+            self._records.write(incarnations, worker_group.absent)
+            if worker_group.stop_reason is not None and not incarnations & self._in_loop:
+                break  # the healthy workers have saved, or have nothing to save
+            if request.out is not None:
+                self._drains.poll([handle.node for handle in members])
+                self._pause_to_save(incarnations & self._in_loop)
+        if worker_group.stop_reason is not None:
+            raise WorkerError("; ".join(filter(None, [worker_group.stop_reason, self._remedy()])))
+        if self._stopped_at is not None:
+            raise KeyboardInterrupt(f"stopped after step {self._stopped_at}")
+
+    def _receive(self, incarnation: str, message: dict[str, Any]) -> None:
+        """Handle a message from `Worker`."""
+        kind = message.pop("kind")
+        if kind == "begin":
+            if not self._records.has_begun:
+                self._timer.restart()
+            self._in_loop.add(incarnation)
+            self._records.begin(incarnation, **message)
+        elif kind == "end":
+            self._in_loop.discard(incarnation)
+        elif kind == "paused":
+            if not self._paused:  # all workers pause at the same time
+                self._timer.add_pause(message["seconds"])
+            self._paused.add(incarnation)
+        elif kind == "stopped":
+            self._stopped_at = message["step"]
+        else:
+            self._records.add(incarnation, **message)
 
     def _forward_stop(self) -> None:
-        """If the user has asked to stop, let the workers agree on their last step.
+        """If the run must end, let the workers agree on their last step.
 
         Raises:
             KeyboardInterrupt: If the user has asked to stop and there is no directory to save to.
         """
-        if not self._watcher.wants_stop():
-            return
-        if self._request.out is None:
+        worker_group = self._worker_group
+        if self._watcher.wants_stop() and self._request.out is None:
             raise KeyboardInterrupt
-        self._worker_group.request_stop()
-        self._worker_group.decide_stop()
+        if worker_group.stop_reason is not None:
+            worker_group.write_note(HAS_FAILED, worker_group.stop_reason)
+            worker_group.stops.stop()
+        elif self._watcher.wants_stop() or self._drains.ends_run:
+            worker_group.stops.stop()
+        worker_group.decide_stop()
+
+    def _pause_to_save(self, training: set[str]) -> None:
+        """Request a pause if a checkpoint is due, and end it once the `training` workers have."""
+        worker_group = self._worker_group
+        has_new_drain = self._drains.nodes != self._saved_drains
+        if worker_group.stops.is_open:
+            if self._paused and self._paused >= training:
+                self._paused.clear()
+                worker_group.end_pause()
+                worker_group.is_in_a_hurry = False
+        elif training and (self._timer.is_due or has_new_drain):
+            self._timer.restart()
+            self._saved_drains = self._drains.nodes
+            worker_group.stops.pause()
+        worker_group.is_in_a_hurry |= has_new_drain
+
+    def _remedy(self) -> str:
+        """Return the advice for a run that a failure has ended, or "" if there is none."""
+        request = self._request
+        if request.out is None or checkpoint_folder.find(request.checkpoint) is None:
+            return ""
+        return "continue from the last checkpoint with resume"
 
     def _is_done(self) -> bool:
         """Store the workers' return values so far, and return whether all have finished.

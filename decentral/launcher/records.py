@@ -31,6 +31,11 @@ class Records:
         self._step = -1  # of the last record; -1 until training begins
         self._started = self._began = time.monotonic()
 
+    @property
+    def has_begun(self) -> bool:
+        """Whether a worker has entered a training loop."""
+        return self._step >= 0
+
     def begin(
         self,
         incarnation: str,
@@ -51,7 +56,7 @@ class Records:
             parameters: The number of trained parameters.
         """
         self._sent_at_start.setdefault(incarnation, sent)
-        is_first = self._step < 0
+        is_first = not self.has_begun
         if not is_first and steps <= self.config.steps:
             return
         self._watcher.begin(steps, step)  # from now on, a signal ends the run with a checkpoint
@@ -104,7 +109,7 @@ class Records:
             absent: The counts of lost and waiting workers, which are added to each record.
             **error: Additional summary entries, such as the error message.
         """
-        if self._step < 0:
+        if not self.has_begun:
             return
         try:
             self._write(self.config.steps, absent)

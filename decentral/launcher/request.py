@@ -62,14 +62,14 @@ class Request(NamedTuple):
 
     def check(self) -> None:
         """Raise UserError if the arguments are inconsistent with each other or with `out`."""
-        ray, every = self.config.ray, self.config.checkpoint.every
+        ray = self.config.ray
         if ray.processes_per_worker > 1 and ray.gpus_per_worker % ray.processes_per_worker:
             raise UserError(
                 f"{ray.processes_per_worker} processes cannot share {ray.gpus_per_worker:g} GPUs,"
                 " because each needs its own; use as many processes as GPUs",
                 "processes_per_worker",
             )
-        if self.out is None and (every is not None or self.resumes):
+        if self.out is None and (self.config.checkpoint.is_periodic or self.resumes):
             name = "resume" if self.resumes else "save_every"
             raise UserError("needs a folder; set out as well", name)
         if self.resumes and checkpoint_folder.find(self.checkpoint) is None:
@@ -101,7 +101,9 @@ def as_config(train: Callable[..., Any], arguments: Mapping[str, Any]) -> Config
     with naming_arguments():
         config = Config(**override(raw, keys))
         if lacks_epoch(config):
-            raise UserError("must be a number of steps; got 'epoch'", "checkpoint.every")
+            raise UserError(
+                "must be a number of steps, a duration or never; got 'epoch'", "checkpoint.every"
+            )
     return config
 
 

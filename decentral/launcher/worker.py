@@ -1,6 +1,7 @@
 """The `Worker` object that `launch` passes to the user's function."""
 
 import os
+import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import Future
@@ -13,11 +14,17 @@ from torch import Tensor
 from decentral.errors import NodeError, UserError
 from decentral.launcher.batches import samples_of_batches
 from decentral.launcher.request import Request, to_config_value
+from decentral.messages import warn_once
+from decentral.records.storage import Storage
+from decentral.units import written
 from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Data, Source
 from decentral.wrapper.elastic import ElasticPeers, Launched
+from decentral.wrapper.saving import folder as checkpoint_folder
+from decentral.wrapper.saving.state import state_of
 
+HAS_FAILED = "has failed"  # the note that the driver writes if a failure stops the run
 MAX_FOLDER_CHECKS = 10  # one per second: a shared file system may show new files with a delay
 
 
@@ -98,7 +105,20 @@ class Worker:
             if source.samples is None:
                 raise UserError("a function has no last batch; pass the number of steps", "steps")
             steps = source.samples // source.batch_size // stride
-        return self._steps(peers, source, steps, stride, offset, frozen, others)
+        return self._announcing_end(
+            self._steps(peers, source, steps, stride, offset, frozen, others)
+        )
+
+    def _announcing_end(self, steps: Iterator[tuple[int, Any]]) -> Iterator[tuple[int, Any]]:
+        """Yield from `steps`, and then tell the driver that this worker can no longer save."""
+        try:
+            yield from steps
+        finally:  # the user's loop may also end with `break`
+            if self.process == 0:
+                self._launched.channel.send(kind="end")
+        if self._launched.rendezvous.read_note(HAS_FAILED):
+            # The code after the loop must not run in a failed run. The driver ends this process.
+            threading.Event().wait()
 
     def _steps(
         self,
@@ -123,7 +143,7 @@ class Worker:
         """
         request = self._request
         others = {**others, "position": self}
-        config, save_every = request.config, request.config.checkpoint.every
+        config, save_every = request.config, request.config.checkpoint.every_steps
         saving: tuple[int, Future[None]] | None = None  # step and future of the last checkpoint
 
         def begin_saving() -> tuple[int, Future[None]]:
@@ -148,12 +168,21 @@ class Worker:
             self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
         samples = samples_of_batches(source, self._drawn + offset, stride, config.seed)
         batches = source.batches(samples)
+        gate = self._launched.rendezvous.heartbeat.gate
         idle = 0  # consecutive batches without an optimizer step
         while peers.steps < steps:
             step = peers.steps
-            if self._launched.rendezvous.heartbeat.gate.stops_before(step):
-                self._launched.channel.send(kind="stopped", step=step)
-                break
+            if gate.stops_before(step):
+                if gate.ends_run:
+                    self._launched.channel.send(kind="stopped", step=step)
+                    break
+                began = time.monotonic()
+                if self._may_save(peers):
+                    saving = begin_saving()
+                gate.reopen(gate.request)
+                if self.process == 0:
+                    self._launched.channel.send(kind="paused", seconds=time.monotonic() - began)
+                continue
             self._drawn += stride
             yield step, next(batches)
             peers.end_step()
@@ -174,6 +203,35 @@ class Worker:
             if peers.has_saved(saving[1]):
                 return
             saving = None
+
+    def _may_save(self, peers: ElasticPeers) -> bool:
+        """Return whether the workers save in a pause. All processes get the same answer.
+
+        An automatic checkpoint must leave room for the user's model, and for the next checkpoint,
+        which is written before this one is removed.
+        """
+        request = self._request
+        assert request.out is not None, "only a run with a directory pauses"
+        if request.config.checkpoint.is_periodic:
+            return True
+        tensors, _ = state_of(peers.module, peers)
+        model_bytes = sum(p.numel() * p.element_size() for p in peers.module.parameters())
+        frozen = [p for p in peers.module.parameters() if not p.requires_grad]
+        frozen_bytes = sum(p.numel() * p.element_size() for p in frozen)  # these are written once
+        own_bytes = sum(t.numel() * t.element_size() for t in tensors.values()) - frozen_bytes
+        checkpoints = 2 if checkpoint_folder.find(request.checkpoint) is None else 1
+        needed = checkpoints * (self.workers * own_bytes + frozen_bytes) + model_bytes
+        free = Storage(request.out).free_bytes()
+        lacks_room = peers.shared("yes" if free is not None and free < needed else "")
+        if not peers.on_any_process(bool(lacks_room)):
+            return True
+        if self.is_first:
+            size = written(needed, "bytes", 2)
+            warn_once(
+                f"no automatic checkpoint: checkpoints and the model need {size}, but {request.out}"
+                " has less room. Training continues, and the run keeps trying to save"
+            )
+        return False
 
     def _check_folder(self) -> None:
         """Raise NodeError if this process does not see the driver's run directory."""

@@ -226,6 +226,17 @@ class Storage:
         entries = [] if self._is_linked(folder) else self._request("read", folder, attempt)
         return {entry["name"].rstrip("/").rpartition("/")[2]: entry["size"] for entry in entries}
 
+    def free_bytes(self) -> int | None:
+        """Return the free space of a local folder's disk, or None if it is unknown."""
+        if not self._is_local:
+            return None
+        root = Path(self._root)
+        for folder in (root, *root.parents):  # the folder may not exist yet
+            with suppress(OSError):
+                usage = shutil.disk_usage(folder)
+                return usage.free if usage.total else None  # some mounted buckets report 0
+        return None
+
     def remove(self, name: str) -> None:
         """Remove a file, or a folder with its content. For a link, remove only the link.
 

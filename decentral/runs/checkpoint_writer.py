@@ -1,84 +1,43 @@
 """Writes the checkpoints of a run. checkpoints.py describes their files, and reads them.
 
-Workers continue training as soon as their state is copied, and the files are uploaded in the
-background. The next checkpoint waits for a slow upload, but is postponed during an outage of
-`checkpoint.path`. Only the checkpoint of a stop is uploaded beside an older one.
+Workers continue training as soon as their state is copied. The files are uploaded in the
+background, and a thread completes the checkpoint as soon as they are written. The next checkpoint
+waits for a slow upload, but is postponed during an outage of `checkpoint.path`. Only the checkpoint
+of a stop is uploaded beside an older one.
 """
 
-import json
-import re
+import math
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from copy import deepcopy
-from dataclasses import dataclass, field
-from enum import Enum, auto
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import NamedTuple
 
 from decentral.config.schema import CheckpointConfig
-from decentral.errors import UserError, WorkerError
+from decentral.errors import UserError
 from decentral.messages import say_once, warn
-from decentral.records.storage import (
-    KEY,
-    LONG_PAUSES_S,
-    SHORT_PAUSES_S,
-    StorageError,
-    Written,
-    background,
-)
+from decentral.records.storage import LONG_PAUSES_S, SHORT_PAUSES_S, StorageError, background
 from decentral.runs import run_archive
-from decentral.runs.checkpoints import (
-    CHECKSUMS,
-    COORDINATOR,
-    FORMAT,
-    Checkpoints,
-    folder_of,
-    step_of,
-)
+from decentral.runs.checkpoint_folders import CheckpointFolders, Contents
+from decentral.runs.checkpoints import FORMAT, Checkpoints, folder_of
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
-from decentral.runs.lease import Lease
+from decentral.units import written
 from decentral.version import VERSION
 
 BRIEF_WAIT_S = 1.0  # enough for a small checkpoint on a fast storage
 OUTAGE_S = 10.0  # a storage is considered down if a few small requests take longer
 MAX_WAIT_S = 600.0  # for an older upload, which may hang although the storage answers the driver
 POLL_S = 0.005
-PART = re.compile(r"(workers?|shared)(-\d+)*\.pt|run\.zip|coordinator\.json")
 
 
-class UploadState(Enum):
-    """The stages of an upload, in order."""
+class _Upload(NamedTuple):
+    """A checkpoint that has begun. `commit` ends when it is complete, or has failed."""
 
-    WRITING = auto()  # the workers write their files
-    WRITTEN = auto()  # these files are complete
-    COMMITTING = auto()  # a thread of the driver adds its own files, and removes old checkpoints
-
-
-@dataclass(eq=False)
-class _Upload:
-    """A checkpoint that has begun, and has neither been completed nor failed.
-
-    Attributes:
-        content: The content of coordinator.json.
-        run_files: The records at `step`, if the checkpoint includes them.
-        worker_files: The files of the workers, from the state WRITTEN on.
-        commit: The result of the driver's thread, in the state COMMITTING.
-    """
-
-    step: int
-    content: dict[str, Any]
-    run_files: run_archive.RunFiles | None
-    state: UploadState = UploadState.WRITING
-    worker_files: list[Written] = field(default_factory=list)
-    commit: "Future[None]" = field(default_factory=Future)
-
-    @property
-    def folder(self) -> str:
-        return folder_of(self.step)
+    contents: Contents
+    commit: "Future[None]"
 
 
 class CheckpointWriter:
@@ -92,23 +51,24 @@ class CheckpointWriter:
         failure: The reason for the last failure, until a later checkpoint succeeds.
         consecutive_failures: The number of failed uploads since the last complete checkpoint.
         is_postponed: Whether a checkpoint was postponed, and none has begun since.
-        skipped_steps: The steps whose checkpoints were due, but have not been written.
+        is_shared: Whether all workers see the storage.
+        skipped_steps: The steps whose checkpoints were due, but have not been written. Like
+            `failure`, this omits automatic checkpoints, whose failures cause only one warning.
     """
 
     def __init__(self, checkpoints: Checkpoints, keep: int, directory: Path | None = None):
         self.failure: str | None = None
         self.consecutive_failures = 0
         self.is_postponed = False
+        self.is_shared = True
         self.skipped_steps: set[int] = set()
         self._checkpoints = checkpoints
         self._storage = checkpoints.storage
-        self._keep = keep
+        self._folders = CheckpointFolders(checkpoints, keep, directory)
         self._directory = directory
-        self._lease = directory and Lease(self._storage, directory.resolve().name)
-        self._is_shared = True  # whether all workers see the storage
-        self._found: set[str] = set()  # the folders that existed at the start
-        self._begun: set[str] = set()  # the folders that this run has begun to write
         self._complete_step: int | None = None  # of the last checkpoint completed or loaded
+        self._has_automatic = False  # whether that checkpoint is an automatic one
+        self._has_warned_of_automatic = False  # since the last complete checkpoint
         self._failed_step = 0  # of `failure`
         self._uploads: list[_Upload] = []  # oldest first
         self._access: Future[None] | None = None  # checks the storage for the next checkpoint
@@ -120,25 +80,8 @@ class CheckpointWriter:
         return cls(Checkpoints.of(config, run), config.keep, run if config.path else None)
 
     def open(self, resumes: bool, auto_resume: bool, is_needed: bool = True) -> None:
-        """Claim the storage. Raise UserError if it is not writable, or belongs to another run.
-
-        If `is_needed` is false, the run saves only at a stop, and leaves a free storage unclaimed.
-        """
-        with self._checkpoints.before_training():
-            self._found = set(self._checkpoints.folders())
-            leftovers = set() if resumes else self._found
-            if not all(map(self._is_abandoned, leftovers)):
-                raise UserError(
-                    f"{self._storage.url} holds checkpoints of a run; use one location for each"
-                    " run, or continue that run by repeating it with --auto-resume",
-                    KEY,
-                )
-            with self._storage.probe():
-                pass
-            if self._lease is not None and (is_needed or self._lease.is_taken()):
-                self._lease.acquire(resumes, auto_resume)
-            for folder in leftovers:
-                self._storage.remove_or_warn(folder)
+        """Claim the storage. See `CheckpointFolders.open`."""
+        self._folders.open(resumes, auto_resume, is_needed)
 
     def check_shared(self, engine: Engine, is_required: bool) -> None:
         """If a worker cannot see the storage, raise UserError if `is_required`, or else warn."""
@@ -147,25 +90,29 @@ class CheckpointWriter:
         except UserError as error:
             if is_required:
                 raise
-            self._is_shared = False
-            warn(f"a stop will save the model, but no checkpoint: {error.message}")
+            self.is_shared = False
+            warn(
+                "the run saves no automatic checkpoints, and a stop will save the model, but no"
+                f" checkpoint: {error.message}"
+            )
 
     def resume(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
         """Continue from the newest intact checkpoint up to `step`. See `Checkpoints.restore`."""
         self._checkpoints.restore(coordinator, engine, step)
         self._complete_step = coordinator.step
+        with self._checkpoints.before_training():
+            self._has_automatic = self._checkpoints.is_automatic(folder_of(coordinator.step))
 
     def close(self) -> None:
         """Release the storage."""
+        self._folders.close()
         for upload in list(self._uploads):
             self._forget(upload)
-        if self._lease is not None:
-            self._lease.release()
 
     @property
     def is_external(self) -> bool:
         """Whether the storage is a `checkpoint.path`, which may be down while the run continues."""
-        return self._lease is not None
+        return self._directory is not None
 
     @property
     def is_writing(self) -> bool:
@@ -174,7 +121,8 @@ class CheckpointWriter:
 
     def has_checkpoint(self, step: int) -> bool:
         """Return whether the newest checkpoint is that of `step`, complete or still uploading."""
-        return step == self._complete_step or any(each.step == step for each in self._uploads)
+        uploading = [upload.contents.step for upload in self._uploads]
+        return step == self._complete_step or step in uploading
 
     def describe(self) -> str:
         """Return where the last checkpoint is, or why it has failed."""
@@ -195,7 +143,9 @@ class CheckpointWriter:
         if not wants_stop():
             self.finish(engine)
 
-    def prepare(self, engine: Engine, wants_stop: Callable[[], bool], wait: bool) -> str | None:
+    def prepare(
+        self, engine: Engine, wants_stop: Callable[[], bool], wait: bool, is_automatic: bool
+    ) -> str | None:
         """Finish the previous upload and check the storage, without waiting for an outage to end.
 
         If `wait` is false, the check continues in the background, and a later call has its result.
@@ -209,7 +159,7 @@ class CheckpointWriter:
         if self.is_writing:
             return f"the previous upload to {self._storage.url} has stalled"
         if self._access is None:
-            self._access = background(self._check_access)
+            self._access = background(partial(self._check_access, is_automatic))
         access = self._access
         if wait:
             self._poll_until(engine, lambda: access.done() or wants_stop(), OUTAGE_S)
@@ -223,8 +173,12 @@ class CheckpointWriter:
             return str(error)
         return None
 
-    def postpone(self, step: int, obstacle: str) -> None:
+    def postpone(self, step: int, obstacle: str, is_automatic: bool) -> None:
         """Note that the checkpoint of `step` cannot begin, and warn."""
+        if is_automatic:  # the next one is due soon enough
+            self._access = None  # its result would be outdated by then
+            self._warn_of_automatic(step, obstacle)
+            return
         self.is_postponed = True
         if step not in self.skipped_steps:
             self.skipped_steps.add(step)
@@ -246,10 +200,10 @@ class CheckpointWriter:
         self._poll_until(engine, lambda: probe.done() or wants_stop(), OUTAGE_S)
         return probe.done() and probe.exception() is None
 
-    def _check_access(self) -> None:
+    def _check_access(self, is_automatic: bool) -> None:
         """Verify the lease. After a failure, also verify that the storage accepts files."""
         self._wait_for_cleanup()
-        self._verify_lease()
+        self._folders.verify_lease(is_automatic)
         if self.failure is not None:
             self._probe()
 
@@ -260,51 +214,85 @@ class CheckpointWriter:
         except UserError as error:
             raise StorageError(error.message) from None
 
-    def _verify_lease(self) -> None:
-        def has_foreign_checkpoints() -> bool:
-            return bool(set(self._checkpoints.folders()) - self._found - self._begun)
-
-        if self._lease is not None:
-            self._lease.verify(has_foreign_checkpoints)
+    def _check_room(self, engine: Engine) -> None:
+        """Raise StorageError if an automatic checkpoint would take room that the run needs."""
+        if (free := self._storage.free_bytes()) is None:
+            return
+        experiment = engine.experiment
+        model = experiment.task.model
+        model_bytes = sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers()))
+        models = 1 if experiment.config.record.metric_for_best_model is None else 2
+        # The next checkpoint, which may be that of a stop, is written before this one is removed.
+        checkpoints = 1 if self._has_automatic else 2
+        needed = checkpoints * engine.checkpoint_bytes() + models * model_bytes
+        if free < needed:
+            raise StorageError(
+                f"checkpoints and the model need {written(needed, 'bytes', 3)}, but"
+                f" {self._storage.url} has only {written(free, 'bytes', 3)} free"
+            )
 
     # The upload.
 
-    def begin(self, coordinator: Coordinator, engine: Engine, is_prepared: bool = False) -> None:
+    def begin(
+        self,
+        coordinator: Coordinator,
+        engine: Engine,
+        is_prepared: bool = False,
+        is_automatic: bool = False,
+    ) -> None:
         """Start writing a checkpoint of the current step. Workers may continue once this returns.
 
         Unless `prepare` has just succeeded, this verifies the lease, and waits during an outage.
         """
-        if not self._is_shared:
+        if not self.is_shared:
             self.failure = "no checkpoint without a shared folder, only model.pt"
             return
         step = coordinator.step
         folder = folder_of(step)
         self.is_postponed = False
         self._access = None
-        if folder in self._found:  # an older upload may be removing this damaged checkpoint
+        if folder in self._folders.found:  # an older upload may be removing this damaged checkpoint
             self.finish(engine)
-        if not is_prepared:
-            try:
+        try:
+            if not is_prepared:
                 self._wait_for_cleanup()
-                self._verify_lease()
-            except StorageError as error:
-                self._report_failure(step, error)
-                return
-        self._begun.add(folder)
-        engine.save(self._storage, folder)  # first, because it may find that a worker has failed
-        content = {
+                self._folders.verify_lease(is_automatic)
+            if is_automatic:
+                self._check_room(engine)
+            self._folders.begun.add(folder)
+            files = engine.save(self._storage, folder)  # first: it may find a failed worker
+        except StorageError as error:
+            self._report_failure(step, error, is_automatic)
+            return
+        state = {
             "format": FORMAT,
             "version": VERSION,
             "config": coordinator.config.model_dump(mode="json", exclude_none=True),
             **deepcopy(coordinator.state()),
         }
         run_files = self._directory and run_archive.RunFiles(self._directory)
-        self._uploads.append(_Upload(step, content, run_files))
+        contents = Contents(step, state, run_files, is_automatic)
+        commit = background(lambda: self._folders.commit(contents, files.result()))
+        self._uploads.append(_Upload(contents, commit))
 
     def poll(self, engine: Engine) -> None:
-        """Advance the uploads as far as possible without waiting."""
-        for upload in list(self._uploads):
-            self._advance(upload, engine, wait=False)
+        """Note the results of the uploads that have ended, without waiting."""
+        if not self._uploads:
+            return
+        engine.watch_saves()
+        for upload in self._uploads[:]:
+            is_overtaken = upload.contents.step < self._folders.committed_step
+            if upload.commit.done() and upload.commit.exception() is None:
+                self._note_success(upload)
+            elif is_overtaken:
+                self._forget(upload)
+                if not upload.contents.is_automatic:
+                    self.skipped_steps.add(upload.contents.step)
+            elif upload.commit.done():
+                try:
+                    upload.commit.result()
+                except StorageError as error:
+                    self._note_failure(upload, error)
 
     def finish_soon(self, engine: Engine) -> None:
         """Complete the uploads if that takes at most BRIEF_WAIT_S."""
@@ -312,10 +300,9 @@ class CheckpointWriter:
 
     def finish(self, engine: Engine) -> None:
         """Wait until all uploads have ended."""
-        # Of two uploads, either may be ready first, and the process may be killed at any time.
-        self._poll_until(engine, lambda: len(self._uploads) <= 1, MAX_WAIT_S)
-        for upload in list(self._uploads):
-            self._advance(upload, engine, wait=True)
+        if self.is_writing:
+            self._poll_until(engine, lambda: not self.is_writing, math.inf)
+            self._wait_for_cleanup()
 
     def _poll_until(self, engine: Engine, is_done: Callable[[], bool], timeout_s: float) -> None:
         deadline = time.monotonic() + timeout_s
@@ -323,48 +310,31 @@ class CheckpointWriter:
             time.sleep(POLL_S)
             self.poll(engine)
 
-    def _advance(self, upload: _Upload, engine: Engine, wait: bool) -> None:
-        """Move `upload` through its states. If `wait` is true, it must be the oldest, and ends."""
-        try:
-            if upload.state is UploadState.WRITING:
-                files = engine.saved(upload.folder, wait)
-                if files is not None:
-                    upload.worker_files = files
-                    upload.state = UploadState.WRITTEN
-            if upload.state is UploadState.WRITTEN:
-                self._start_commit(upload)
-            if upload.state is UploadState.COMMITTING and (wait or upload.commit.done()):
-                upload.commit.result()
-                self._note_success(upload)
-        except (StorageError, WorkerError) as error:
-            self._forget(upload)
-            self._report_failure(upload.step, error)
-            self._cleanup = background(partial(self._discard, upload.folder, self._cleanup))
-            if wait or not self.is_external:
-                self._wait_for_cleanup()
-
-    def _start_commit(self, upload: _Upload) -> None:
-        """Start to commit `upload`, unless an older commit, which removes files, is running."""
-        older = self._uploads[: self._uploads.index(upload)]
-        if any(each.state is UploadState.COMMITTING for each in older):
-            return
-        for overtaken in older:
-            self._forget(overtaken)
-            self.skipped_steps.add(overtaken.step)
-        upload.commit = background(partial(self._commit, upload))
-        upload.state = UploadState.COMMITTING
-
     def _note_success(self, upload: _Upload) -> None:
+        step = upload.contents.step
         self._forget(upload)
-        self._complete_step = upload.step
-        self.skipped_steps.discard(upload.step)
-        if upload.step >= self._failed_step:
+        self._complete_step = step
+        self._has_automatic = upload.contents.is_automatic
+        self._has_warned_of_automatic = False
+        self.skipped_steps.discard(step)
+        if step >= self._failed_step:
             self.failure = None
             self.consecutive_failures = 0
             self._storage.pauses_s = LONG_PAUSES_S
 
-    def _report_failure(self, step: int, error: Exception) -> None:
+    def _note_failure(self, upload: _Upload, error: Exception) -> None:
+        contents = upload.contents
+        self._forget(upload)
+        self._report_failure(contents.step, error, contents.is_automatic)
+        self._cleanup = background(partial(self._discard, contents, self._cleanup))
+        if not self.is_external:
+            self._wait_for_cleanup()
+
+    def _report_failure(self, step: int, error: Exception, is_automatic: bool) -> None:
         self._storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
+        if is_automatic:
+            self._warn_of_automatic(step, str(error))
+            return
         self.consecutive_failures += 1
         self.skipped_steps.add(step)
         message = f"no checkpoint {folder_of(step)}: {error}"
@@ -374,76 +344,47 @@ class CheckpointWriter:
             self.failure = message
             self._failed_step = step
 
+    def _warn_of_automatic(self, step: int, obstacle: str) -> None:
+        if not self._has_warned_of_automatic:
+            self._has_warned_of_automatic = True
+            warn(
+                f"no automatic checkpoint at step {step}: {obstacle}. Training continues, and the"
+                " run keeps trying to save"
+            )
+
     def _forget(self, upload: _Upload) -> None:
         self._uploads.remove(upload)
-        if upload.run_files is not None:
-            upload.run_files.close()
+        if upload.contents.run_files is not None:
+            upload.contents.run_files.close()
 
     def _wait_for_cleanup(self) -> None:
         if self._cleanup is not None:
             self._cleanup.result()
 
-    def _is_abandoned(self, folder: str) -> bool:
-        """Return whether `folder` has only files of a checkpoint that was never completed."""
-        return all(map(PART.fullmatch, self._storage.files(folder)))
-
-    # These methods run in background threads.
-
-    def _discard(self, folder: str, previous_cleanup: "Future[None] | None") -> None:
-        """Remove the files of a failed checkpoint, to make room for the next one."""
+    def _discard(self, contents: Contents, previous_cleanup: "Future[None] | None") -> None:
+        """Remove the files of a failed checkpoint. This runs in a background thread."""
         if previous_cleanup is not None:
             previous_cleanup.result()
-        with suppress(StorageError):
-            self._verify_lease()
-            self._storage.discard(folder)
+        self._folders.discard(contents)
 
-    def _commit(self, upload: _Upload) -> None:
-        """Write run.zip, coordinator.json and checksums.json, then remove old checkpoints."""
-        folder = upload.folder
-        storage = self._storage
-        self._verify_lease()
-        parts = list(upload.worker_files)
-        if upload.run_files is not None:
-            archive, upload.content["run"] = upload.run_files.upload(storage, folder)
-            parts.append(archive)
-        content = json.dumps(upload.content).encode()
-        state_file = storage.write(f"{folder}/{COORDINATOR}", lambda file: file.write(content))
-        files = {
-            part.name: {"size": part.size, "sha256": part.sha256} for part in (state_file, *parts)
-        }
-        checksums = json.dumps(files, indent=2).encode()
-        storage.write(f"{folder}/{CHECKSUMS}", lambda file: file.write(checksums))
-        try:
-            self._verify_lease()
-            for name in storage.files(folder).keys() - {*files, CHECKSUMS}:  # of an earlier attempt
-                storage.remove(f"{folder}/{name}")
-            self._remove_old(upload.step)
-        except StorageError as error:
-            warn(f"an old checkpoint stays: {error}")
+    # The end of a run, when no upload is in progress.
 
-    def _remove_old(self, step: int) -> None:
-        """Remove all checkpoints except that of `step` and `keep - 1` complete ones before it."""
-        folders = self._checkpoints.folders()
-        older = [folder for folder in folders if step_of(folder) < step]
-        complete = [folder for folder in older if self._checkpoints.is_complete(folder)]
-        kept = [folder_of(step), *complete[: self._keep - 1]]
-        for folder in folders:
-            # A newer folder is either the upload of a stop, or damaged and skipped by a resume.
-            is_newer_upload = step_of(folder) > step and folder in self._begun
-            if folder not in kept and not is_newer_upload:
-                self._storage.remove(f"{folder}/{CHECKSUMS}")
-                self._storage.remove(folder)
-        self._remove_unused_models(kept)
+    def make_permanent(self, step: int) -> None:
+        """If `step` has an automatic checkpoint, keep it as one that the user has asked for."""
+        if self._has_automatic and step == self._complete_step:
+            try:
+                self._folders.make_permanent(step)
+            except StorageError as error:
+                warn(f"the checkpoint of step {step} may still count as automatic: {error}")
+            self._has_automatic = False
 
-    def _remove_unused_models(self, kept: list[str]) -> None:
-        """Remove the best models that none of the checkpoints in the folders `kept` needs."""
-        unused = set(filter(run_archive.STORED_MODEL.fullmatch, self._storage.files()))
-        for folder in kept:
-            if unused:
-                models = run_archive.stored_models(self._checkpoints.read(folder).run)
-                unused -= {file.name for file in models.values()}
-        for name in unused:
-            self._storage.remove(name)
+    def remove_automatic(self) -> bool:
+        """Remove the run's automatic checkpoint, if any. Return whether it has no other one."""
+        if not self._has_automatic:
+            return self._complete_step is None
+        self._has_automatic = False
+        self._complete_step = None
+        return self._folders.remove_automatic()
 
 
 def _announce_wait() -> None:

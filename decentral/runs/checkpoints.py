@@ -8,7 +8,8 @@ A checkpoint is a folder, such as `step-00000400`, in the run directory or in an
 | `shared-0.pt`, ... | tensors that all workers have, if any: see shared_tensors.py |
 | `run.zip` | the records, only at a `checkpoint.path`: see run_archive.py |
 | `coordinator.json` | schedule, simulated time, config and version |
-| `checksums.json` | size and SHA-256 of all other files |
+| `checksums.json` | size and SHA-256 of the files above |
+| `automatic` | an empty file that marks an automatic checkpoint: see checkpoint_folders.py |
 
 checksums.json is written last and marks a checkpoint as complete, so an incomplete checkpoint is
 never loaded.
@@ -35,6 +36,8 @@ from decentral.runs.engine import Engine
 from decentral.tasks.data_order import UNCHANGED, DataOrder
 from decentral.version import VERSION
 
+DEFAULT_FOLDER = "checkpoints"  # in the run directory
+AUTOMATIC = "automatic"
 CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
@@ -43,6 +46,10 @@ FORMAT = 11
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 NO_STATE = f"{COORDINATOR} is not a valid state for this run"
+
+
+class NotResumable(UserError):
+    """The storage works, but its checkpoints are damaged or do not match the run."""
 
 
 class Checkpoint(NamedTuple):
@@ -79,7 +86,7 @@ class Checkpoints:
     @classmethod
     def of(cls, config: CheckpointConfig, run: Path) -> "Checkpoints":
         """Open the checkpoints at `config.path`, or by default in the run directory `run`."""
-        default_path = run / "checkpoints"
+        default_path = run / DEFAULT_FOLDER
         # In an untrusted directory, a link could point to the checkpoints of any other run.
         if config.path is None and default_path.is_symlink():
             raise UserError(f"{default_path} is a link; name the folder that it leads to", KEY)
@@ -89,6 +96,11 @@ class Checkpoints:
         """Return whether any checkpoint was completed, even if it has been damaged since."""
         with self.before_training():
             return any(map(self.is_complete, self.folders()))
+
+    def has_permanent(self) -> bool:
+        """Return whether any checkpoint other than an automatic one was completed."""
+        with self.before_training():
+            return any(map(self.is_permanent, self.folders()))
 
     def restore(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
         """Load the newest intact checkpoint up to `step`, and warn of damaged ones.
@@ -148,7 +160,7 @@ class Checkpoints:
             why = f"no intact checkpoint: {'; '.join(damaged)}. Start the run again"
         else:
             why = "no checkpoint; set checkpoint.every in a run that you may resume"
-        raise UserError(f"{self.storage.url} holds {why}", "--resume")
+        raise NotResumable(f"{self.storage.url} holds {why}", "--resume")
 
     def folders(self) -> list[str]:
         """List the folders of all checkpoints, complete or not, newest first."""
@@ -170,6 +182,15 @@ class Checkpoints:
     def is_complete(self, folder: str) -> bool:
         """Return whether the checkpoint in `folder` has checksums.json, its last file."""
         return CHECKSUMS in self.storage.files(folder)
+
+    def is_automatic(self, folder: str) -> bool:
+        """Return whether `folder` is marked as an automatic checkpoint."""
+        return AUTOMATIC in self.storage.files(folder)
+
+    def is_permanent(self, folder: str) -> bool:
+        """Return whether the checkpoint in `folder` is complete and not automatic."""
+        files = self.storage.files(folder)
+        return CHECKSUMS in files and AUTOMATIC not in files
 
     def _files(self, folder: str) -> dict[str, Written]:
         """Return the file metadata of a checkpoint. Raise Damaged if it is incomplete."""

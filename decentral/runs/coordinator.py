@@ -134,13 +134,13 @@ class Coordinator:
             ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
             planned = self._planner.plan(self.step, self._engine.members, ahead)
             self._segments.extend(replace(each, order=self._membership.order) for each in planned)
-            steps = self._segments[-1].stop - self.step
-            seconds, known = 0.0, len(self.failures)
+            first, seconds, known = self.step, 0.0, len(self.failures)
             while self._segments:
                 began = self._now()
                 segment, report = self._run_segment(self._segments.popleft())
                 seconds += self._now() - began
                 if not self._segments:
+                    steps = self.step - first
                     self._count_detection(self.failures[known:], seconds - steps * self._step_s)
                     self._step_s = seconds / steps
                 records = segment.record and self._planner.records(self.step)
@@ -214,7 +214,7 @@ class Coordinator:
         """Run the step range `segment` on the engine, and advance the step count and clock.
 
         Returns:
-            The part of the segment that has run, which is shorter after a stop, and its report.
+            The part of the segment that has run, shorter after a stop or a pause, and its report.
         """
         is_simulated = self.config.engine == "sim"
         if self._queue is not None and is_simulated:
@@ -223,7 +223,7 @@ class Coordinator:
         with self._counting_recoveries():
             report = self._engine.run(segment, tuple(self._segments))
         segment = segment.until(report.stop)
-        if self._segments and not self._engine.is_ahead:  # a stop has cancelled the later ones
+        if self._segments and not self._engine.is_ahead:  # a stop or a pause has cancelled them
             self._segments.clear()
         if self._queue is not None and not is_simulated:  # real workers need it only for the clock
             self._queue.run(segment.stop, together=segment.global_average)

@@ -2,6 +2,7 @@
 
 import math
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Protocol
 
 import numpy as np
@@ -57,6 +58,20 @@ class Engine(Protocol):
         """Whether a failure may soon end the run, and leave no worker that can save."""
         return False
 
+    @property
+    def draining_nodes(self) -> frozenset[str]:
+        """The machines of the run whose shutdown has been announced so far."""
+        return frozenset()
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the run cannot outlive one of the `draining_nodes`, such as the driver's."""
+        return False
+
+    def can_save_at(self, step: int) -> bool:
+        """Return whether the members hold an intact state of `step`, after a WorkerError."""
+        return False
+
     def defer_stops(self) -> None:
         """Let healthy workers finish a call despite a fatal failure, so that they can save."""
 
@@ -65,6 +80,9 @@ class Engine(Protocol):
 
         `run` may then end before its segment does, after at least one step.
         """
+
+    def pause_when(self, wants_pause: Callable[[], bool]) -> None:
+        """Poll `wants_pause` in `run`, which then ends early as for a stop. The run continues."""
 
     @property
     def is_ahead(self) -> bool:
@@ -140,21 +158,31 @@ class Engine(Protocol):
     def check_storage(self, storage: Storage) -> None:
         """Raise UserError if a worker cannot read what the driver writes to this storage."""
 
-    def save(self, storage: Storage, folder: str) -> None:
+    def checkpoint_bytes(self) -> int:
+        """Estimate the size of the files that `save` would write now.
+
+        Raises:
+            StorageError: If the workers' state cannot be saved.
+        """
+        ...
+
+    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
         """Copy the workers' state, and start writing it to `folder` in the background.
 
         All workers must be at the same step, and may continue training during the write. An
         earlier write to another folder continues.
-        """
 
-    def saved(self, folder: str, wait: bool) -> list[Written] | None:
-        """Return the files that `save` wrote to `folder`, or None while writing is in progress.
-
-        If `wait` is true, block until writing ends. Each result can be fetched only once.
+        Returns:
+            A future of the written files, which ends even while the caller is in another method.
+            It raises StorageError if a file could not be written.
 
         Raises:
-            StorageError: If a file could not be written.
+            StorageError: If the workers' state cannot be saved.
         """
+        ...
+
+    def watch_saves(self) -> None:
+        """Fail the futures of `save` whose workers have died or stalled. Call it while waiting."""
 
     def load(
         self,

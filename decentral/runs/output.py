@@ -17,6 +17,7 @@ from decentral.records.writer import RecordWriter
 from decentral.runs import task_file
 from decentral.runs.best_model import BestModel
 from decentral.runs.checkpoint_writer import CheckpointWriter
+from decentral.runs.checkpoints import DEFAULT_FOLDER
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
 from decentral.runs.model_files import modules_by_file
@@ -41,7 +42,8 @@ class Output:
         self, config: Config, path: Path | None, resumes_at: int | None, auto_resume: bool
     ):
         self._resumes_at, resumes = resumes_at, resumes_at is not None
-        self.is_resumable = resumes or auto_resume or config.checkpoint.every is not None
+        self.is_resumable = resumes or auto_resume or config.checkpoint.is_periodic
+        self._begun_kinds = {"permanent"} if resumes else set[str]()  # of checkpoints
         self.worker_rows: list[dict[str, Any]] = []
         self.writer = RecordWriter(path)
         self.best = BestModel(path)
@@ -49,7 +51,10 @@ class Output:
         self.checkpoints = path and CheckpointWriter.of(config.checkpoint, path)
         if path and not resumes:
             run_directory.check(path)
-        keys = [f"checkpoint.{key}" for key in config.checkpoint.model_dump(exclude_defaults=True)]
+        given = config.checkpoint.model_dump(exclude_defaults=True)
+        if not config.checkpoint.is_periodic:
+            given.pop("every", None)
+        keys = [f"checkpoint.{key}" for key in given]
         keys += ["record.timeline"] if config.record.timeline else []
         if self.checkpoints is not None:
             self.checkpoints.open(resumes, auto_resume, self.is_resumable)
@@ -89,7 +94,9 @@ class Output:
         self.worker_rows += [] if worker_metrics is None else [worker_metrics]
         self.writer.add(record, worker_metrics)
 
-    def save_checkpoint(self, coordinator: Coordinator, engine: Engine, is_prepared: bool) -> None:
+    def save_checkpoint(
+        self, coordinator: Coordinator, engine: Engine, is_prepared: bool, is_automatic: bool
+    ) -> None:
         """Start writing a checkpoint of the current step. See `CheckpointWriter.begin`."""
         if self.checkpoints is None or self.writer.directory is None:
             return
@@ -100,7 +107,18 @@ class Output:
             with suppress(OSError):  # writing the checkpoint will report the disk error
                 run_directory.write_atomically(path / task_file.NAME, self._task)
                 self._task = None
-        self.checkpoints.begin(coordinator, engine, is_prepared)
+        self.checkpoints.begin(coordinator, engine, is_prepared, is_automatic)
+        self._begun_kinds.add("automatic" if is_automatic else "permanent")
+
+    def remove_automatic_checkpoint(self) -> None:
+        """Remove what automatic checkpoints have added to the files of a finished run."""
+        if self.checkpoints is None or self.writer.directory is None:
+            return
+        if self.checkpoints.remove_automatic() and self._begun_kinds == {"automatic"}:
+            path = self.writer.directory.path
+            with suppress(OSError):  # the folder is missing, or the user has added files
+                (path / task_file.NAME).unlink(missing_ok=True)
+                (path / DEFAULT_FOLDER).rmdir()
 
     def _untrack_written_files(self, path: Path) -> None:
         """Exclude files that changed during training from the input check of `--resume`.

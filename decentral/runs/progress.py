@@ -91,7 +91,7 @@ class RunProgress:
 
     def next_checkpoint(self, step: int) -> int:
         """Return the first step after `step` with a periodic checkpoint, or else the last step."""
-        return self._next(step, self._config.checkpoint.every, self._saves_by_samples)
+        return self._next(step, self._config.checkpoint.every_steps, self._saves_by_samples)
 
     def has_periodic_evaluation(self, step: int) -> bool:
         """Return whether the current or an earlier `step` ends an interval between evaluations."""
@@ -104,7 +104,7 @@ class RunProgress:
         """Return whether the current `step` ends an interval of `checkpoint.every`."""
         if self._saves_by_samples and self._is_after_change(step):
             return step == self._checkpoint
-        every = self._config.checkpoint.every
+        every = self._config.checkpoint.every_steps
         return every is not None and step % every == 0
 
     def passes(self, batches: int) -> float | None:
@@ -131,7 +131,7 @@ class RunProgress:
         if self._is_after_change(step):
             if self._evaluates_by_samples and completes(config.evaluation_interval):
                 self._evaluations.add(step)
-            if completes(config.checkpoint.every):
+            if completes(config.checkpoint.every_steps):
                 self._checkpoint = step
         if self._has_changed or workers != config.workers:
             self._warn_of_fixed_steps()
@@ -189,7 +189,7 @@ class RunProgress:
 
     @property
     def _saves_by_samples(self) -> bool:
-        return self._config.checkpoint.every == self._epoch.steps
+        return self._config.checkpoint.every_steps == self._epoch.steps
 
     def _next(self, step: int, every: int | None, by_samples: bool) -> int:
         """Return the end of the interval of `every` steps after `step`, or else the last step."""

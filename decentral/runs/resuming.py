@@ -3,7 +3,8 @@
 import math
 import os
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -28,7 +29,7 @@ from decentral.optim.lr_schedules import check_schedule, length_option, warmup_l
 from decentral.optim.own_schedule import without_own_warmup
 from decentral.records import clipping_rule, data_files, run_directory
 from decentral.runs import run_archive, task_file
-from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints
+from decentral.runs.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
 from decentral.runs.model_files import set_aside
 from decentral.runs.progress import Epoch, RunProgress
 from decentral.tasks.data_order import DataOrder
@@ -70,7 +71,8 @@ class Resumed(NamedTuple):
                 load(self.config, {"optimizer.train_loss_module": False}), resumes=True
             )
         self._check_workers(experiment)
-        task_file.check_unchanged(self.directory, experiment)
+        with _as_not_resumable():
+            task_file.check_unchanged(self.directory, experiment)
         kept = data.kept_extras(experiment, self.checkpoint.format)
         kept |= data.kept_fragments(experiment, self.checkpoint.format)
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
@@ -163,13 +165,13 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
             return
         name = checkpoint.run.get("name")
         if name != directory.resolve().name and not run_archive.is_copy(directory, contents):
-            raise UserError(
+            raise NotResumable(
                 f"{storage.url} holds checkpoints of a run in a directory named {name!r:.80}; use"
                 " one location for each run, or continue that run in a directory of the same name",
                 "checkpoint.path",
             )
         if run_archive.has_other_run(directory, contents, config.checkpoint.path):
-            raise UserError(
+            raise NotResumable(
                 f"{directory} holds another run, whose records differ from those in"
                 f" {storage.url}; move that directory away, or use one location for each run",
                 "checkpoint.path",
@@ -191,6 +193,16 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
     return _resumed_from(directory, config, newest)
 
 
+@contextmanager
+def _as_not_resumable() -> Iterator[None]:
+    """Mark a UserError within the context as a mismatch between the run and its checkpoint."""
+    try:
+        yield
+    except UserError as error:
+        raise NotResumable(error.message, error.key) from None
+
+
+@_as_not_resumable()
 def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resumed:
     """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
     files = run_directory.check_format(directory)
@@ -301,9 +313,18 @@ def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
     Raises:
         UserError: If `directory` holds a different run, or a model but no checkpoint.
     """
-    checkpoints = Checkpoints.of(config.checkpoint, directory)
-    if checkpoints.has_any():
+    if Checkpoints.of(config.checkpoint, directory).has_any():
         return resumed_run(directory, config)
+    return cleared(directory, config)
+
+
+def cleared(directory: Path, config: Config) -> Resumed | None:
+    """Let the run in `directory` start from step 0, unless it has finished without a checkpoint.
+
+    Raises:
+        UserError: If `directory` holds a different run, or a model.
+    """
+    checkpoints = Checkpoints.of(config.checkpoint, directory)
     if not os.path.isfile(directory / "config.yaml"):
         return None
     before = clipping_rule.load_stored(directory / "config.yaml")

@@ -5,7 +5,7 @@ saver.py asks this policy whenever the workers pause, and checkpoint_writer.py w
 
 from enum import Enum, auto
 
-from decentral.config.schema import Config
+from decentral.records.checkpoint_timer import CheckpointTimer
 from decentral.runs.checkpoint_writer import CheckpointWriter
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
@@ -19,21 +19,14 @@ class Reason(Enum):
     STOP = auto()  # a signal, the watcher or a callback has requested a stop
     FINISH = auto()  # the training is complete, and the user may want to extend it
     RISK = auto()  # a failure has begun to threaten the last worker
-    PERIOD = auto()  # `checkpoint.every`
+    PERIOD = auto()  # `checkpoint.every`, or its default
+    DRAIN = auto()  # the shutdown of a machine has been announced
     RETRY = auto()  # an earlier checkpoint was postponed, or has failed
 
     @property
     def is_final(self) -> bool:
         """Whether no step follows, so that the checkpoint cannot be postponed."""
         return self in (Reason.FAILURE, Reason.STOP, Reason.FINISH)
-
-
-def saves_after_worker_failure(config: Config) -> bool:
-    """Return whether healthy workers save if a worker's failure ends the run.
-
-    With `stop` and periodic checkpoints, a resume instead repeats the steps with all workers.
-    """
-    return config.on_worker_failure != "stop" or config.checkpoint.every is None
 
 
 class SavePolicy:
@@ -44,11 +37,15 @@ class SavePolicy:
         engine: The run's workers.
         writer: The results of earlier checkpoints.
         is_resumable: Whether the user relies on checkpoints, so that a finished run saves one too.
+
+    Attributes:
+        timer: Decides when a checkpoint is due by the clock.
     """
 
     def __init__(
         self, coordinator: Coordinator, engine: Engine, writer: CheckpointWriter, is_resumable: bool
     ):
+        self.timer = CheckpointTimer(coordinator.config.checkpoint)
         self._coordinator = coordinator
         self._engine = engine
         self._writer = writer
@@ -58,6 +55,7 @@ class SavePolicy:
         self._was_attempt_final = True
         self._is_at_risk = False
         self._risk_step: int | None = None  # the step at which the latest risk began
+        self._known_drains: frozenset[str] = frozenset()  # at the last checkpoint that was due
 
     def reason(self, state: State, wants_stop: bool) -> Reason | None:
         """Return why a run in `state` must save now, or None if no checkpoint is due."""
@@ -69,14 +67,32 @@ class SavePolicy:
         if state is State.STOPPED or (state is State.TRAINING and wants_stop):
             return Reason.STOP
         if state is State.DONE or coordinator.is_last_step:
-            return Reason.FINISH if self._saves_when_finished else None
+            return Reason.FINISH if self.saves_when_finished else None
         if coordinator.step == self._risk_step:
             return Reason.RISK
         if coordinator.is_checkpoint_due:
             return Reason.PERIOD
+        if self._has_new_drain:
+            return Reason.DRAIN
+        if self.timer.is_due and self._writer.is_shared:
+            return Reason.PERIOD
         if self._writer.is_postponed or self._retries_failed_upload:
             return Reason.RETRY
         return None
+
+    def wants_pause(self) -> bool:
+        """Return whether a checkpoint is too urgent to wait for the end of the current segment."""
+        return self._has_new_drain or (self.timer.is_overdue and self._writer.is_shared)
+
+    def is_automatic(self, reason: Reason) -> bool:
+        """Return whether a checkpoint is one that the run removes when it finishes."""
+        is_periodic = self._coordinator.config.checkpoint.is_periodic
+        return reason in (Reason.PERIOD, Reason.DRAIN) and not is_periodic
+
+    def note_due(self) -> None:
+        """Note that a checkpoint has been due at this step, even if it cannot begin."""
+        self.timer.restart()
+        self._known_drains = self._engine.draining_nodes
 
     def observe_risk(self) -> None:
         """Note whether a failure has begun to threaten the last worker at this step."""
@@ -90,6 +106,10 @@ class SavePolicy:
         self._attempting_workers = len(self._engine.members)
         self._was_attempt_final = reason.is_final
 
+    @property
+    def _has_new_drain(self) -> bool:
+        return self._writer.is_shared and self._engine.draining_nodes != self._known_drains
+
     def _repeats_attempt(self, state: State) -> bool:
         """Return whether a run that ends repeats the failed checkpoint of its current step."""
         if state is State.TRAINING or self._writer.has_checkpoint(self._attempted_step):
@@ -100,7 +120,8 @@ class SavePolicy:
         return workers > 0 and (has_lost_worker or not self._was_attempt_final)
 
     @property
-    def _saves_when_finished(self) -> bool:
+    def saves_when_finished(self) -> bool:
+        """Whether a finished run keeps a checkpoint of its last step."""
         # A checkpoint that was saved because of a risk must not remain the newest one.
         had_risk = self._risk_step is not None
         return self._is_resumable or had_risk

@@ -1,6 +1,7 @@
 """Saves the checkpoints that save_policy.py asks for, whenever training_loop.py pauses."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 from decentral.runs.checkpoint_writer import CheckpointWriter
 from decentral.runs.coordinator import Coordinator
@@ -33,11 +34,15 @@ class Saver:
         self._policy = SavePolicy(coordinator, engine, self._writer, output.is_resumable)
         self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
 
+    def wants_pause(self) -> bool:
+        """Return whether the workers should end their segment early, so that the run can save."""
+        return self._policy.wants_pause()
+
     def between_steps(self) -> None:
         """Begin a checkpoint if one is due. Training continues during its upload."""
         self._policy.observe_risk()
         if self._begin_if_due(State.TRAINING) is Reason.RISK:
-            with self._times.counting("checkpoints"):
+            with self._pausing():
                 self._writer.finish_soon(self._engine)
 
     def before_evaluation(self) -> None:
@@ -46,7 +51,7 @@ class Saver:
         # An evaluation that has not yet succeeded may kill the processes that write the files.
         is_risky = not self._has_evaluated
         self._has_evaluated |= self._coordinator.evaluates
-        with self._times.counting("checkpoints"):
+        with self._pausing():
             if self._coordinator.is_last_step or self._wants_stop():
                 self._writer.finish(self._engine)
             elif is_risky and self._writer.is_external:  # the storage may be down
@@ -62,26 +67,43 @@ class Saver:
         self.finish()
         while self._begin_if_due(state) is not None:  # the policy repeats a failed attempt
             self.finish()
+        if state is not State.DONE or self._policy.saves_when_finished:
+            self._writer.make_permanent(self._coordinator.step)
 
     def poll(self) -> None:
         """Advance the current upload without waiting."""
-        with self._times.counting("checkpoints"):
-            self._writer.poll(self._engine)
+        if self._writer.is_writing:
+            with self._pausing():
+                self._writer.poll(self._engine)
 
     def finish(self) -> None:
         """Wait until the current upload has ended."""
-        with self._times.counting("checkpoints"):
+        with self._pausing():
             self._writer.finish(self._engine)
+
+    @contextmanager
+    def _pausing(self) -> Iterator[None]:
+        """Count the time within the context as a pause for the latest checkpoint."""
+        began = self._times.now()
+        with self._times.counting("checkpoints"):
+            yield
+        self._policy.timer.add_pause(self._times.now() - began)
 
     def _begin_if_due(self, state: State) -> Reason | None:
         """Begin or postpone the checkpoint that is due in `state`, if any. Return its reason."""
         reason = self._policy.reason(state, self._wants_stop())
         if reason is None:
             return None
-        with self._times.counting("checkpoints"):
-            if reason is Reason.STOP:  # a scheduler may kill the process in 30 s
+        if reason is not Reason.RETRY:
+            self._policy.note_due()
+        is_automatic = self._policy.is_automatic(reason)
+        with self._pausing():
+            self._writer.poll(self._engine)
+            if reason in (Reason.STOP, Reason.DRAIN):  # processes may be killed in 30 s
                 self._writer.finish_soon(self._engine)
                 self._begin(reason, is_prepared=False)
+            elif is_automatic and self._writer.is_writing:
+                return None  # training does not wait for the previous upload
             elif reason.is_final or not self._writer.is_external:
                 self._writer.wait_for_upload(self._engine, self._wants_stop)
                 self._begin(reason, is_prepared=False)
@@ -92,14 +114,18 @@ class Saver:
     def _begin_or_postpone(self, reason: Reason) -> None:
         """Begin a checkpoint unless the storage is down. Training waits only once per outage."""
         is_outage_known = reason is Reason.RETRY or self._writer.is_postponed
-        obstacle = self._writer.prepare(self._engine, self._wants_stop, wait=not is_outage_known)
+        is_automatic = self._policy.is_automatic(reason)
+        obstacle = self._writer.prepare(
+            self._engine, self._wants_stop, wait=not is_outage_known, is_automatic=is_automatic
+        )
         if obstacle is None:
             self._begin(reason, is_prepared=True)
         elif self._wants_stop():  # the request has ended the wait, and this checkpoint is the last
             self._begin(Reason.STOP, is_prepared=False)
         elif reason is not Reason.RETRY:
-            self._writer.postpone(self._coordinator.step, obstacle)
+            self._writer.postpone(self._coordinator.step, obstacle, is_automatic)
 
     def _begin(self, reason: Reason, is_prepared: bool) -> None:
         self._policy.note_attempt(reason)
-        self._output.save_checkpoint(self._coordinator, self._engine, is_prepared)
+        is_automatic = self._policy.is_automatic(reason)
+        self._output.save_checkpoint(self._coordinator, self._engine, is_prepared, is_automatic)

@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from decentral.records.storage import Storage, StorageError, Written
+from decentral.runs.state_files import state_bytes
 from decentral.states import MAX_SHARING
 
 MIN_BYTES = 2**16  # a smaller tensor is not worth further requests
@@ -54,6 +55,13 @@ def split(state: Any, shared: Digests, files: list[str], own: str) -> tuple[Any,
         pieces[digest] = leaves[index].flatten().tensor_split(len(files))[files.index(own)]
         leaves[index] = {"shared": digest, "shape": [*leaves[index].shape]}
     return tree_unflatten(leaves, structure) | {"shared_files": files}, pieces
+
+
+def file_bytes(state: Any, shared: Digests, workers: int) -> int:
+    """Return the size of the tensors that `split` leaves to one of that number of `workers`."""
+    leaves = tree_leaves(state)
+    shared_bytes = state_bytes([leaves[index] for index in shared])
+    return state_bytes(state) - shared_bytes + shared_bytes // workers
 
 
 def read_state(storage: Storage, folder: str, name: str, files: Mapping[str, Written]) -> Any:

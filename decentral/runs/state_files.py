@@ -1,9 +1,9 @@
 """Write the workers' state to checkpoint files while training continues."""
 
 import tempfile
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from typing import IO, Any
 
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
-from decentral.errors import first_line
+from decentral.errors import first_line, is_device_fault
 from decentral.records.storage import (
     MAX_COPY_BYTES,
     Storage,
@@ -51,18 +51,44 @@ def start_writing(
     return background(write)
 
 
+def state_bytes(state: Any) -> int:
+    """Return the total size of the tensors in `state`."""
+    tensors = [leaf for leaf in tree_leaves(state) if isinstance(leaf, Tensor)]
+    return sum(tensor.numel() * tensor.element_size() for tensor in tensors)
+
+
+@contextmanager
+def failing_only_the_checkpoint() -> Iterator[None]:
+    """Convert an error in collecting or copying a state into StorageError, so the run continues.
+
+    The fault of a worker's device is raised as it is.
+    """
+    try:
+        yield
+    except Exception as error:  # the user's optimizer and scheduler may raise anything
+        if is_device_fault(error):
+            raise
+        raise StorageError(f"cannot copy the state ({_cause_of(error)})") from error
+
+
+def _cause_of(error: Exception) -> str:
+    return f"{type(error).__name__}: {first_line(error)!r:.200}"
+
+
 def apply_state(name: str, state: Any, apply: Callable[[Any], object]) -> None:
     """Pass the `state` in the file `name` to `apply`, and raise StorageError if that fails."""
     try:
         apply(with_plain_names(state))
     except Exception as error:  # a state can be wrong in many ways
-        cause = f"{type(error).__name__}: {first_line(error)!r:.200}"
+        if is_device_fault(error):
+            raise
+        cause = _cause_of(error)
         raise StorageError(f"this run cannot use the state in {name} ({cause})") from error
 
 
 def _spool(state: Any) -> IO[bytes] | None:
     """Save a large state to a temporary file. Return None if it is small or the disk is full."""
-    if sum(t.nbytes for t in tree_leaves(state) if isinstance(t, Tensor)) <= MAX_COPY_BYTES:
+    if state_bytes(state) <= MAX_COPY_BYTES:
         return None
     seen: set[int] = set()
 

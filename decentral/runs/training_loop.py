@@ -4,6 +4,8 @@ The loop tracks the run's state in a `Lifecycle`, and calls its `Saver` wherever
 possible. Whatever is due at a step is saved before that step's evaluation, which may fail.
 """
 
+import errno
+import signal
 from collections.abc import Sequence
 from contextlib import suppress
 
@@ -23,7 +25,6 @@ from decentral.runs.engine import Engine
 from decentral.runs.lease import TakenOver
 from decentral.runs.lifecycle import Lifecycle, State
 from decentral.runs.output import Output
-from decentral.runs.save_policy import saves_after_worker_failure
 from decentral.runs.saver import Saver
 from decentral.runs.threads import in_callback
 from decentral.tasks.task import model_and_loss
@@ -35,7 +36,8 @@ class TrainingLoop:
     """The steps of one run, from the coordinator's current step.
 
     Attributes:
-        exit: The `sys.exit(0)` with which a callback has stopped the run, as Ray Tune's does.
+        exit: The exit to raise after a stop: a callback's `sys.exit(0)`, as in Ray Tune, or that of
+            SIGTERM if the run's machine is shutting down.
     """
 
     def __init__(
@@ -68,10 +70,11 @@ class TrainingLoop:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
         if self._callbacks.functions:
             self._coordinator.pause_at_records()
-        if self._saver is not None and saves_after_worker_failure(self._config):
+        if self._saver is not None and self._config.saves_after_worker_failure:
             self._coordinator.defer_stops()
         if self._saver is not None:  # otherwise, no resume could repeat the evaluation
             self._coordinator.evaluation_grace_s = EVALUATION_GRACE_S
+            self._engine.pause_when(self._saver.wants_pause)
         self._engine.stop_when(self._wants_stop)
         try:
             self._train()
@@ -81,7 +84,13 @@ class TrainingLoop:
             raise
         if self._lifecycle.state is State.STOPPED:
             say(f"stopped at step {self._coordinator.step}; {self._describe_checkpoint()}")
-        return self._lifecycle.state.name.lower(), self._final_model()
+            # A script must not take the model of an unfinished run for its result.
+            if self._engine.is_shutting_down and not self._watcher.wants_stop():
+                self.exit = self.exit or SystemExit(128 + signal.SIGTERM)
+        model = self._final_model()
+        if self._lifecycle.state is State.DONE:
+            self._output.remove_automatic_checkpoint()
+        return self._lifecycle.state.name.lower(), model
 
     def _train(self) -> None:
         """Take steps until the run leaves the state TRAINING."""
@@ -92,8 +101,12 @@ class TrainingLoop:
             if lifecycle.state is State.TRAINING:
                 self._run_segments()
         except Exception as error:
-            if self._saver is not None and not isinstance(error, WorkerError):
-                self._saver.finish()
+            if self._saver is None:
+                raise
+            if isinstance(error, WorkerError) and self._engine.can_save_at(self._coordinator.step):
+                self._fail(str(error))
+                return
+            self._saver.finish()
             raise
         finally:
             self._times.reassign(self._uploads.seconds(), "checkpoints")
@@ -151,8 +164,8 @@ class TrainingLoop:
         self._uploads.observe(self._coordinator.step, is_writing)
 
     def _wants_stop(self) -> bool:
-        """Return whether the watcher has asked to stop, now or earlier."""
-        if self._watcher.wants_stop():
+        """Return whether the watcher has asked to stop, or the run must save before a shutdown."""
+        if self._watcher.wants_stop() or (self._saver and self._engine.is_shutting_down):
             self._is_stop_requested = True
         return self._is_stop_requested
 
@@ -183,9 +196,7 @@ class TrainingLoop:
         position = self._coordinator.progress.position(step)
         checkpoint = self._describe_checkpoint
         if (reason := self._coordinator.stop_reason) is not None:
-            self._lifecycle.fail(
-                lambda: WorkerError(f"{reason}; stopped after {step} steps; {checkpoint()}")
-            )
+            self._fail(reason)
         elif (end := early_end(self._config)) is not None and position > end:
             self._lifecycle.fail(
                 lambda: RunError(
@@ -193,6 +204,14 @@ class TrainingLoop:
                     f" steps; {checkpoint()}. A resume with steps={step} finishes it"
                 )
             )
+
+    def _fail(self, reason: str) -> None:
+        """End the run with a WorkerError, once its healthy workers have saved."""
+        step = self._coordinator.step
+        checkpoint = self._describe_checkpoint
+        self._lifecycle.fail(
+            lambda: WorkerError(f"{reason}; stopped after {step} steps; {checkpoint()}")
+        )
 
     def _add(self, record: Record) -> None:
         """Pass `record` to the callbacks, and write it unless the run fails."""
@@ -287,8 +306,19 @@ class TrainingLoop:
         if self._model is None:
             with self._times.counting("end"):
                 self._model = self._coordinator.average_model()
-                self._output.save(self._model, self._coordinator.timeline)
+                self._save_model(self._model)
         return self._model
+
+    def _save_model(self, model: nn.Module) -> None:
+        """Write the model. If the disk is full, a finished run gives up an automatic checkpoint."""
+        try:
+            self._output.save(model, self._coordinator.timeline)
+        except RunError as error:
+            is_finished = self._coordinator.is_last_step or self._lifecycle.state is State.DONE
+            if not (is_finished and _is_disk_full(error)):
+                raise
+            self._output.remove_automatic_checkpoint()
+            self._output.save(model, self._coordinator.timeline)
 
     @property
     def _has_checkpoint(self) -> bool:
@@ -300,3 +330,10 @@ class TrainingLoop:
     @property
     def _has_diverged(self) -> bool:
         return self._coordinator.not_finite is not None and self._config.on_not_finite == "stop"
+
+
+def _is_disk_full(error: BaseException | None) -> bool:
+    """Return whether a full disk or an exceeded quota has led to `error`."""
+    while error is not None and not isinstance(error, OSError):
+        error = error.__context__
+    return error is not None and error.errno in (errno.ENOSPC, errno.EDQUOT)

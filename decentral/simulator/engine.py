@@ -26,7 +26,13 @@ from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
 from decentral.runs.engine import STOP_DELAY_S, Engine
-from decentral.runs.state_files import CHANGED, apply_state, start_writing
+from decentral.runs.state_files import (
+    CHANGED,
+    apply_state,
+    failing_only_the_checkpoint,
+    start_writing,
+    state_bytes,
+)
 from decentral.runs.timing import step_seconds
 from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.simulator.worker_modules import WorkerModules
@@ -50,8 +56,8 @@ class Simulator(Engine):
         self.experiment = experiment
         self._model = experiment.flat_model(experiment.config.sim.device)
         self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
-        self._writing: dict[str, Future[list[Written]]] = {}  # by folder
         self._wants_stop: Callable[[], bool] = lambda: False
+        self._wants_pause: Callable[[], bool] = lambda: False
         self._members = tuple(range(experiment.config.workers))
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
@@ -66,6 +72,10 @@ class Simulator(Engine):
     def stop_when(self, wants_stop: Callable[[], bool]) -> None:
         """Poll `wants_stop` between the steps of a long segment of a synchronous method."""
         self._wants_stop = wants_stop
+
+    def pause_when(self, wants_pause: Callable[[], bool]) -> None:
+        """Poll `wants_pause` like the function of `stop_when`."""
+        self._wants_pause = wants_pause
 
     def event_queue(self, clock: Clock) -> EventHeap | None:
         """Build the queue of the simulated sites, if workers exchange through a bucket."""
@@ -151,7 +161,8 @@ class Simulator(Engine):
         began = time.monotonic()
 
         def stops_before(step: int) -> bool:
-            return time.monotonic() - began >= STOP_DELAY_S and self._wants_stop()
+            is_long = time.monotonic() - began >= STOP_DELAY_S
+            return is_long and (self._wants_stop() or self._wants_pause())
 
         with self._using_threads(self._step_threads):
             if isinstance(self.replica, SynchronousReplica):
@@ -239,21 +250,23 @@ class Simulator(Engine):
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
         return self._gradient.model_of(0).state_dict(*self._mean(), first)
 
-    def save(self, storage: Storage, folder: str) -> None:
+    def checkpoint_bytes(self) -> int:
+        """Return the size of the tensors that `save` would write now."""
+        with failing_only_the_checkpoint():
+            return state_bytes(self._state())
+
+    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
         """Start writing the state of all workers to one file in `folder`, in the background."""
+        with failing_only_the_checkpoint():
+            state = self._state()
+            return start_writing(storage, folder, state, {FILE: state})
+
+    def _state(self) -> dict[str, Any]:
+        """Return the state of all workers, for a checkpoint."""
         state = self.replica.state_dict() | {"members": list(self.members)}
         if (modules := self._gradient.modules) is not None:
             state[CHANGED] = {worker: modules.changed_tensors(worker) for worker in self.members}
-        self._writing[folder] = start_writing(storage, folder, state, {FILE: state})
-
-    def saved(self, folder: str, wait: bool) -> list[Written] | None:
-        """Return the file that `save` wrote to `folder`, or None while writing is in progress.
-
-        If `wait` is true, block until writing ends. Raise StorageError if writing failed.
-        """
-        if wait or self._writing[folder].done():
-            return self._writing.pop(folder).result()
-        return None
+        return state
 
     def load(
         self,

@@ -161,7 +161,7 @@ def test_all_workers_stop_after_the_current_step_of_the_fastest(faults):
 
         def stop():
             if first.steps == 5:
-                cluster.group.request_stop()
+                cluster.group.stops.stop()
             cluster.group.decide_stop()
 
         cluster.train(100, stop)

@@ -477,14 +477,15 @@ def test_a_sample_that_kills_its_process_is_named_and_the_work_is_saved(
 @pytest.mark.slow
 def test_a_run_stops_below_the_minimum_of_workers(cluster, quick, monkeypatch, tmp_path, capsys):
     """Workers die while they write the checkpoints of steps 6 and 9, and no other one joins."""
-    saved = RayEngine.saved
+    save = RayEngine.save
 
-    def killing(engine, folder, wait):
+    def killing(engine, storage, folder):
+        files = save(engine, storage, folder)
         if (engine._step, len(engine.members)) in ((6, 3), (9, 2), (6, 1)):
             os.kill(engine._worker_group.workers[engine.members[-1]].pid, signal.SIGKILL)
-        return saved(engine, folder, True)
+        return files
 
-    monkeypatch.setattr(RayEngine, "saved", killing)
+    monkeypatch.setattr(RayEngine, "save", killing)
     monkeypatch.setattr(RayEngine, "replacements", lambda *_: ())
     quick |= {"workers": {"min": 2, "max": 3}, "engine": "ray", "steps": 12}
     quick |= {"record": {"every": 1, "evaluate_every": 3}, "checkpoint": {"every": 3}}

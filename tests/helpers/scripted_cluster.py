@@ -14,8 +14,9 @@ from types import SimpleNamespace
 from unittest import mock
 
 import torch.distributed as dist
+from ray.exceptions import RayActorError
 
-from decentral.cluster.ray_processes import Needs, ProcessDied
+from decentral.cluster.ray_processes import Needs
 from decentral.cluster.worker_group import WorkerGroup
 from decentral.elastic.control_channel import ControlChannel
 from decentral.elastic.group import ElasticGroup
@@ -160,7 +161,7 @@ class Worker:
                 with self.heartbeat.working():
                     answer.set_result(function(self, *arguments))
             except Killed:
-                answer.set_exception(ProcessDied())
+                answer.set_exception(RayActorError())
             except Exception as error:
                 answer.set_exception(error)
 
