@@ -278,9 +278,10 @@ def _execute(
             warn(warning)
         on_evaluation = programs.evaluate_of(watcher)
         coordinator = Coordinator(experiment, engine, on_evaluation, times, advisers(engine))
+        output.load_checkpoint(coordinator, engine)
         status = "failed"
         try:
-            output.start(experiment, coordinator, engine)
+            output.start(experiment, coordinator)
             watcher.begin(programs.steps_of(experiment), coordinator.step)
             if coordinator.step == 0 and output.writer.directory is not None:
                 output.writer.directory.save_initial(*coordinator.initial_record())

@@ -133,7 +133,7 @@ class RayEngine(Engine):
             call,
             lambda: self.machines,
             self._last_positions,
-            lambda: self._wants_stop(),
+            self._is_stopping,
         )
 
     @property
@@ -562,6 +562,9 @@ class RayEngine(Engine):
             on_poll=on_poll,
             keeps_state=earliest_stop is None,
         )
+
+    def _is_stopping(self) -> bool:
+        return self._worker_group.stops.is_stopping
 
     def _while_waiting(self, waited_s: float) -> None:
         """Look for draining nodes, and forward a stop to the workers if their call is long."""

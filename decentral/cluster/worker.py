@@ -243,8 +243,8 @@ class ClusterWorker:
         `ended_pause` is the number of the driver's last request to pause, which no longer applies.
 
         Returns:
-            One report per finished range, and the error that ended the run or None. After a stop or a
-            pause, the last report may cover only the first steps of its range.
+            One report per finished range, and the error that ended the run or None. After a stop
+            or a pause, the last report may cover only the first steps of its range.
         """
         self._rendezvous.heartbeat.gate.reopen(ended_pause)
         self._rewind_data()

@@ -38,9 +38,8 @@ class Driver:
         self._timer = CheckpointTimer(request.config.checkpoint)
         self._drains = Drains()
         self._saved_drains = self._drains.nodes  # those that were known at the last pause
-        # The incarnations of the workers that are in `worker.steps`, and that have finished a pause.
-        self._in_loop: set[str] = set()
-        self._paused: set[str] = set()
+        self._in_loop: set[str] = set()  # the incarnations of the workers in `worker.steps`
+        self._paused: set[str] = set()  # those that have finished the current pause
 
     @converting_ray_errors()
     def __enter__(self) -> "Driver":

@@ -63,7 +63,9 @@ class Lease:
                 raise UserError(f"{run} is using {url}; use one location for each run", KEY)
         self._claim(is_weak=False)
 
-    def verify(self, has_foreign_checkpoints: Callable[[], bool], is_automatic: bool) -> None:
+    def verify(
+        self, has_foreign_checkpoints: Callable[[], bool], is_automatic: bool = False
+    ) -> None:
         """Verify that no other process has taken the lease, even if it has ended since.
 
         Without the file, which a bucket's lifecycle rule may delete, the checkpoints show whether

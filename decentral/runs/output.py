@@ -43,7 +43,8 @@ class Output:
     ):
         self._resumes_at, resumes = resumes_at, resumes_at is not None
         self.is_resumable = resumes or auto_resume or config.checkpoint.is_periodic
-        self._begun_kinds = {"permanent"} if resumes else set[str]()  # of checkpoints
+        self._has_begun_automatic = False  # whether such a checkpoint has begun
+        self._has_begun_other = resumes
         self.worker_rows: list[dict[str, Any]] = []
         self.writer = RecordWriter(path)
         self.best = BestModel(path)
@@ -65,14 +66,17 @@ class Output:
         if self.checkpoints is not None:
             self.checkpoints.close()
 
-    def start(self, experiment: Experiment, coordinator: Coordinator, engine: Engine) -> None:
-        """Prepare the output before the first step. A resumed run loads its checkpoint here."""
-        config, directory = experiment.config, self.writer.directory
+    def load_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
+        """Verify that the workers see the checkpoints, and load one if the run is resumed."""
         if self.checkpoints is not None:
-            is_required = self.is_resumable or config.checkpoint.path is not None
+            is_required = self.is_resumable or coordinator.config.checkpoint.path is not None
             self.checkpoints.check_shared(engine, is_required)
             if self._resumes_at is not None:
                 self.checkpoints.resume(coordinator, engine, self._resumes_at)
+
+    def start(self, experiment: Experiment, coordinator: Coordinator) -> None:
+        """Prepare the output before the first step."""
+        config, directory = experiment.config, self.writer.directory
         self.best.start(experiment, coordinator.step)
         self.best.update_value(experiment)
         if directory is None:
@@ -108,13 +112,15 @@ class Output:
                 run_directory.write_atomically(path / task_file.NAME, self._task)
                 self._task = None
         self.checkpoints.begin(coordinator, engine, is_prepared, is_automatic)
-        self._begun_kinds.add("automatic" if is_automatic else "permanent")
+        self._has_begun_automatic |= is_automatic
+        self._has_begun_other |= not is_automatic
 
     def remove_automatic_checkpoint(self) -> None:
         """Remove what automatic checkpoints have added to the files of a finished run."""
         if self.checkpoints is None or self.writer.directory is None:
             return
-        if self.checkpoints.remove_automatic() and self._begun_kinds == {"automatic"}:
+        is_empty = self.checkpoints.remove_automatic()
+        if is_empty and self._has_begun_automatic and not self._has_begun_other:
             path = self.writer.directory.path
             with suppress(OSError):  # the folder is missing, or the user has added files
                 (path / task_file.NAME).unlink(missing_ok=True)

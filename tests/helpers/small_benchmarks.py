@@ -32,7 +32,7 @@ SCRIPTS = {
     if path.parent.name != "common" and path.stem not in HELPERS
 }
 # The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
-SUBCOMMANDS = {"bad_days", "gpu_rate", "long_job", "simulator_rate"}
+SUBCOMMANDS = {"bad_days", "gpu_rate", "killed_driver", "long_job", "simulator_rate"}
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
@@ -62,6 +62,7 @@ SMALL = {
 }
 NEEDS_HOSTS = {
     "bad_days": ["--command", "launch", "--faults", "1", "--kind", "kill", "--build-s", "0"],
+    "killed_driver": ["--minutes", "0.2", "--scale", "0.02"],
     "long_job": ["--job", "gossip_pga", "--scale", "0.2"],
     # Two methods only, because each starts eight workers on Ray.
     "clock_against_reality": [

@@ -73,7 +73,7 @@ def open_group(
         options._timeout = timeout
         options.global_ranks_in_group = [*range(n)]
         # NCCL's start may block on the store for ever, and with it all users of that connection.
-        nccl_store = dist.PrefixStore("cuda", store.clone())
+        nccl_store = dist.PrefixStore("cuda", store.clone())  # pyright: ignore
         # Waits need deadlines, as with gloo. NCCL reads this variable once, in the constructor.
         before = os.environ.get(BLOCKING_WAIT)
         os.environ[BLOCKING_WAIT] = "1"
