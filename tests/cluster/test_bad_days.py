@@ -271,3 +271,18 @@ def test_gloo_does_not_listen_on_another_address_of_the_nodes_interface():
         made.run(0, "ip", "address", "add", "10.99.0.1/24", "dev", "eth0")
         listens = made.run(0, sys.executable, "-c", LISTENS, "10.99.0.1").stdout
     assert listens.split() == ["10.99.0.1", "127.0.0.1"]
+
+
+@pytest.mark.parametrize("command", ["run", pytest.param("launch", marks=pytest.mark.nightly)])
+def test_an_elastic_run_starts_with_what_is_free(launch, quick, monkeypatch, command):
+    monkeypatch.setattr("decentral.cluster.ray_processes.ROOM_S", 2.0)
+    held = placement_group([{"CPU": CPUS - 2}])
+    assert held.wait(60)
+    try:
+        if command == "launch":
+            assert len(launch(loop, CPUS, min_workers=1)) == 2
+        else:
+            result = decentral.run(quick, engine="ray", workers={"min": 1, "max": CPUS})
+            assert {*result.metrics.workers} == {2}
+    finally:
+        remove_placement_group(held)

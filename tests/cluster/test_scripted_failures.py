@@ -5,12 +5,13 @@ All seconds here are those of the manual clock. test_worker_failures.py kills re
 """
 
 import re
+from functools import partial
 from itertools import pairwise
 
 import pytest
 
 from decentral.cluster import worker_group
-from decentral.cluster.watchdog import STALL_FACTOR
+from decentral.cluster.watchdog import STALL_FACTOR, URGENT_S
 from decentral.cluster.worker_group import MAX_RETRIES
 from decentral.errors import PeerError, WorkerError
 from tests.helpers.scripted_cluster import STALLS_S, Worker, scripted
@@ -274,3 +275,73 @@ def test_a_run_says_once_what_it_lacks_for_another_worker():
         assert [*cluster.train(16)] == [0, 1]
     lacks = "each worker needs 4 CPU, and 2 are free; add machines"
     assert cluster.said == [f"waiting for room for worker 2: {lacks}"]
+
+
+def test_many_workers_may_die_at_once():
+    deaths = [("die", worker, "step", 1) for worker in range(1, MAX_RETRIES + 3)]
+    with scripted(*deaths, workers=MAX_RETRIES + 3, on_failure="shrink") as cluster:
+        assert [*cluster.train(4)] == [0]
+
+
+def stop_at(cluster, step):
+    """Return an `on_poll` that stops the run once worker 0 has begun `step`, and notes when."""
+    (first,) = cluster.group.workers[0].actors
+
+    def stop():
+        if first.steps == step and not cluster.group.stops.is_stopping:
+            cluster.stopped_at = cluster.clock.now()
+            cluster.group.stops.stop()
+        cluster.group.decide_stop()
+
+    return stop
+
+
+@pytest.mark.parametrize("moment", [("step", 5), ("average", 8)])
+def test_a_stop_does_not_wait_for_a_hanging_worker(moment):
+    with scripted(("hang", 1, *moment)) as cluster:
+        assert [*cluster.train(100, stop_at(cluster, 7))] == [0, 2]
+        assert cluster.clock.now() - cluster.stopped_at < 30
+    assert len(cluster.starts) == 3, "a run that stops needs no replacement"
+
+
+def test_a_stop_waits_for_a_worker_whose_steps_are_long():
+    with scripted() as cluster:
+        cluster.step_s[1] = 2 * URGENT_S
+        cluster.train(4)
+        assert [*cluster.train(100, stop_at(cluster, 6))] == [0, 1, 2]
+
+
+def test_a_long_first_step_does_not_delay_a_stop_for_ever():
+    faults = ("stall", 1, "step", 0), ("hang", 1, "step", 170)
+    with scripted(*faults) as cluster:
+        assert [*cluster.train(200, stop_at(cluster, 170))] == [0, 2]
+        assert cluster.clock.now() - cluster.stopped_at < 30
+
+
+def test_workers_continue_after_a_pause_and_can_then_be_stopped():
+    with scripted() as cluster:
+        group = cluster.group
+        cluster.train(2)
+        actors = [handle.actors[0] for handle in group.workers.values()]
+        for request in group.stops.pause, group.stops.pause, group.stops.stop:
+            before = actors[0].steps
+            request()
+            cluster.train(100, partial(group.decide_stop, before + 1))
+            assert [actor.steps for actor in actors] == [before + 1] * 3
+            group.end_pause()
+            for actor in actors:
+                actor.heartbeat.gate.reopen(group.stops.ended)
+        assert group.stops.is_decided
+
+
+def test_the_time_in_which_the_driver_is_suspended_counts_for_no_timeout():
+    with scripted(("stall", 1, "step", 1), timeout_s=STALLS_S + 10) as cluster:
+        watchdog = cluster.group._watchdog
+
+        def suspend():
+            if 20 <= cluster.clock.now() - began < 20.25:
+                watchdog._checked_at -= 1000
+
+        cluster.train(1)
+        began = cluster.clock.now()
+        assert [*cluster.train(4, suspend)] == [0, 1, 2]

@@ -139,7 +139,9 @@ def test_a_run_that_ends_at_an_automatic_checkpoint_keeps_it(tmp_path, ending):
     assert not [*tmp_path.rglob("automatic")]
 
 
-@pytest.mark.parametrize(("every", "steps"), [("1000s", [10, 20]), ("0.1H", [16, 20]), ("never", [])])
+@pytest.mark.parametrize(
+    ("every", "steps"), [("1000s", [10, 20]), ("0.1H", [16, 20]), ("never", [])]
+)
 def test_the_interval_may_be_a_duration_or_never(tmp_path, every, steps):
     decentral.run(CONFIG, out=tmp_path, checkpoint={"every": every})
     assert sorted(int(path.name[5:]) for path in tmp_path.rglob("step-*")) == steps
