@@ -14,9 +14,13 @@ spec:
       rayStartParams: {}
       template: &pod
         spec:
+          # Time for a checkpoint when a pod is deleted or evicted. Ray drains the node meanwhile,
+          # for the slightly shorter time in `env`. Both are 30 seconds by default.
+          terminationGracePeriodSeconds: 300
           containers:
             - name: ray
               image: ghcr.io/you/decentral:latest
+              env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "280"}]
               # With four GPUs: {cpu: "32", memory: 128Gi, nvidia.com/gpu: "4"}
               # The memory includes /dev/shm, which KubeRay mounts for Ray, NCCL and data readers.
               resources:

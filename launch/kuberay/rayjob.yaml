@@ -8,7 +8,9 @@ spec:
   # Knob: the run.
   entrypoint: >-
     decentral run /decentral/configs/quickstart.yaml ray.address=auto --out /shared/runs/first
-    --auto-resume checkpoint.every=100
+    --auto-resume
+  # Retries after a failure, such as the loss of the head. Each continues on a new cluster.
+  backoffLimit: 5
   # Time for the last checkpoint when the job is stopped. Ray's default is 3 seconds.
   runtimeEnvYAML: 'env_vars: {RAY_JOB_STOP_WAIT_TIME_S: "600"}'
   shutdownAfterJobFinishes: true
@@ -23,9 +25,13 @@ spec:
         rayStartParams: {}
         template: &pod
           spec:
+            # Time for a checkpoint when a pod is deleted or evicted. Ray drains the node meanwhile,
+            # for the slightly shorter time in `env`. Both are 30 seconds by default.
+            terminationGracePeriodSeconds: 300
             containers:
               - name: ray
                 image: ghcr.io/you/decentral:latest
+                env: [{name: RAY_GRACEFUL_SHUTDOWN_DRAIN_TIMEOUT_S, value: "280"}]
                 # With four GPUs: {cpu: "32", memory: 128Gi, nvidia.com/gpu: "4"}
                 # The memory includes /dev/shm, which KubeRay mounts for Ray, NCCL and data readers.
                 resources:
