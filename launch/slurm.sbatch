@@ -63,10 +63,17 @@ start_ray() {
 }
 # shellcheck disable=SC2317,SC2329 # the trap calls it
 finish() {
+    local status=$?
     trap '' TERM
     jobs -p | xargs --no-run-if-empty kill 2>/dev/null || true # some have just ended
     wait
     srun --overlap --ntasks-per-node=1 rm -rf "$RAY_TMPDIR" || true # a requeued job gets no step
+    # SLURM may count a job that exits during the grace time of a preemption as failed, and would
+    # not requeue it. So wait until SLURM ends the job.
+    if ((status != 0)) && [[ $(scontrol show job "$SLURM_JOB_ID") == *PreemptTime=[0-9]* ]]; then
+        trap - TERM
+        sleep infinity
+    fi
 }
 
 # Other users of a node can write to the folders that Ray makes, but not enter this one. It must be
@@ -95,9 +102,18 @@ while sum(node["Alive"] for node in ray.nodes()) < int(sys.argv[2]):
 PYTHON
     { echo "Ray did not start on all nodes within 300 s" >&2 && exit 1; }
 
+out=$RUNS/decentral-$SLURM_JOB_ID # a requeued job keeps its number
+restarts=${SLURM_RESTART_COUNT:-0}
 if [[ " $* " != *" --resume "* ]]; then
-    set -- "$@" --out "$RUNS/decentral-$SLURM_JOB_ID"
-    [[ $1 == *:* ]] || set -- "$@" --auto-resume # a requeued job keeps its number
+    if [[ $1 != *:* ]]; then
+        set -- "$@" --out "$out" --auto-resume
+    elif ((restarts > 0)) && [[ -e $out/checkpoint/checkpoint.json ]]; then
+        set -- "$@" --resume "$out"
+    else
+        # Without a checkpoint, `decentral launch` starts again, and requires a new folder.
+        if ((restarts > 0)) && [[ -e $out ]]; then mv "$out" "$out-attempt-$restarts"; fi
+        set -- "$@" --out "$out"
+    fi
 fi
 if [[ $1 == *:* ]]; then # a training loop of one's own
     decentral launch "$@" --address="$address" &

@@ -24,6 +24,7 @@ import jsonschema
 import pandas
 import pytest
 import yaml
+from ray._private import ray_constants
 
 import decentral
 from decentral.config.reading import dump, load
@@ -295,7 +296,7 @@ def slurm(k: int) -> Iterator[Machines]:
         daemon(0, "slurmctld -D")
         for i, name in enumerate(made.names):
             daemon(i, f"slurmd -D -N {name}")
-        idle = f"until [[ $(sinfo -h -t idle -o %D) == {k} ]]; do sleep 0.5; done"
+        idle = f"until [[ $(sinfo -h -p all -t idle -o %D) == {k} ]]; do sleep 0.5; done"
         try:
             made.run(0, idle, timeout_s=60)
             yield made
@@ -322,8 +323,11 @@ SwitchType=switch/none
 MpiDefault=none
 MailProg=/bin/true
 KillWait=5
+PreemptType=preempt/partition_prio
+PreemptMode=REQUEUE
 {nodes}
-PartitionName=all Nodes=ALL Default=YES State=UP
+PartitionName=all Nodes=ALL Default=YES State=UP PriorityTier=1 GraceTime=30
+PartitionName=urgent Nodes=ALL State=UP PriorityTier=2
 """
 
 
@@ -436,7 +440,7 @@ PUBLIC = "192.88.99.7"  # of a range that nobody uses any more
 @pytest.fixture
 def stubs(tmp_path):
     """The environment of these programs. Their home folder gets the file `said`."""
-    for name in ("ray", "srun", "decentral", "hostname"):
+    for name in ("ray", "srun", "scontrol", "decentral", "hostname"):
         (tmp_path / name).write_text(STUB + ('echo "$OWN"\n' if name == "hostname" else ""))
         (tmp_path / name).chmod(0o755)
     (tmp_path / "ray.py").write_text(RAY)
@@ -492,12 +496,14 @@ exec "$@"
 """
 
 
-def slurm_attempt(stubs, tmp_path, requeued: str = "") -> subprocess.CompletedProcess:
+def slurm_attempt(
+    stubs, tmp_path, requeued: str = "", target: str = "config.yaml"
+) -> subprocess.CompletedProcess:
     (tmp_path / "srun").write_text(SRUN)
     job = {"SLURM_JOB_ID": "7", "SLURM_SUBMIT_DIR": str(tmp_path), "SLURM_JOB_NUM_NODES": "1"}
     job |= {"SLURMD_NODENAME": "node0", "ROUTED": "127.0.0.1", "OWN": "127.0.0.1"}
     job |= {"VENV": str(tmp_path), "RAY_TMPDIR": str(tmp_path / "local"), "REQUEUED": requeued}
-    words = ["bash", str(LAUNCH / "slurm.sbatch"), str(tmp_path / "config.yaml")]
+    words = ["bash", str(LAUNCH / "slurm.sbatch"), str(tmp_path / target)]
     return subprocess.run(words, env=stubs | job, capture_output=True, text=True, check=False)
 
 
@@ -519,6 +525,24 @@ def test_a_requeued_slurm_job_continues_from_its_checkpoint_on_the_same_node(
     _, printed = runs.command(*second[: second.index("engine=ray")])
     assert re.findall(r"step (\d+)/20", printed)[0] == "12"  # the first record after step 10
     assert summary_of(out)["status"] == "done"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+def test_a_requeued_slurm_job_resumes_a_launched_function_or_starts_it_again(
+    stubs, tmp_path, has_checkpoint
+):
+    out = tmp_path / "runs/decentral-7"
+    (out / "checkpoint").mkdir(parents=True)
+    (out / "metrics.jsonl").touch()
+    if has_checkpoint:
+        (out / "checkpoint/checkpoint.json").touch()
+    restarted = stubs | {"SLURM_RESTART_COUNT": "1"}
+    assert slurm_attempt(restarted, tmp_path, target="loop.py:train").returncode == 0
+    flag = "--resume" if has_checkpoint else "--out"
+    assert f"loop.py:train {flag} {out} --address" in (tmp_path / "said").read_text()
+    assert out.exists() == has_checkpoint
+    assert (tmp_path / "runs/decentral-7-attempt-1/metrics.jsonl").exists() != has_checkpoint
 
 
 @pytest.mark.slow
@@ -665,8 +689,9 @@ CLUSTER = fields(
     },
 )
 JOB = fields(
-    "entrypoint rayClusterSpec",
+    "entrypoint backoffLimit rayClusterSpec",
     entrypoint=TEXT,
+    backoffLimit={"type": "integer", "minimum": 1},  # with 0, a job that loses its head has failed
     runtimeEnvYAML=TEXT,
     shutdownAfterJobFinishes={"type": "boolean"},
     ttlSecondsAfterFinished=COUNT,
@@ -696,6 +721,9 @@ def test_kuberay_takes_the_manifest(kind):
         assert volume["persistentVolumeClaim"]["claimName"] == claim["metadata"]["name"]
         (container,) = pod["spec"]["containers"]
         assert container["volumeMounts"] == [{"name": volume["name"], "mountPath": "/shared"}]
+        (drain,) = container["env"]
+        assert 30 < int(drain["value"]) < pod["spec"]["terminationGracePeriodSeconds"]
+        assert hasattr(ray_constants, drain["name"])
     assert machines["minReplicas"] == machines["replicas"] == machines["maxReplicas"]
 
 
