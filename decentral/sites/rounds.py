@@ -73,6 +73,11 @@ class Round:
     coming: Arrived | None = None  # the result, while transfers are in progress
     arrived: Arrived | None = None  # the result, once the site can apply it
 
+    @property
+    def is_open(self) -> bool:
+        """Whether the site has polled the bucket for this round, and has not found it closed."""
+        return self.looked_s > -math.inf and self.closed is None
+
 
 class Rounds:
     """Makes the storage requests of one site for the rounds of one model fragment.
@@ -195,10 +200,11 @@ class Rounds:
             self._upload()
         elif closed is None and now.has_written and self._time() >= now.list_s:
             closed = self._try_to_close()
-        now.looked_s = self._time()
-        if closed is not None:
+        if closed is None:
+            now.looked_s = self._time()
+        else:
             now.closed = closed
-            now.closed_s = now.event_s = now.looked_s
+            now.closed_s = now.event_s = self._time()
             now.phase = "fetch"
             now.looked_s = -math.inf
             now.lacks = 0

@@ -139,6 +139,7 @@ class Site:
         now = self.clock.now()
         self._step_s = now - self._stepped_s
         self._stepped_s = now
+        self.standing.loop_returned(self._step_s, self._transfers_s)
         self.steps += 1
         for number, turn in enumerate(self.turns):
             turn.steps += 1
@@ -248,7 +249,9 @@ class Site:
             self._restart_all()
         elif arrived.state is not None:
             self.standing.jumped(number, arrived.head.number, unsent.steps)
-            self._restart(number, keeps_model=rounds.is_leaving)
+            # A site that is about to fail keeps its own model, in order to save it.
+            will_fail = rounds.is_leaving and not self.standing.is_catching_up
+            self._restart(number, keeps_model=will_fail)
         elif outlier is not None:
             self.standing.left_out(number, outlier, closed, rounds.now.head)
             self._restart(number, keeps_model=rounds.is_leaving)
@@ -339,6 +342,8 @@ class Site:
 
         A leaving site contributes its remaining steps at once, without completing the period.
         """
+        if is_leaving:  # the loop may have paused after its last step
+            self.standing.loop_returned(self.clock.now() - self._stepped_s, self._transfers_s)
         for rounds in self.rounds:
             rounds.is_leaving = is_leaving
             rounds.now.list_s = 0.0
@@ -352,6 +357,15 @@ class Site:
             for rounds, unsent, offered in zip(self.rounds, self.unsent, self.offered, strict=True)
         )
 
+    @property
+    def may_leave(self) -> bool:
+        """Whether this site has no open steps, and has caught up after any recent pause."""
+        if self.open_steps:
+            return False
+        if not self.standing.is_catching_up or self.standing.has_outage:
+            return True
+        return all(each.now.is_open or self._is_at_end(each.now.head) for each in self.rounds)
+
     def leave_failure(self) -> str | None:
         """Return why the last steps of this leaving site cannot enter the outer model, or None."""
         return self.standing.leave_failure([each.now for each in self.rounds], self.open_steps > 0)
@@ -361,7 +375,12 @@ class Site:
     @property
     def needs_s(self) -> float:
         """The seconds that this site needs to download a round, take one step, and upload."""
-        return self._step_s + sum(each.upload_s + each.download_s for each in self.rounds)
+        return self._step_s + self._transfers_s
+
+    @property
+    def _transfers_s(self) -> float:
+        """The seconds that this site needs to download a round and to upload."""
+        return sum(each.upload_s + each.download_s for each in self.rounds)
 
     def advance(self) -> float:
         """Make the most urgent storage requests. Return the seconds until more are due."""

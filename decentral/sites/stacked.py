@@ -149,8 +149,10 @@ class SiteReplicas(StackedReplicas):
         self._folders.clear()
         self._folders.update(saved["folders"])
         for key, part in self._parts().items():
+            values = saved["parts"][key]
             for name in part.remembers:
-                setattr(part, name, saved["parts"][key][name.lstrip("_")])
+                if name.lstrip("_") in values:  # checkpoints of earlier releases lack some
+                    setattr(part, name, values[name.lstrip("_")])
 
 
 def _serialize(value: Any) -> Any:

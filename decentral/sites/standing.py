@@ -2,6 +2,7 @@
 
 import logging
 import math
+import statistics
 from collections.abc import Callable, Sequence
 
 from decentral.records.storage import Damaged, StorageError
@@ -16,6 +17,8 @@ log = logging.getLogger(__name__)
 
 MISSES_TO_WARN = 3  # consecutive rounds without this site after which it warns
 REPEAT_S = 60.0  # minimum time between two such warnings
+PAUSE_FACTOR = 2  # a pause exceeds this multiple of a usual step and the transfers of a round
+RECENT_STEPS = 9  # steps whose median duration is the usual duration
 SKETCH_TOLERANCE = 0.01  # relative distance below which two sketches indicate the same data
 SAME_DATA = (
     "The sites {} and {} seem to train on the same batches, which wastes one of them. Loop over"
@@ -36,7 +39,10 @@ class Standing:
     """
 
     # Checkpoints of the simulator store these attributes by name (stacked.py).
-    remembers = "trouble", "_lost", "_late", "_misses", "_said", "_warned_s"
+    remembers = (
+        *("trouble", "_lost", "_late", "_misses", "_said", "_warned_s"),
+        *("_recent_steps_s", "_catch_up_until_s"),
+    )
 
     def __init__(self, over: Bucket, clock: SiteClock, warn: Callable[[str], None]):
         self._over = over
@@ -53,6 +59,35 @@ class Standing:
         self._failures: dict[str, tuple[float, str]] = {}  # start time and reason, by job
         self._said: set[str] = set()  # the keys of one-time warnings that have been issued
         self._warned_s = -math.inf
+        self._recent_steps_s: list[float] = []  # the durations of the last steps
+        self._catch_up_until_s = -math.inf
+
+    # Pauses of the training loop.
+
+    def loop_returned(self, after_s: float, transfers_s: float) -> None:
+        """Record that the training loop has returned to the site, and detect a pause.
+
+        Rounds close without a site whose loop evaluates, saves or waits for data. That does not
+        show that the site is too slow, so it gets the duration of the pause again to catch up.
+
+        Args:
+            after_s: The time since the loop's previous step.
+            transfers_s: The time that the site needs to download a round and to upload.
+        """
+        usual_s = statistics.median_low(self._recent_steps_s or [0.0])
+        if after_s > PAUSE_FACTOR * (usual_s + transfers_s):
+            self._catch_up_until_s = max(self._catch_up_until_s, self._now() + after_s)
+        self._recent_steps_s = [*self._recent_steps_s, after_s][-RECENT_STEPS:]
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether a recent pause of the training loop explains that the site is behind."""
+        return self._now() < self._catch_up_until_s
+
+    @property
+    def has_outage(self) -> bool:
+        """Whether storage requests are failing."""
+        return bool(self._failures)
 
     # Outcomes of closed rounds.
 
@@ -73,11 +108,13 @@ class Standing:
 
         The warning quotes `needs_s`, the site's time to download a round, take a step and upload.
         """
+        if self.is_catching_up:
+            return
         self._misses[fragment] = misses = self._misses.get(fragment, 0) + 1
         self._late = (
             f"its contributions come too late. It needs {needs_s:.1f} s to download a round, take a"
-            " step and upload. Remove grace_s at all sites, so that rounds wait for it, or use a"
-            " longer period or a codec"
+            " step and upload. If any site sets grace_s, remove it, so that rounds wait. Otherwise"
+            " use a longer period or a codec"
         )
         if misses >= MISSES_TO_WARN:
             self._warn_repeatedly(f"This site has not counted in {misses} rounds: {self._late}.")
@@ -119,7 +156,15 @@ class Standing:
 
         A site skips ahead by loading a saved model for `fragment`. Do nothing if `steps` is 0.
         """
-        if steps:
+        if not steps:
+            return
+        if self.is_catching_up:
+            self._warn_once(
+                f"jump {number}",
+                f"After a pause, this site has taken the model of round {number} and given up"
+                f" {steps} steps.",
+            )
+        else:
             self._record_discard(
                 fragment,
                 f"it was far behind, or files were missing, so it has taken the model of round"

@@ -324,3 +324,47 @@ def test_the_run_ends_for_all_with_one_model_when_it_has_its_steps():
     for process in processes:
         assert process.status == "ended"
         assert torch.equal(process.site.rounds[0].fragment.phi, world.newest())
+
+
+def pause_after(process, steps, pause_s):
+    """Let the loop pause once, as for an evaluation. The site's other threads keep running."""
+    usual_s = process.step_s
+
+    def end_pause():
+        process.step_s = usual_s
+
+    def begin_pause():
+        if process.site.steps + 1 == steps:
+            process.step_s = pause_s
+            process.world.at(process.world.now, process, end_pause)
+
+    process.before_step = begin_pause
+
+
+@pytest.mark.parametrize("own_steps", [10**6, 2], ids=["between steps", "after its last step"])
+@pytest.mark.parametrize("total_steps", [60, 160], ids=["few rounds behind", "far behind"])
+def test_a_site_that_pauses_while_the_run_ends_gets_the_final_model(total_steps, own_steps):
+    world = World(period=4, total_steps=total_steps)
+    world.start(10**6)
+    paused = world.start(own_steps)
+    pause_after(paused, 2, pause_s=200.0)
+    world.go().check()
+    assert (paused.status, paused.error) == ("ended", None)
+    while not paused.site.may_leave:  # as `optimizer.close()` waits
+        paused.site.advance()
+        paused.site.exchange()
+    assert torch.equal(paused.site.rounds[0].fragment.phi, world.newest())
+    assert told(paused, "too late") == 0
+    assert told(paused, "given up") == (total_steps == 160)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("slow_part", ["steps", "link"])
+def test_a_pause_does_not_excuse_a_site_that_is_too_slow(slow_part):
+    world = World(Bucket("", grace_s=0.5), period=4, total_steps=300)
+    world.start(10**6)
+    slow = world.start(10**6, **{"step_s": 9.0} if slow_part == "steps" else {"link_s": slow_line})
+    pause_after(slow, 2, pause_s=60.0)
+    world.go()
+    assert slow.status == "failed"
+    assert "use a longer period or a codec" in slow.error

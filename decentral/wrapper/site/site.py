@@ -231,7 +231,7 @@ class SiteStrategy(Strategy):
         if machine is not None:
             machine.watch()
             failure = self._failure(machine)
-            waits = machine.open_steps > 0 if self._is_leaving else machine.must_wait
+            waits = not machine.may_leave if self._is_leaving else machine.must_wait
             steps, tokens = machine.trained()
             progress = steps, machine.run.share(steps, tokens)
             local = Status(
