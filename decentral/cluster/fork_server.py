@@ -95,7 +95,7 @@ def _start(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """
     listener = socket.socket(socket.AF_UNIX)
     number = listener.fileno()
-    with signals_blocked(signal.SIGINT, signal.SIGHUP):  # as for Ray's own processes
+    with signals_blocked(signal.SIGINT, signal.SIGHUP, signal.SIGTSTP):  # as for Ray's processes
         process = subprocess.Popen(
             [sys.executable, "-m", "decentral.cluster.fork_server", str(number), module],
             stdin=subprocess.PIPE,
@@ -113,6 +113,8 @@ def signals_blocked(*signals: signal.Signals) -> Iterator[None]:
 
     This process receives pending signals when the context ends. Blocking protects child processes
     from a terminal's SIGINT and SIGHUP, so that they survive until the last checkpoint is written.
+    It also keeps Ctrl-Z (SIGTSTP) from suspending Ray's head. The workers have their own process
+    groups, so they would keep running, and exit after eight minutes without an answer of the head.
     """
     before = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
     try:

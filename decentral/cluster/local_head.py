@@ -31,6 +31,8 @@ MAX_SOCKET_PATH_BYTES = 107 if sys.platform == "linux" else 103  # limit of Unix
 SOCKET_SUFFIX = "/ray/session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
 METRICS = "RAY_AUTH_SKIP_METRICS"  # exempts metrics from the token, as before Ray 2.61
 MAX_STARTS = 3  # attempts to start Ray
+# By default, Ray stops sending the workers' output to a driver that was suspended for 5 minutes.
+SUBSCRIBER_TIMEOUT_MS = 7 * 24 * 3600 * 1000
 
 
 @contextmanager
@@ -98,7 +100,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                 # seconds. `include_dashboard=False` leaves out only a part of the dashboard.
                 _patched(Node, start_api_server=_start_nothing, start_monitor=_start_nothing),
                 workers_from(address),
-                signals_blocked(signal.SIGHUP),
+                signals_blocked(signal.SIGHUP, signal.SIGTSTP),
             ):
                 ray.init(
                     address="local",
@@ -110,6 +112,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                     log_to_driver=logs,
                     object_store_memory=128 * 2**20,
                     _temp_dir=f"{folder}/ray",  # Ray lets all users read this folder
+                    _system_config={"subscriber_timeout_ms": SUBSCRIBER_TIMEOUT_MS},
                 )
             _check_loopback()
             return
