@@ -55,9 +55,15 @@ address=$head:$RAY_PORT
 # `ray symmetric-run` ends with `ray stop`, which also stops the user's other jobs on a node, and
 # hides a start that failed. A job step ends with its own processes. It must not bind them to one
 # core, as srun does by default. $SLURM_CPUS_ON_NODE is each node's own.
+# A preemption sends SIGTERM to every process of every step, but not to this script. Ray runs with
+# that signal blocked, because the run needs the cluster for its last checkpoint.
+block_sigterm='import os, signal, sys
+signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+os.execvp(sys.argv[1], sys.argv[1:])'
 start_ray() {
     # shellcheck disable=SC2016
-    srun --quiet --overlap --cpu-bind=none --ntasks-per-node=1 "${where[@]}" bash -c \
+    srun --quiet --overlap --cpu-bind=none --ntasks-per-node=1 "${where[@]}" \
+        python -c "$block_sigterm" bash -c \
         'exec ray start --block --disable-usage-stats --num-cpus="$SLURM_CPUS_ON_NODE" "$@"' \
         - "$@" >/dev/null &
 }
@@ -122,6 +128,10 @@ else
 fi
 run=$!
 trap 'kill -TERM $run' TERM
+# This step receives the SIGTERM of a preemption, and passes it to this script.
+# shellcheck disable=SC2016
+srun --quiet --overlap --nodes=1 --ntasks=1 bash -c \
+    'trap "scancel --batch --signal=TERM $SLURM_JOB_ID" TERM; sleep infinity & wait' &
 status=0
 while kill -0 $run 2>/dev/null; do
     status=0

@@ -310,7 +310,7 @@ ClusterName=test
 SlurmctldHost=node0({head})
 SlurmUser=root
 AuthType=auth/munge
-AuthInfo=socket={folder}/munge.socket
+AuthInfo=socket={folder}/munge.socket,cred_expire=10
 StateSaveLocation={folder}/state
 SlurmdSpoolDir={folder}/spool-%n
 SlurmctldPidFile={folder}/slurmctld.pid
@@ -423,6 +423,53 @@ def test_a_slurm_job_that_runs_out_of_time_goes_on_from_its_checkpoint(config, s
     assert records.step.iloc[-1] == int(step) + 3
 
 
+@pytest.mark.system
+@pytest.mark.timeout(900)
+@on_hosts
+@pytest.mark.nightly
+def test_a_preempted_slurm_job_saves_and_continues_when_it_is_requeued(slurm_cluster):
+    made = slurm_cluster
+    (made.shared / "endless.py").write_text(ENDLESS_LOOP)
+    log = made.shared / "preempted.log"
+    job = made.run(
+        0,
+        f"{slurm_knobs(made)} sbatch --parsable --output={log} --open-mode=append --nodes=2"
+        f" launch/slurm.sbatch {made.shared}/endless.py:train --workers 2",
+    ).strip()
+
+    def wait_for_steps():
+        made.run(0, f"until grep -qsE '^step |^error' {log}; do sleep 0.5; done")
+        assert "\nerror" not in log.read_text()
+
+    wait_for_steps()
+    made.run(0, "sbatch --wait --partition=urgent --nodes=3 --output=/dev/null --wrap=true")
+    printed = log.read_text()
+    assert "stopped after step" in printed
+    (saved,) = re.findall(r"stopped after step (\d+)", printed)
+    assert "Restarts=1" in made.run(0, f"scontrol show job {job}")
+
+    log.write_text("")
+    wait_for_steps()
+    made.run(0, f"scancel --batch --signal=TERM {job}")
+    assert exit_code(made, job) == 130
+    assert int(re.findall(r"step +(\d+)/", log.read_text())[0]) > int(saved)
+
+
+ENDLESS_LOOP = """
+import time, torch, decentral
+
+def train(worker):
+    model = torch.nn.Linear(3, 1)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = decentral.wrap(model, optimizer, "local_sgd", period=2)
+    for step, x in worker.steps(lambda number: torch.randn(5, 3), 100_000):
+        optimizer.zero_grad()
+        model(x).square().mean().backward()
+        time.sleep(0.05)
+        optimizer.step()
+"""
+
+
 # Programs that take the place of Ray's, SLURM's and decentral's. Each writes down its arguments.
 STUB = """#!/bin/sh
 echo "${0##*/} $*" >> "$HOME/said"
@@ -491,7 +538,7 @@ def test_the_slurm_script_takes_a_private_address_or_asks_for_it(
 # Runs the step, unless the job is pending again: then SLURM refuses the one that cleans up.
 SRUN = """#!/bin/sh
 while case $1 in --*) true;; *) false;; esac; do shift; done
-case "$*" in *"exec ray start"*) exec sleep 100;; rm*) [ -z "$REQUEUED" ] || exit 1;; esac
+case "$*" in *"exec ray start"*|*scancel*) exec sleep 100;; rm*) [ -z "$REQUEUED" ] || exit 1;; esac
 exec "$@"
 """
 
