@@ -1,6 +1,7 @@
 """One process of a worker, as a Ray actor. `ray_processes.py` starts it."""
 
 import os
+import signal
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -78,6 +79,7 @@ class ProcessActor:
         self._unsent: list[tuple[str, bool]] = []  # messages from before `connect`
         self._receiving = sent_to(self._forward, partial(self._forward, is_warning=True))
         self._receiving.__enter__()  # for the life of this process
+        _ignore_blocked_sigterm()
         driver.use()
         self.number = number
         self.place = place
@@ -159,3 +161,14 @@ class ProcessActor:
             self._unsent.append((text, is_warning))
         else:
             self._channel.send(kind="message", text=text, is_warning=is_warning)
+
+
+def _ignore_blocked_sigterm() -> None:
+    """If Ray was started with SIGTERM blocked, as on SLURM, ignore it in this process only.
+
+    Child processes would inherit the blocked signal, and `multiprocessing.Pool` could not end them.
+    """
+    if signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, []):
+        signal.signal(signal.SIGTERM, lambda number, frame: None)
+        os.register_at_fork(after_in_child=partial(signal.signal, signal.SIGTERM, signal.SIG_DFL))
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])

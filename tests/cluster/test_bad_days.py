@@ -4,6 +4,7 @@ test_scripted_failures.py has the failures that need no real process.
 """
 
 import json
+import multiprocessing
 import os
 import signal
 import socket
@@ -20,6 +21,7 @@ import torch.distributed as dist
 from ray.util.placement_group import placement_group, remove_placement_group
 
 import decentral
+from decentral.cluster import actor
 from decentral.cluster.ray_processes import Needs, RayProcesses
 from decentral.errors import UserError, WorkerError
 from decentral.network.tcp.gloo_sockets import OwnSockets
@@ -286,3 +288,23 @@ def test_an_elastic_run_starts_with_what_is_free(launch, quick, monkeypatch, com
             assert {*result.metrics.workers} == {2}
     finally:
         remove_placement_group(held)
+
+
+def survive_sigterm(worker):
+    """Return the exit code of a child process, after SIGTERM to it and to this process."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])  # as launch/slurm.sbatch does
+    actor._ignore_blocked_sigterm()
+    signal.raise_signal(signal.SIGTERM)
+    context = multiprocessing.get_context("fork")
+    has_started = context.Event()
+    child = context.Process(target=lambda: has_started.set() or time.sleep(60))
+    child.start()
+    has_started.wait()
+    child.terminate()
+    child.join()
+    return child.exitcode
+
+
+@pytest.mark.nightly
+def test_a_worker_on_slurm_ignores_sigterm_and_its_children_do_not(launch):
+    assert launch(survive_sigterm, 1) == [-signal.SIGTERM]
