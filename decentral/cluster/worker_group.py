@@ -289,9 +289,21 @@ class WorkerGroup:
     def rendezvous(self, members: Iterable[int], join: Callable[[ProcessActor], None]) -> None:
         """Call `join` on `members`, repeatedly, until all that have not failed are connected."""
         handles = [self.workers[worker] for worker in members]
+
+        def ask_replacements() -> None:
+            """Let replacements join the first rendezvous, which waits for all initial workers."""
+            if self.members:
+                return
+            for number, failed in enumerate(handles):
+                handle = self.workers.get(failed.worker)
+                if handle is not None and handle is not failed and handle.is_idle:
+                    handle.call(join)
+                    handles[number] = handle
+                    self._asked.append(handle)
+
         while True:
             self.server.awaited = {handle.worker for handle in handles}
-            self.ask(self.server.awaited, join, phase="the rendezvous")
+            self.ask(self.server.awaited, join, phase="the rendezvous", on_poll=ask_replacements)
             handles = self._present(handles)
             if not self.server.is_requested and all(handle.has_state for handle in handles):
                 return

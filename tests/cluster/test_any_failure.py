@@ -48,7 +48,7 @@ PHASES = {
     "step": [(SynchronousReplica, "run_step", 20)],
     "exchange": [(Transport, "start_exchange", 8), (ClusterWorker, "_barrier", 3)],
     "evaluation": [(ClusterWorker, "average", 1), (WorkerEvaluation, "evaluate", 1)],
-    "checkpoint": [(ClusterWorker, name, 1) for name in ("digests", "save", "transferred")],
+    "checkpoint": [(ClusterWorker, "digests", 2), (ClusterWorker, "save", 2)],
     "join": [(ClusterWorker, "transfer_state", 1), (ClusterWorker, "prepare", 1)],
     "end": [(ClusterWorker, "model_for_driver", 1)],
 }
