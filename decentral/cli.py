@@ -14,7 +14,7 @@ from typing import Annotated
 import typer
 from rich.markup import escape
 
-from decentral.commands import advice, buckets, results, running, sweeps
+from decentral.commands import advice, buckets, help_types, results, running, sweeps
 from decentral.commands.shared import errors, print_to_stderr
 from decentral.compat import programs
 from decentral.errors import RunError, UserError
@@ -24,6 +24,7 @@ from decentral.training.freed_memory import keep_freed_memory
 from decentral.version import VERSION
 
 app = typer.Typer(
+    cls=help_types.Group,
     add_completion=False,
     no_args_is_help=True,
     pretty_exceptions_enable=False,
@@ -36,6 +37,7 @@ for part in running, sweeps, results, buckets, advice:  # the order in --help
         # Typer would keep the line breaks of a docstring, and break its long lines once more.
         text = command.help or inspect.getdoc(command.callback) or ""
         command.help = re.sub(r"(?<!\n)\n(?!\n|decentral |torchrun )", " ", text)
+        command.cls = help_types.Command
     app.add_typer(part.app)
 
 

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
+from decentral.clock.options import has_network
 from decentral.compat import programs
 from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load
@@ -30,8 +31,10 @@ from decentral.runs.advice import announce
 from decentral.runs.best_model import BestModel
 from decentral.runs.callbacks import Callback, check_callbacks
 from decentral.runs.checkpoints import Checkpoints, NotResumable
+from decentral.runs.choice_of_engine import describe_place, load_run
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
+from decentral.runs.first_batches import first_batches, warn_of_equal_batches
 from decentral.runs.model_files import read_state, set_aside
 from decentral.runs.output import Output
 from decentral.runs.preflight import tried, with_evaluation
@@ -76,13 +79,19 @@ class Result:
     loss_module: torch.nn.Module | None = None
 
     def __repr__(self) -> str:
-        rows = [f"  {name}: {value}" for name, value in summary_rows(self.summary)]
+        rows = [f"  {name}: {value}" for name, value in result_rows(self)]
         rows += [f"  warning: {warning}" for warning in self.summary.get("warnings", ())]
         return "\n".join([f"{summary_title(self.summary)}, {self.summary['status']}", *rows])
 
     def _repr_html_(self) -> str:
         title = f"{summary_title(self.summary)}, {self.summary['status']}"
-        return result_of(title, summary_rows(self.summary), self.metrics.to_dict("records"))
+        return result_of(title, result_rows(self), self.metrics.to_dict("records"))
+
+
+def result_rows(result: Result) -> list[tuple[str, str]]:
+    """Format the summary of `result`. A real run has a simulated time only for a given network."""
+    config = result.config
+    return summary_rows(result.summary, config.engine == "sim" or has_network(config))
 
 
 def run(
@@ -135,13 +144,14 @@ def run(
         >>> result.summary["final"]["eval_accuracy"] > 0.8
         True
     """
-    checked = load(config, overrides)
-    if out:
-        start = partial(execute, checked, expand_home(out), auto_resume=auto_resume)
+    directory = expand_home(out) if out else None
+    checked, warnings = load_run(config, overrides, directory if auto_resume else None)
+    if directory is not None:
+        start = partial(execute, checked, directory, auto_resume=auto_resume, warnings=warnings)
         return _in_script(start, watcher, callbacks)
     if auto_resume:
         raise UserError("requires the run's directory; pass out=DIR", "auto_resume")
-    return execute(checked, None, watcher or default_watcher(), callbacks)
+    return execute(checked, None, watcher or default_watcher(), callbacks, warnings=warnings)
 
 
 def resume(
@@ -216,16 +226,20 @@ def execute(
     watcher: Watcher,
     callbacks: Sequence[Callback] = (),
     auto_resume: bool = False,
+    warnings: Sequence[str] = (),
 ) -> Result:
-    """Run a validated config, and write to the run directory `out` unless it is None."""
+    """Run a validated config, and write to the run directory `out` unless it is None.
+
+    `warnings` are those of `load_run`.
+    """
     lock = nullcontext() if out is None else run_directory.locked(out)
     with sent_to(watcher.say), lock, _turn(config):
         if out is None or not auto_resume:
-            return _execute(config, out, watcher, callbacks, None, auto_resume)
+            return _execute(config, out, watcher, callbacks, None, auto_resume, warnings)
 
         def start(resumed: Resumed | None) -> Result:
             effective = config if resumed is None else resumed.config
-            return _execute(effective, out, watcher, callbacks, resumed, auto_resume)
+            return _execute(effective, out, watcher, callbacks, resumed, auto_resume, warnings)
 
         try:
             return start(resumed_or_cleared(out, config))
@@ -253,6 +267,7 @@ def _execute(
     callbacks: Sequence[Callback],
     resumed: Resumed | None,
     auto_resume: bool = False,
+    warnings: Sequence[str] = (),
 ) -> Result:
     """Validate the run, start its engine, train, and write the results to `out`, if given."""
     times = TimeSplit(REAL_TIME.now)
@@ -264,6 +279,9 @@ def _execute(
         if (result := _stored_result(experiment, resumed)) is not None:
             return result
     config = experiment.config
+    say(describe_place(config))
+    for warning in warnings:
+        warn(warning)
     announce(experiment, resumes=resumed is not None)
     output = Output(config, out, None if resumed is None else resumed.checkpoint.step, auto_resume)
     output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
@@ -323,6 +341,12 @@ def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
         )
         return None
     say(f"the run in {out} has already finished")
+    if changed := run_directory.changed_code(out, experiment.config):
+        warn(
+            f"the code of {', '.join(changed)} has changed since then, so these are the results of"
+            f" the old code, which is in {out / run_directory.CODE}. To train the new code, use"
+            " another folder"
+        )
     resumed.save_moved_files()
     best = BestModel(out)
     if experiment.config.record.metric_for_best_model is not None:
@@ -359,7 +383,10 @@ def _result(
 def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
-        return Simulator(tried(experiment))
+        experiment = tried(experiment)
+        workers = range(min(2, experiment.config.workers))
+        warn_of_equal_batches(experiment, first_batches(experiment, workers))
+        return Simulator(experiment)
     with programs.showing_wait(watcher, "starting the workers on Ray"):
         with without_garbage_collection():
             from decentral.cluster.engine import RayEngine  # importing ray is slow

@@ -1,5 +1,6 @@
 """Translates a config into the arguments of the simulated clock."""
 
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,7 @@ from decentral.clock.jitter import JITTERS, Variation
 from decentral.clock.links import AllReduce, Nodes, bytes_per_second
 from decentral.codecs.encoding import count_pieces
 from decentral.config.options import call
-from decentral.config.schema import Config
+from decentral.config.schema import Config, NetworkConfig
 from decentral.errors import UserError
 from decentral.messages import warn_once
 from decentral.network.comm import consecutive_groups
@@ -109,6 +110,17 @@ def _overlap(config: Config, algorithm: Algorithm) -> float:
     return rule.overlaps if chosen is None else chosen
 
 
+def has_network(config: Config) -> bool:
+    """Return whether the user has described a network, in `network` or in the topology's file."""
+    given = config.network.model_fields_set
+    # A stored config has all keys, so only a value other than the default shows a choice there.
+    is_stored = given >= NetworkConfig().model_dump(exclude_none=True).keys()
+    if config.network.model_dump(exclude_defaults=True) or (given and not is_stored):
+        return True
+    file = config.topology and config.topology.file
+    return file is not None and describes_network(file)
+
+
 def describes_network(file: str) -> bool:
     """Return whether a graph file has attributes that the clock uses, such as latencies.
 
@@ -156,12 +168,12 @@ def _nodes(config: Config, cluster: nx.Graph | None) -> Nodes | None:
     return Nodes(np.unique(names, return_inverse=True)[1], link)
 
 
-def _warn_of_unused_numbers(graph: nx.Graph, file: str) -> None:
-    """Warn if the links of `network.file` have numbers, but none that decentral uses."""
+def _warn_of_unused_numbers(graph: nx.Graph, file: str, ignored: Collection[str] = ()) -> None:
+    """Warn if a file's links have numbers other than `ignored`, but none that the clock uses."""
     items = [item for *_, data in graph.edges(data=True) for item in data.items()]
     # Some formats give every link an id, or the weight 1.
     numbers = [item for item in items if isinstance(item[1], int | float) and item != ("weight", 1)]
-    names = {str(name) for name, _ in numbers} - {"id", "key"}
+    names = {str(name) for name, _ in numbers} - {"id", "key", *ignored}
     if names and names.isdisjoint(EDGE_ATTRIBUTES):
         warn_once(
             f"the links of {file} have {', '.join(sorted(names))}, but the simulated clock uses"
@@ -175,8 +187,12 @@ def _cluster(config: Config, topology: Topology | None, resumes: bool) -> nx.Gra
     if file is None:
         if topology is None:
             return None
+        graph = topology.graphs[0]
         warn_of_unknown_columns(topology)
-        return topology.graphs[0]
+        own_file = config.topology and config.topology.file
+        if own_file and not graph.graph.get("unknown_columns"):
+            _warn_of_unused_numbers(graph, Path(own_file).name, ignored=["mixing", "weight"])
+        return graph
     graph = read(file, "network.file", config.workers)
     if columns := graph.graph.get("unknown_columns"):
         error = UserError(

@@ -17,13 +17,13 @@ from decentral.cluster.nccl_setup import (
     order_communicators,
     show_gpus_of_node,
 )
-from decentral.cluster.shipping import DriverContext
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.heartbeat import Heartbeat
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.messages import sent_to
 from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
+from decentral.runs.inheritance import Inheritance
 
 START_S = 300.0  # minimum timeout for the other processes of a worker, which may still be starting
 
@@ -65,7 +65,7 @@ class ProcessActor:
         place: The position of this process within the worker.
         store: The address and port of the driver's store.
         watcher: The port of the driver's `Watcher`, at the same address.
-        driver: The driver's paths and environment variables.
+        driver: What this process inherits from the driver.
 
     Attributes:
         has_nccl_group: Whether the worker has several processes, which communicate through NCCL.
@@ -73,7 +73,7 @@ class ProcessActor:
     """
 
     def __init__(
-        self, number: int, place: Place, store: tuple[str, int], watcher: int, driver: DriverContext
+        self, number: int, place: Place, store: tuple[str, int], watcher: int, driver: Inheritance
     ) -> None:
         self._channel: ControlChannel | None = None
         self._unsent: list[tuple[str, bool]] = []  # messages from before `connect`

@@ -9,7 +9,7 @@ import ray
 from decentral.cluster.call_errors import converting_ray_errors
 from decentral.config.schema import Config, RayConfig
 from decentral.errors import UserError
-from decentral.messages import warn
+from decentral.messages import say, warn
 from decentral.resources import allowed_memory
 
 Resources = Mapping[str, float]
@@ -105,6 +105,14 @@ def warn_about_memory(config: RayConfig, workers: int, model_bytes: int) -> None
             f" only {free / 1e9:,.1f} GB are free; join a cluster with ray.address, or simulate the"
             " run with engine=sim"
         )
+
+
+def report_unused_gpus(config: RayConfig, setting: str) -> None:
+    """If the workers use none of the cluster's GPUs, name the `setting` that gives each one."""
+    gpus = sum(node.get("GPU", 0.0) for node in _nodes())
+    if gpus and not config.gpus_per_worker:
+        count = "1 GPU of the cluster is" if gpus == 1 else f"{gpus:g} GPUs of the cluster are"
+        say(f"{count} unused, because workers train on CPUs by default; set {setting}")
 
 
 def workers_to_start(config: Config) -> int:

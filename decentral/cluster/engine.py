@@ -8,7 +8,7 @@ the remaining workers finish the segments together.
     watchdog.py        decides when a live worker counts as hanging
     ray_processes.py   starts and stops their processes
     actor.py           one process, as a Ray actor
-    shipping.py        gives that process the driver's paths, variables and script
+    shipping.py        sends that process the definitions of the driver's script
     worker.py          the worker in that process: trains, and joins a rendezvous after a failure
     call_errors.py     decides what an exception of a worker or of Ray means
     draining.py        finds the nodes that are about to shut down
@@ -34,7 +34,7 @@ from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster import placement
 from decentral.cluster.actor import ProcessActor
 from decentral.cluster.call_errors import converting_ray_errors
-from decentral.cluster.capacity import live_addresses, workers_to_start
+from decentral.cluster.capacity import live_addresses, report_unused_gpus, workers_to_start
 from decentral.cluster.draining import Drains
 from decentral.cluster.evaluation_suspects import Position, position_key
 from decentral.cluster.poison_samples import PoisonSamples
@@ -63,7 +63,9 @@ from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.records.failures import Failure
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.engine import STOP_DELAY_S, Engine
+from decentral.runs.first_batches import warn_of_equal_batches
 from decentral.runs.preflight import tried
+from decentral.runs.trial_loss import trial_loss
 from decentral.states import pickled_as_arrays
 from decentral.tasks import Stream
 from decentral.tasks.data_order import DataOrder
@@ -110,6 +112,7 @@ class RayEngine(Engine):
         self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
         try:
             workers = workers_to_start(config)
+            report_unused_gpus(config.ray, "ray.gpus_per_worker=1")
             # The type is Any, because Ray replaces a reference by its value in a call.
             self._parts: Any = ray.put(Shipped(parts_of(experiment)))
             self._worker_group = WorkerGroup(
@@ -469,6 +472,7 @@ class RayEngine(Engine):
         for worker in range(count):
             worker_group.start(worker)
         self._try_on_driver()
+        expected_loss = ray.put(trial_loss(experiment))
         worker_group.wait_for(range(count))
         weights = None
         if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
@@ -480,10 +484,12 @@ class RayEngine(Engine):
             worker_group.rename({place: worker for worker, place in enumerate(chosen)})
         trial = self.experiment.trial or self._try_on_first_worker()
         self.experiment = replace(experiment, trial=trial)
-        self._start_with = Start(trial, weights, len({*addresses}))
+        self._start_with = Start(trial, weights, len({*addresses}), expected_loss)
         for handle in worker_group.workers.values():
             self._begin(handle)
         worker_group.wait_for(range(count))
+        batches = [each for handle in worker_group.workers.values() for each in handle.answers[0]]
+        warn_of_equal_batches(experiment, batches)
         addresses = [worker_group.workers[worker].node for worker in range(count)]
         nodes = len({*addresses})
         line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"

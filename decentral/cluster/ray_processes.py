@@ -24,10 +24,10 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 from decentral.cluster.actor import Place, ProcessActor
 from decentral.cluster.capacity import live_addresses
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
-from decentral.cluster.shipping import DriverContext
 from decentral.cluster.watchdog import STALL_FACTOR
 from decentral.network.tcp.keepalive import Watcher
 from decentral.network.tcp.sockets import open_store
+from decentral.runs.inheritance import Inheritance
 
 ROOM_S = 5.0  # time in which Ray places a worker if resources are free
 MOVE_S = 1.0  # timeout for placing a worker on one specific other node
@@ -50,7 +50,7 @@ class Needs:
         variables: The names of the environment variables that workers get from the driver.
         allows_nccl: Whether the processes of a worker may communicate through NCCL.
         has_nccl_peers: Whether workers communicate with each other through NCCL.
-        shares_gpus: Whether a process that uses NCCL also sees the other GPUs of its node.
+        is_users_loop: Whether the processes run the user's own training loop.
         timeout_s: How long workers wait for a worker that makes no progress.
         is_elastic: Whether the run may start with `min_workers`.
     """
@@ -66,7 +66,7 @@ class Needs:
     variables: Sequence[str] = ()
     allows_nccl: bool = True
     has_nccl_peers: bool = False
-    shares_gpus: bool = True
+    is_users_loop: bool = False
     timeout_s: float = 600.0
     is_elastic: bool = False
 
@@ -83,7 +83,7 @@ class RayProcesses:
         self._needs = needs
         self._stays = stays
         self._head = ClusterHead()
-        self._driver = DriverContext.of_this_process(needs.variables)
+        self._driver = Inheritance.of_this_process(needs.variables, needs.is_users_loop)
         # The placement group of each worker. A replacement reuses it.
         self._places: dict[int, PlacementGroup] = {}
 
@@ -205,7 +205,8 @@ class RayProcesses:
         """
         needs = self._needs
         threads = max(1, int(needs.cpus))
-        nccl = needs.allows_nccl, needs.has_nccl_peers, needs.shares_gpus
+        # A user's loop may select the GPU `rank % device_count()`, so it sees only its own.
+        nccl = needs.allows_nccl, needs.has_nccl_peers, not needs.is_users_loop
         # The watchdog decides whether a worker hangs, so its processes must not give up earlier.
         timeout_s = STALL_FACTOR * needs.timeout_s
         place = Place(incarnation, *local_rank, threads, *nccl, timeout_s)

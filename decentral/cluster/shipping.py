@@ -1,4 +1,4 @@
-"""Gives a worker process the driver's surroundings: paths, environment variables and script."""
+"""Sends values to a worker process, together with the definitions of the driver's script."""
 
 import io
 import os
@@ -6,9 +6,7 @@ import pickle
 import runpy
 import sys
 import tempfile
-from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
 from functools import cache
 from pathlib import Path
 from types import FunctionType, ModuleType
@@ -17,56 +15,9 @@ from typing import Any
 import ray
 from ray import cloudpickle
 
-from decentral.cluster.torch_settings import apply_settings, read_settings
-from decentral.messages import warn
-
-# Variables that name folders of downloads. They hold no secrets, so workers get them unasked.
-CACHE_VARIABLES = ("DECENTRAL_CACHE", "HF_HOME", "HF_HUB_CACHE", "HF_DATASETS_CACHE", "TORCH_HOME")
 # Ray requests an object again, often from another node, if it has not arrived after 10 seconds. On
 # a slow link a large value would arrive several times, so workers fetch it piece by piece.
 MIN_PIECE_BYTES, MAX_PIECES = 2**19, 256
-
-
-@dataclass(frozen=True)
-class DriverContext:
-    """The driver's working directory, import paths, torch settings and some environment variables.
-
-    Values travel as arguments of a call. Ray would log them if they were part of a `runtime_env`.
-    """
-
-    folder: str
-    import_paths: list[str]
-    caches: dict[str, str]
-    variables: dict[str, str] = field(repr=False)
-    torch_settings: dict[str, Any] = field(default_factory=read_settings)
-
-    @classmethod
-    def of_this_process(cls, variables: Sequence[str] = ()) -> "DriverContext":
-        """Capture the context, with the named `variables`."""
-        return cls(
-            os.getcwd(),
-            [os.path.abspath(path) for path in sys.path],
-            {name: os.environ[name] for name in CACHE_VARIABLES if name in os.environ},
-            {name: os.environ[name] for name in variables},
-        )
-
-    def use(self) -> None:
-        """Apply the context to this process, as far as its folders exist on this machine."""
-        if os.path.isdir(self.folder):
-            os.chdir(self.folder)
-        sys.path += [path for path in self.import_paths if path not in sys.path]
-        os.environ |= self.variables
-        apply_settings(self.torch_settings)
-        for name, folder in self.caches.items():
-            if os.path.isdir(folder):
-                os.environ.setdefault(name, folder)
-            elif name not in os.environ:
-                warn(
-                    "%s is not set for a worker, because its node lacks %s. To set it anyway,"
-                    " name it in ray.env, or in --env of launch.",
-                    name,
-                    folder,
-                )
 
 
 class Shipped:

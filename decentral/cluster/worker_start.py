@@ -23,7 +23,9 @@ from decentral.config.user_code import user_traceback
 from decentral.errors import WITHOUT_NCCL, NodeError, UserError, is_device_fault
 from decentral.experiment import Experiment, Trial, build
 from decentral.messages import warn
+from decentral.runs.first_batches import FirstBatches, first_batches
 from decentral.runs.preflight import tried
+from decentral.runs.trial_loss import difference_from
 from decentral.tasks.fingerprint import CAUSES, FROZEN, INITIAL, Fingerprint, differences, gaps
 from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
@@ -35,7 +37,10 @@ if TYPE_CHECKING:
     Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
-OTHER_TASK = f"has built another task than the driver. They differ in {{}}. {CAUSES}"
+OTHER_TASK = (
+    "has built another task than the driver. They differ in {}. A worker lacks the settings that"
+    f" the main program has made, unless they are options of the task. {CAUSES}"
+)
 
 
 class Parts(NamedTuple):
@@ -78,11 +83,13 @@ class Start(NamedTuple):
         trial: The result of trying the task.
         weights: Ray's reference to the driver's `weights_of`, if any worker had other weights.
         nodes: The number of machines of the first workers.
+        trial_loss: Ray's reference to the driver's `trial_loss`.
     """
 
     trial: Trial
     weights: Any
     nodes: int
+    trial_loss: Any
 
 
 def weights_of(experiment: Experiment) -> list[Tensor]:
@@ -137,11 +144,16 @@ def try_on_worker(process: ProcessActor) -> Trial | UserError:
     return trial
 
 
-def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_late: bool) -> None:
+def join(
+    process: ProcessActor, parts: Shipped, start: Start, number: int, is_late: bool
+) -> list[FirstBatches]:
     """Build the `ClusterWorker` with id `number`, and store it in `process.state`.
 
     `is_late` means that the run is in progress. The worker then also runs a warm-up step, so that
     its peers need not wait for it later.
+
+    Returns:
+        The `first_batches` of a worker that is not late.
     """
     _, rendezvous = process.connect()
     process.number = number
@@ -162,6 +174,12 @@ def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_la
             is_dense = tensor.layout is torch.strided
             if is_dense and not tensor.cpu().equal(value):  # some buffers are expanded
                 tensor.copy_(value)
+    batches = []
+    if not is_late:
+        if difference := difference_from(ray.get(start.trial_loss), experiment):
+            raise NodeError(difference)
+        if process.place.process == 0 and config.workers > 1:
+            batches = first_batches(experiment, [number])
     local_rank = process.place.process, process.place.processes
     worker = process.state = ClusterWorker(
         experiment, number, rendezvous, process.device, local_rank
@@ -176,6 +194,7 @@ def join(process: ProcessActor, parts: Shipped, start: Start, number: int, is_la
                 f"cannot evaluate a batch of {experiment.evaluation.batch_size} samples"
                 f" (record.batch_size): {user_traceback(error)}"
             ) from None
+    return batches
 
 
 def on_worker(

@@ -18,7 +18,6 @@ from decentral.records.progress import (
     Terminal,
     Watcher,
     print_line,
-    summary_rows,
     summary_title,
 )
 from decentral.records.signals import Interruptible, ignoring_closed_output
@@ -47,7 +46,7 @@ def run(
     """Run one experiment and record it."""
     with Interruptible(Terminal(console)) as watcher:
         result = _run(words or [], out, resume, auto_resume, watcher)
-        console.print(*fitted(_summary_table(result.summary), console))
+        console.print(*fitted(_summary_table(result), console))
         print_line(console, f"written to {result.directory}")
         if result.summary["status"] == "stopped":
             if "checkpoint_error" not in result.summary:
@@ -67,8 +66,6 @@ def _run(
     `words` holds the config path and KEY=VALUE overrides. `out` is the directory of a new run, and
     `resume` that of a run to continue. `watcher` displays the progress.
     """
-    from decentral.config.reading import load
-
     config, changes = parse(words)
     if auto_resume and out is None:
         raise UserError("requires the run's directory; add --out DIR", "--auto-resume")
@@ -81,7 +78,9 @@ def _run(
         return continue_run(resume, changes, watcher)
     if config is None:
         raise UserError("name a config, for example: decentral run quickstart")
-    checked = load(config, changes)
+    from decentral.runs.choice_of_engine import load_run
+
+    checked, warnings = load_run(config, changes, out if auto_resume else None)
     if checked.engine == "ray" and checked.ray.address is None:
         from decentral.cluster.fork_server import start_early
 
@@ -90,13 +89,15 @@ def _run(
         from decentral.runner import execute
 
     out = out or Path("runs") / f"{checked.name}-{datetime.now():%Y%m%d-%H%M%S-%f}"
-    return execute(checked, out, watcher, auto_resume=auto_resume)
+    return execute(checked, out, watcher, auto_resume=auto_resume, warnings=warnings)
 
 
-def _summary_table(summary: dict[str, Any]) -> Table:
+def _summary_table(result: "Result") -> Table:
     """Format the summary of a finished run as a table for the terminal."""
-    table = Table(title=summary_title(summary), show_header=False)
-    for row in summary_rows(summary):
+    from decentral.runner import result_rows
+
+    table = Table(title=summary_title(result.summary), show_header=False)
+    for row in result_rows(result):
         table.add_row(*row)
     return table
 

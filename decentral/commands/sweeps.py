@@ -101,12 +101,14 @@ def watch(
         list[str],
         Argument(
             metavar="DIR ...",
-            help="Run directories, a sweep, or the bucket URL of a run with sites.",
+            help="Run directories, a sweep, or the bucket URL of a run with sites. For a folder of"
+            " runs, they are listed.",
         ),
     ],
 ) -> None:
     """Follow runs or a sweep from another terminal or machine. Ctrl-C does not stop them."""
     from decentral.records.run_directory import is_bucket
+    from decentral.tools.watch import runs_in
     from decentral.tools.watch import watch as follow
     from decentral.tools.watch_sweep import watch_sweep
 
@@ -124,6 +126,8 @@ def watch(
             raise UserError(f"{sweeps[0]} is a sweep; watch it without other directories", "DIR")
         if sweeps:
             watch_sweep(paths[0], console)
+        elif len(paths) == 1 and (table := runs_in(paths[0])) is not None:
+            print_result(False, None, table)
         else:
             follow(paths, console)
     except KeyboardInterrupt:

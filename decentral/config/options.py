@@ -6,7 +6,9 @@ signature is the schema.
 
 import difflib
 import inspect
+import json
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import lru_cache, partial
 from typing import Any, ParamSpec, TypeVar, get_type_hints
 
@@ -17,6 +19,7 @@ from decentral.errors import UserError
 
 P = ParamSpec("P")
 T = TypeVar("T")
+UNIMPORTABLE = "__main__:<"  # begins the stored name of an object; see objects.py
 MAX_OWNERS = 3  # that an error names
 # Less similar options, such as `sync_period` and `gossip_period`, mean different things.
 MIN_OPTION_SIMILARITY = 0.75
@@ -94,8 +97,25 @@ def bind(
     try:
         bound = _schema(types)(**options)
     except ValidationError as error:
-        raise validation_error(error, key) from None
+        refused = {str(fault["loc"][0]) for fault in error.errors()} & options.keys()
+        converted = {name: _from_plain(name, dict(types)[name], options[name]) for name in refused}
+        try:
+            bound = _schema(types)(**{**options, **converted})
+        except ValidationError as remaining:
+            raise validation_error(remaining, key) from None
     return {option: getattr(bound, option) for option in options}
+
+
+def _from_plain(name: str, kind: Any, value: Any) -> Any:
+    """Convert the form in which YAML stores an option to `kind`, such as a dataclass or a Path.
+
+    Return `value` itself if that is impossible.
+    """
+    with suppress(TypeError, ValueError):  # ValidationError is a ValueError
+        text = json.dumps({name: value})
+        if UNIMPORTABLE not in text:  # the name of an object must not become a path
+            return getattr(_schema(((name, kind),)).model_validate_json(text), name)
+    return value
 
 
 def call(
@@ -188,7 +208,9 @@ def _schema(types: tuple[tuple[str, Any], ...]) -> type[BaseModel]:
     """Create a strict pydantic model with a required field for each (name, type) pair."""
     return create_model(
         "Options",
-        __config__=ConfigDict(strict=True, arbitrary_types_allowed=True, protected_namespaces=()),
+        __config__=ConfigDict(
+            strict=True, extra="forbid", arbitrary_types_allowed=True, protected_namespaces=()
+        ),
         **{option: (kind, ...) for option, kind in types},  # type: ignore[call-overload]
     )
 

@@ -6,7 +6,8 @@ The options of a task, a topology or a method are validated later, when experime
 import os
 import re
 from collections.abc import Mapping
-from pathlib import Path
+from enum import Enum
+from pathlib import Path, PurePath
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -146,7 +147,8 @@ def _copy(value: Any) -> Any:
         return {str(key): _copy(item) for key, item in value.items()}
     if isinstance(value, np.generic):  # from a grid such as np.linspace
         return value.item()
-    return [_copy(item) for item in value] if isinstance(value, list) else value
+    is_list = isinstance(value, list) or type(value).__name__ == "ListConfig"  # of OmegaConf
+    return [_copy(item) for item in value] if is_list else value
 
 
 # Paths
@@ -193,6 +195,13 @@ def _make_checkpoint_path_absolute(raw: dict[str, Any]) -> None:
         section["path"] = str(expand_home(path).absolute())
 
 
+def overridden_address(overrides: Mapping[str, Any]) -> str | None:
+    """Return the `ray.address` that `overrides` set, or None."""
+    section = _copy(overrides.get("ray"))
+    in_section = section.get("address") if isinstance(section, dict) else None
+    return overrides.get("ray.address", in_section)
+
+
 def check_cluster(stored: str | None, overrides: Mapping[str, Any]) -> None:
     """Raise UserError if a stored config would join a Ray cluster that the user has not named.
 
@@ -203,8 +212,7 @@ def check_cluster(stored: str | None, overrides: Mapping[str, Any]) -> None:
         stored: the `ray.address` of the stored config.
         overrides: the user's overrides. These or RAY_ADDRESS must name the same address.
     """
-    section = overrides.get("ray")
-    named = [overrides.get("ray.address"), section.get("address") if section else None]
+    named = [overridden_address(overrides)]
     if environment := os.environ.get("RAY_ADDRESS"):
         named += [environment, "auto"]  # auto then stands for that address
     if stored is not None and stored not in named:
@@ -330,6 +338,9 @@ class _Dumper(yaml.SafeDumper):
 _Dumper.add_multi_representer(
     object, lambda dumper, value: dumper.represent_str(str(name_of(value)))
 )
+
+_Dumper.add_multi_representer(PurePath, lambda dumper, path: dumper.represent_str(str(path)))
+_Dumper.add_multi_representer(Enum, lambda dumper, member: dumper.represent_data(member.value))
 
 for _tag in (INTEGER, FLOAT):
     _Loader.add_constructor(_tag, _Loader.construct_number)

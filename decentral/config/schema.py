@@ -55,7 +55,9 @@ CHOSEN_BY_KIND = "task.partition", "network.jitter"  # the keys of the sections 
 
 
 def _builtin_name(name: str) -> str:
-    """Return the short name of one of torch's optimizer classes. `muon` is not torch's."""
+    """Return the short name of a built-in optimizer, in lower case. `muon` is not torch's."""
+    if ":" not in name:
+        return name.lower()
     match = re.fullmatch(r"torch\.optim(?:\.\w+)?:(?!Muon)(\w+)", name)
     return name if match is None else match[1].lower()
 
@@ -563,8 +565,9 @@ class Config(Keys):
     participation: Share = 1.0
     """The fraction of the workers that is sampled to train in each round, as in FedAvg."""
     engine: Literal["sim", "ray", "launch"] = "sim"
-    """`sim` simulates all workers in one process; `ray` starts a process for each worker. `launch`
-    appears only in the config that `decentral launch` writes."""
+    """`sim` simulates all workers in one process; `ray` starts a process for each worker. If this
+    is not set, `ray.address` as an override selects `ray`. `launch` appears only in the config that
+    `decentral launch` writes."""
     task: Section[TaskConfig, object]
     """What to train: a model, a loss and data."""
     optimizer: Section[OptimizerConfig, "str | type"]

@@ -65,7 +65,7 @@ def call_named(
     except (UserError, MemoryError):
         raise
     except Exception as error:
-        raise UserError(f"{name} failed: {error_with_line(error)}", f"{key}.name") from error
+        raise UserError(f"{name} failed: {error_with_frames(error)}", f"{key}.name") from error
 
 
 def import_function(path: str, key: str) -> Callable[..., Any]:
@@ -91,7 +91,7 @@ def import_function(path: str, key: str) -> Callable[..., Any]:
             key,
         ) from None
     except Exception as error:
-        reason = error_with_line(error)
+        reason = error_with_frames(error)
         raise UserError(f"importing {module_name} failed: {reason}", key) from error
     function = getattr(module, attribute, None)
     if not callable(function):
@@ -115,18 +115,47 @@ def find_function(path: str, key: str) -> Callable[..., Any]:
     except OSError as error:
         raise UserError(f"cannot read {file}: {error.strerror}", key) from None
     except Exception as error:
-        raise UserError(f"{file} failed: {error_with_line(error)}", key) from error
+        raise UserError(f"{file} failed: {error_with_frames(error)}", key) from error
     if not callable(function):
         raise UserError(f"{file} has no function {name!r}", key)
     return function
 
 
 def error_with_line(error: Exception) -> str:
-    """Format an exception as one line, with the file and line number that raised it."""
-    frames = traceback.extract_tb(error.__traceback__)
-    # A TorchFunctionMode only forwards a call, so the error belongs to the line of its caller.
-    frame = [frame for frame in frames if frame.name != "__torch_function__"][-1]
+    """Format an exception as one line, with the last line of the user's code that led to it."""
+    frame = _own_frames(error)[-1]
     return f"{type(error).__name__}: {error} ({frame.filename}:{frame.lineno})"
+
+
+def error_with_frames(error: Exception) -> str:
+    """Format an exception like `error_with_line`, and add the user's frames below that line.
+
+    A single frame that has raised the exception itself is not repeated.
+    """
+    frames = _own_frames(error)
+    if frames == traceback.extract_tb(error.__traceback__)[-1:] or not has_user_frame(error):
+        return error_with_line(error)
+    return f"{error_with_line(error)}\n{''.join(traceback.format_list(frames))}".rstrip()
+
+
+def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:
+    """Return the frames of `error` in the user's code. Without any, return the innermost frame."""
+    # A TorchFunctionMode only forwards a call, so the error belongs to the line of its caller.
+    calls = traceback.extract_tb(error.__traceback__)
+    frames = [frame for frame in calls if frame.name != "__torch_function__"]
+    own = [frame for frame in frames if _is_users_file(frame.filename)]
+    # The user's code may be installed as a package.
+    of_libraries = [frame for frame in frames if _is_library_file(frame.filename)]
+    return own or of_libraries[-1:] or frames[-1:]
+
+
+def _is_library_file(path: str) -> bool:
+    """Return whether `path` belongs to an installed package other than torch and decentral."""
+    return path.startswith(_LIBRARIES[1]) and not path.startswith(_PACKAGES)
+
+
+def _is_users_file(path: str) -> bool:
+    return not path.startswith((*_PACKAGES, *_LIBRARIES, "<frozen"))
 
 
 def user_traceback(error: BaseException) -> str:
@@ -146,7 +175,7 @@ def user_traceback(error: BaseException) -> str:
 def has_user_frame(error: BaseException) -> bool:
     """Return whether the traceback of `error` passes through the user's code."""
     calls = traceback.extract_tb(error.__traceback__)
-    return not all(call.filename.startswith((*_PACKAGES, *_LIBRARIES)) for call in calls)
+    return any(_is_users_file(call.filename) for call in calls)
 
 
 def user_location(thread: int) -> str | None:
@@ -154,7 +183,7 @@ def user_location(thread: int) -> str | None:
     frame = sys._current_frames().get(thread)
     while frame is not None:
         code = frame.f_code
-        if not code.co_filename.startswith((*_PACKAGES, *_LIBRARIES, "<frozen")):
+        if _is_users_file(code.co_filename):
             return f"{code.co_name} ({Path(code.co_filename).name}:{frame.f_lineno})"
         frame = frame.f_back
     return None

@@ -8,6 +8,7 @@ from typing import Any
 from pydantic import ValidationError
 
 REQUIRED = "is required; set it"
+PARENTHESES = "YAML has no parentheses; write a list as [0.9, 0.99]"
 SECTION = "a section of keys, written as {key: value}"
 # What a value must be, by the type of pydantic's fault.
 TYPES = {
@@ -22,6 +23,7 @@ TYPES = {
     "list_type": "a list, written as [a, b]",
     "sequence_str": "a list, written as [a, b]",
     "tuple_type": "a tuple",
+    "dataclass_exact_type": "an instance of its dataclass, or a section with that class's fields",
     "set_type": "a set",
     "dict_type": SECTION,
     "mapping_type": SECTION,
@@ -101,8 +103,15 @@ def _wanted(fault: Mapping[str, Any]) -> str:
     return TYPES.get(kind, "a value that the option's annotation allows")
 
 
+def has_parentheses(value: Any) -> bool:
+    """Return whether `value` is a tuple of numbers that YAML has read as a text."""
+    return isinstance(value, str) and re.match(r"\(\s*[-+.\d]", value) is not None
+
+
 def _spelling_hint(kinds: set[str], value: Any) -> str:
     """Return advice for a value that YAML has read as another type than the user meant, or ""."""
+    if kinds & {"list_type", "tuple_type", "sequence_str"} and has_parentheses(value):
+        return f". {PARENTHESES}"
     if "string_type" in kinds and isinstance(value, int | float | date):
         return ". Put it in quotes"
     if kinds & {"int_type", "float_type"} and re.fullmatch(r"0[0-9]+", str(value)):

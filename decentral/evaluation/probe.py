@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
-from decentral.config.user_code import error_with_line
+from decentral.config.user_code import error_with_frames
 from decentral.errors import UserError
 from decentral.evaluation.batch_trials import BatchLoss, with_batch_weights, with_last_batches
 from decentral.evaluation.class_scores import are_class_scores
@@ -215,7 +215,7 @@ def _blaming(subject: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        reason = error if isinstance(error, UserError) else error_with_line(error)
+        reason = error if isinstance(error, UserError) else error_with_frames(error)
         raise UserError(f"{subject}: {reason}", "task.name") from error
 
 

@@ -8,7 +8,7 @@ from typing import Any
 import ray
 
 from decentral.cluster.call_errors import converting_ray_errors
-from decentral.cluster.capacity import workers_to_start
+from decentral.cluster.capacity import report_unused_gpus, workers_to_start
 from decentral.cluster.draining import Drains
 from decentral.cluster.fork_server import LAUNCHED
 from decentral.cluster.ray_cluster import connect
@@ -16,7 +16,7 @@ from decentral.cluster.shipping import Shipped
 from decentral.cluster.worker_group import WorkerGroup, needs_of
 from decentral.cluster.worker_handle import WorkerHandle
 from decentral.errors import WorkerError
-from decentral.launcher.process import ProcessSettings, train
+from decentral.launcher.process import train
 from decentral.launcher.records import Records
 from decentral.launcher.request import Request, naming_arguments
 from decentral.launcher.worker import HAS_FAILED
@@ -51,15 +51,15 @@ class Driver:
                 # Preload a module that does not import Ray, which reads the environment on import.
                 stack.push(connect(config.ray, config.workers, module=LAUNCHED))
                 expected = workers_to_start(config)
-            sent = Shipped((self._function, self._request, ProcessSettings.current()))
+            report_unused_gpus(config.ray, "--gpus-per-worker 1")
+            sent = Shipped((self._function, self._request))
             shipped: Any = ray.put(sent)  # in a call, Ray replaces the reference by its value
 
             def begin(handle: WorkerHandle) -> None:
                 handle.is_last = True
                 handle.call(train, shipped)
 
-            # A user's loop may select the GPU `rank % device_count()`, so it sees only its own.
-            needs = replace(needs_of(config), shares_gpus=False)
+            needs = replace(needs_of(config), is_users_loop=True)
             self._worker_group = WorkerGroup(needs, expected, begin, self._remedy, stays_connected)
             stack.callback(self._worker_group.close)
             self._stack = stack.pop_all()

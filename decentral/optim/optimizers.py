@@ -14,6 +14,7 @@ from torch import Tensor
 
 from decentral.config.options import bind, choose, keep_results
 from decentral.config.schema import OptimizerConfig
+from decentral.config.wording import PARENTHESES, has_parentheses
 from decentral.errors import UserError
 from decentral.optim.element_wise import OptimizerProbe
 from decentral.optim.lamb import Lamb
@@ -61,6 +62,9 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
         )
     bound = {option: value for option, value in options.items() if option != EXCLUDE}
     _check_adafactor(kind, bound, key)
+    for option, value in bound.items():
+        if has_parentheses(value):
+            raise UserError(f"must be a list; got {value!r}. {PARENTHESES}", f"{key}.{option}")
     if not is_own:  # the annotations of other libraries are not reliable enough to be a schema
         bound = bind(kind, bound, key, ("params",), name, (EXCLUDE,), OPTIMIZERS)
     bind(_exclude_schema, {EXCLUDE: excluded(options)}, key)

@@ -20,7 +20,11 @@ REDRAW_S = 0.5  # minimum interval between updates of the progress display
 MAX_POINTS = 200  # per curve, because the notebook file stores every chart
 WIDTH, HEIGHT, LEFT, RIGHT, TOP, BOTTOM = 440, 220, 52, 20, 24, 34  # size and margins in pixels
 LOG_RATIO = 10.0  # a curve whose maximum / minimum exceeds this gets a logarithmic axis
-LOSSES = {"loss": ("training loss", "#0077bb"), "eval_loss": ("test loss", "#ee7733")}
+LOSSES = {
+    "loss": ("training loss", "#0077bb"),
+    "eval_loss": ("test loss", "#ee7733"),
+    "validation_loss": ("validation loss", "#009988"),
+}
 
 
 def is_notebook() -> bool:

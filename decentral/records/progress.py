@@ -36,6 +36,8 @@ MAX_PLAIN = 1e6  # larger numbers, as in a run that diverges, have an exponent
 METRIC_FORMATS = {
     "loss": "loss {}",
     "consensus_distance": "consensus {}",
+    "validation_loss": "validation loss {}",
+    "validation_accuracy": "validation accuracy {}",
     "eval_loss": "eval loss {}",
     "eval_accuracy": "accuracy {}",
     "eval_accuracy_workers": "(workers' own {})",
@@ -191,7 +193,8 @@ class RunDisplay(Watcher):
         if record is None:
             return
         self._update(description=escape("  ".join(_metrics(record)[:2])))
-        if "eval_loss" in record or (self._bars.disable and step >= self._next_line):
+        is_evaluation = "eval_loss" in record or "validation_loss" in record
+        if is_evaluation or (self._bars.disable and step >= self._next_line):
             console = self._bars.console  # scripts that read a pipe expect one line for each step
             width = console.width - len(self._name) if console.is_terminal else math.inf
             for line in record_lines(record, self._steps, width):
@@ -258,13 +261,14 @@ def wrapped(text: str, console: Console) -> str:
 def record_lines(record: "Record", steps: int, width: float) -> list[str]:
     """Format a record as lines of at most `width` columns, which break between its metrics.
 
-    If one line is not enough, the evaluation begins a new line.
+    If one line is not enough, the metrics of each held-out set begin a new line.
     """
     if cell_len(line := record_line(record, steps)) <= width or width < MIN_WIDTH:
         return [line]
     lines = [_step(record, steps)]
     for metric in _metrics(record):
-        if metric.startswith("eval loss") or cell_len(f"{lines[-1]}  {metric}") > width:
+        begins_set = metric.startswith(("eval loss", "validation loss"))
+        if begins_set or cell_len(f"{lines[-1]}  {metric}") > width:
             lines.append(" " * len(_step(record, steps)))
         lines[-1] += f"  {metric}"
     return lines
@@ -298,7 +302,7 @@ def _metrics(record: "Record") -> list[str]:
 
 
 def custom_metrics(record: "Record") -> dict[str, str]:
-    """Map the name of each user-defined test metric in `record` to a title for display.
+    """Map the name of each user-defined held-out metric in `record` to a title for display.
 
     Only metrics of the averaged model are included, not those of the workers' local models.
     """
@@ -309,7 +313,9 @@ def custom_metrics(record: "Record") -> dict[str, str]:
     return {
         name: name.removeprefix("eval_").replace("_", " ")
         for name in record
-        if name.startswith("eval_") and name not in METRIC_FORMATS and not is_worker_metric(name)
+        if name.startswith(("eval_", "validation_"))
+        and name not in METRIC_FORMATS
+        and not is_worker_metric(name)
     }
 
 
@@ -318,14 +324,16 @@ def summary_title(summary: Mapping[str, Any]) -> str:
     return f"{summary['name']}: {summary['algorithm']}"
 
 
-def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
-    """Format the results in a run's summary as (name, value) rows."""
+def summary_rows(summary: Mapping[str, Any], with_clock: bool = True) -> list[tuple[str, str]]:
+    """Format a run's summary as (name, value) rows, with its simulated time if `with_clock`."""
     final = summary["final"] or {}
     rows = {
         "steps": (final.get("step"), "{}"),
         "loss": (final.get("loss"), "{:.4f}"),
         "consensus distance": (final.get("consensus_distance"), "{:.4f}"),
         "optimality gap": (final.get("optimality_gap"), "{:.3g}"),
+        "validation loss": (final.get("validation_loss"), "{:.4f}"),
+        "validation accuracy": (final.get("validation_accuracy"), "{:.4f}"),
         "eval loss": (final.get("eval_loss"), "{:.4f}"),
         "accuracy, averaged model": (final.get("eval_accuracy"), "{:.4f}"),
         "accuracy, workers' own": (final.get("eval_accuracy_workers"), "{:.4f}"),
@@ -333,7 +341,7 @@ def summary_rows(summary: Mapping[str, Any]) -> list[tuple[str, str]]:
         "best model": (summary.get("best"), "{0[metric]} {0[value]:.4f} at step {0[step]}"),
         "sent by all workers": (final.get("bytes_sent", 0) / 1e6, "{:.1f} MB"),
         "worker failures": (len(summary.get("failures", ())) or None, "{}"),
-        "simulated time": (final.get("sim_time_s"), "{:.2f} s"),
+        "simulated time": (final.get("sim_time_s") if with_clock else None, "{:.2f} s"),
         "real time": (summary["seconds"], "{:.1f} s"),
         **{f"  {part}": (value, "{:.1f} s") for part, value in summary.get("time", {}).items()},
     }

@@ -395,8 +395,7 @@ class RunDirectory:
         functions = own_code.functions(config)
         folder = self.path / CODE
         texts = own_code.read(functions, as_imported=True)
-        before = read_code(self.path) if step else {}
-        if before and (changed := own_code.changed(functions, before, texts)):
+        if step and (changed := changed_code(self.path, config)):
             old = folder.with_name(f"{CODE}_before_step_{step}")
             remove(old)
             folder.rename(old)
@@ -465,6 +464,14 @@ class RunDirectory:
                 f"cannot write to {self.path}: {reason.strerror or reason}. Correct that, and"
                 f" continue from the newest checkpoint: decentral run --resume {self.path}"
             ) from error
+
+
+def changed_code(directory: Path, config: Config) -> list[str]:
+    """Return the user's functions in `config` whose code differs from the copy in `directory`."""
+    functions = own_code.functions(config)
+    if not (before := read_code(directory)):
+        return []
+    return own_code.changed(functions, before, own_code.read(functions, as_imported=True))
 
 
 def read_code(directory: Path) -> dict[str, str]:

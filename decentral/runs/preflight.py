@@ -11,7 +11,7 @@ from dataclasses import replace
 import torch
 
 from decentral.config.schema import Config
-from decentral.config.user_code import error_with_line
+from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.errors import UserError, first_line
 from decentral.evaluation.objective import Objective, split
 from decentral.evaluation.probe import plan_evaluation
@@ -124,7 +124,7 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             module.store(())
     except Exception as error:
         raise UserError(
-            f"{name} fails on its first batch: {error_with_line(error)}", "task.name"
+            f"{name} fails on its first batch: {error_with_frames(error)}", "task.name"
         ) from error
     if reached and experiment.config.engine == "sim":
         raise UserError(

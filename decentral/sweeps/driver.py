@@ -21,7 +21,7 @@ from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.evaluation.directions import directions_of
-from decentral.experiment import Experiment
+from decentral.experiment import Experiment, build
 from decentral.messages import muted, receiver, say, sent_to, warn
 from decentral.records import data_files
 from decentral.records.notebook import is_notebook
@@ -53,6 +53,7 @@ from decentral.sweeps.observer import Observer, Recording
 from decentral.sweeps.pick import pick
 from decentral.sweeps.places import differences, find, is_finished, set_aside, update
 from decentral.sweeps.processes import Processes, visible_gpus
+from decentral.sweeps.same_task import DriverTask, driver_task, task_key
 from decentral.sweeps.show_sweep import Notebook
 from decentral.sweeps.spec import OLD_CLIPPING, Point, Sweep, read_sweep
 from decentral.sweeps.table import add_worth, as_csv, table_of
@@ -70,6 +71,8 @@ from decentral.tasks.generators import forked_generators
 
 if TYPE_CHECKING:
     from decentral.sweeps.on_ray import Cluster
+
+DriverTasks = dict[str, DriverTask | None]  # by `task_key`
 
 
 def compare(
@@ -125,7 +128,7 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     with muted():  # `_run_unfinished` gives the reasons
         unfinished = [job.point for job in _unfinished(_jobs(first_round, run_dirs))]
     _check_one_machine(first_round, unfinished)
-    _check(unfinished, sweep.compare.pick)
+    tasks = _check(unfinished, sweep.compare.pick)
     outer = receiver()
     with locked(directory), sent_to(outer.say, outer.warn) as received:
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
@@ -153,12 +156,12 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
             )
         observer = Recording(observer, directory)
         current = replace(sweep, points=first_round)
-        _run_unfinished(current, run_dirs, observer)
+        _run_unfinished(current, run_dirs, observer, tasks)
         if sweep.compare.finalists is not None:
             with muted():  # the final results repeat these warnings
                 so_far = _collect(current, run_dirs)
             current = with_finalists(sweep, so_far, run_dirs)
-            _run_unfinished(current, run_dirs, observer, skipped=first_round)
+            _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
         for job in outdated:
             if is_finished(run_dirs[job.point.identity]):
                 set_aside(job.directory)
@@ -178,11 +181,16 @@ def _jobs(points: Iterable[Point], run_dirs: Mapping[str, Path]) -> list[Job]:
 
 
 def _run_unfinished(
-    sweep: Sweep, run_dirs: dict[str, Path], observer: Observer, skipped: Sequence[Point] = ()
+    sweep: Sweep,
+    run_dirs: dict[str, Path],
+    observer: Observer,
+    tasks: DriverTasks,
+    skipped: Sequence[Point] = (),
 ) -> None:
     """Run the points of `sweep` that have no valid result, and update their `run_dirs`.
 
-    The `skipped` points have just been run, and are not retried if they have failed.
+    `tasks` is the result of `_check`. The `skipped` points have just been run, and are not retried
+    if they have failed.
     """
     identities = {point.identity for point in skipped}
     points = [point for point in sweep.points if point.identity not in identities]
@@ -195,6 +203,11 @@ def _run_unfinished(
             set_aside(job.directory)
             run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
     jobs = [job._replace(directory=run_dirs[job.point.identity]) for job in jobs]
+    for job in jobs:
+        if (key := task_key(job.point.config)) not in tasks:  # a finalist of an earlier command
+            with muted():
+                tasks[key] = driver_task(build(job.point.config, check=False))
+    jobs = [job._replace(driver_task=tasks[task_key(job.point.config)]) for job in jobs]
     if resumed := sum(job.resumes for job in jobs):
         say(f"{resumed} interrupted runs continue from their checkpoints")
     done = len(sweep.points) - len(jobs)
@@ -297,7 +310,7 @@ def _data_hashes(points: Sequence[Point]) -> dict[str, str | None]:
     hashes = {}
     for point in own:
         config = point.config
-        if (key := repr((config.task, config.workers))) not in known:
+        if (key := task_key(config)) not in known:
             known[key] = None
             # The data of a finished sweep may be gone.
             with suppress(UserError, OSError), forked_generators(), muted():
@@ -353,19 +366,26 @@ def _unfinished(jobs: Sequence[Job]) -> list[Job]:
     return waiting
 
 
-def _check(points: Iterable[Point], chosen: PickConfig | None) -> None:
+def _check(points: Iterable[Point], chosen: PickConfig | None) -> DriverTasks:
     """Validate the sweep's runs by building each config once, for a single seed.
 
     `chosen` is the `compare.pick` section. UserError is raised if a config is invalid, or if its
     task cannot provide the metric `chosen.by`.
+
+    Returns:
+        The description of each task, for the processes that build it again.
     """
+    tasks: DriverTasks = {}
     for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
         try:
             experiment = prepare(point.config)
             if chosen is not None:
                 _check_pick_metric(experiment, chosen.by)
+            if (key := task_key(point.config)) not in tasks:
+                tasks[key] = driver_task(experiment)
         except UserError as error:
             raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
+    return tasks
 
 
 def _check_pick_metric(experiment: Experiment, by: str) -> None:

@@ -14,6 +14,7 @@ import torch
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import open_file, read, read_summary, remove, write_atomically
 from decentral.sweeps.observer import Observer
+from decentral.sweeps.same_task import DriverTask, verify
 from decentral.sweeps.spec import Point
 
 REFRESH_S = 1.0  # interval between progress updates
@@ -29,12 +30,14 @@ class Job(NamedTuple):
         directory: The run directory.
         watcher: Follows the run, and may stop it with a checkpoint.
         resumes: Whether to resume a stopped run instead of starting from scratch.
+        driver_task: The task that the job's process must build, or None to verify nothing.
     """
 
     point: Point
     directory: Path
     watcher: Watcher = Watcher()
     resumes: bool = False
+    driver_task: DriverTask | None = None
 
 
 class Outcome(NamedTuple):
@@ -70,6 +73,8 @@ def run(job: Job, threads: int) -> str | None:
     directory = job.directory
     started = time.perf_counter()
     try:
+        if job.driver_task is not None:
+            verify(job.driver_task)
         if job.resumes:
             execute(job.point.config, directory, job.watcher, auto_resume=True)
         elif job.point.budget is not None:

@@ -14,12 +14,12 @@ import ray
 from ray.exceptions import RayError
 
 from decentral.cluster.ray_cluster import connect
-from decentral.cluster.shipping import DriverContext
+from decentral.cluster.shipping import Shipped
 from decentral.config.schema import RayConfig
 from decentral.errors import UserError
 from decentral.records.run_directory import remove, write_atomically
+from decentral.runs.inheritance import Inheritance
 from decentral.sweeps.job import Job, Outcome, record_failure, run
-from decentral.sweeps.spec import Point
 from decentral.training.freed_memory import keep_freed_memory
 
 
@@ -54,7 +54,7 @@ class Cluster:
             share = 1 / math.ceil((processes or 1) / gpus)
         # With these options, Ray ends a process after its GPU task, which frees the GPU's memory.
         self._run = ray.remote(num_cpus=threads, num_gpus=share, max_retries=0)(_run)
-        self._driver = DriverContext.of_this_process(config.env or ())
+        self._driver = Inheritance.of_this_process(config.env or ())
         self._busy: dict[Any, tuple[Job, float]] = {}  # job and start time, by Ray object ref
 
     @property
@@ -68,7 +68,8 @@ class Cluster:
 
     def start(self, job: Job) -> None:
         """Submit a job as a Ray task without waiting for it."""
-        task = self._run.remote(self._driver, job.point, self._threads)
+        shipped = Shipped((job.point, job.driver_task))
+        task = self._run.remote(self._driver, shipped, self._threads)
         self._busy[task] = job, time.perf_counter()
 
     def wait(self, timeout_s: float) -> list[Outcome]:
@@ -102,17 +103,22 @@ class Cluster:
         self._cluster.close()
 
 
-def _run(driver: DriverContext, point: Point, threads: int) -> tuple[str | None, dict[str, bytes]]:
-    """Execute one run of a sweep in a temporary directory, with the driver's paths and variables.
+def _run(
+    driver: Inheritance, shipped: Shipped, threads: int
+) -> tuple[str | None, dict[str, bytes]]:
+    """Execute one run of a sweep in a temporary directory.
+
+    `shipped` has the run's point and `DriverTask`. Unpickling them may import the user's modules.
 
     Returns:
         The error message (None on success), and the contents of the run's files by relative path.
     """
     driver.use()
+    point, driver_task = shipped.unpickle()
     keep_freed_memory()
     with tempfile.TemporaryDirectory() as scratch:
         directory = Path(scratch) / "point"
-        error = run(Job(point, directory), threads)
+        error = run(Job(point, directory, driver_task=driver_task), threads)
         paths = [path for path in directory.rglob("*") if path.is_file()]
         files = {str(path.relative_to(directory)): path.read_bytes() for path in paths}
     return error, files

@@ -18,6 +18,7 @@ import torch
 
 from decentral.records.signals import ignoring_interrupts
 from decentral.resources import allowed_cores
+from decentral.runs.inheritance import Inheritance
 from decentral.sweeps.job import Job, Outcome, record_failure, run
 from decentral.training.freed_memory import keep_freed_memory
 
@@ -46,14 +47,16 @@ class Processes:
         self.slots = processes or min(fitting, len(gpus) or fitting)
         self._gpus = gpus
         self._threads = threads
+        self._inheritance = Inheritance.of_this_process()
         self._idle: list[_Process] = []
         self._busy: dict[Connection, tuple[_Process, Job, float]] = {}
 
     def start(self, job: Job) -> None:
         """Start a job without waiting for it."""
-        process = (
-            self._idle.pop() if self._idle else _Process(self._threads, self._least_used_gpu())
-        )
+        if self._idle:
+            process = self._idle.pop()
+        else:
+            process = _Process(self._inheritance, self._threads, self._least_used_gpu())
         self._busy[process.connection] = process, job, time.perf_counter()
         with contextlib.suppress(OSError):  # the process died while idle; `wait` reports that
             process.connection.send(job)
@@ -90,12 +93,12 @@ class _Process:
     It receives each job through `connection`, and replies with an error message or None.
     """
 
-    def __init__(self, threads: int, gpu: str | None):
+    def __init__(self, inheritance: Inheritance, threads: int, gpu: str | None):
         self.gpu = gpu
         context = multiprocessing.get_context("spawn")
         self.connection, child_connection = context.Pipe()
         self._process = context.Process(
-            target=_serve, args=(child_connection, threads), daemon=True
+            target=_serve, args=(child_connection, inheritance, threads), daemon=True
         )
         with ignoring_interrupts(), _only_visible(gpu):
             self._process.start()
@@ -136,9 +139,12 @@ def _only_visible(gpu: str | None) -> Iterator[None]:
             os.environ[VISIBLE] = before
 
 
-def _serve(connection: Connection, threads: int) -> None:
+def _serve(connection: Connection, inheritance: Inheritance, threads: int) -> None:
     """Run each job received on `connection` and send back its error or None, until it closes."""
     threading.Thread(target=_end_with_driver, daemon=True).start()
+    # The driver still ends this process at its exit, but a task may now start its own processes.
+    multiprocessing.current_process().daemon = False
+    inheritance.use()
     keep_freed_memory()
     while True:
         try:

@@ -5,8 +5,10 @@ element, with the target last, and the simulator can stack the batches of its wo
 batch is a tuple of one `Nested`.
 """
 
+import copy
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections import UserDict
+from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -94,16 +96,16 @@ class Collator:
     def __call__(self, samples: Sequence[Any]) -> Batch:
         if self.collate is None:
             return tuple(stack([sample[key] for sample in samples]) for key in self.stacked_keys)
-        if self._is_tried or not isinstance(samples[0], Mapping):
+        # A Dataset may return None for a broken sample, which `collate` drops.
+        first = next((sample for sample in samples if isinstance(sample, Mapping)), None)
+        if self._is_tried or first is None:
             return self._collated(samples, self.keys)
         states = generator_states()
         try:
             batch = self._collated(samples, None)
         except Exception as error:
             # A tokenized data set still has its texts, which a padding collator rejects.
-            keys = [
-                k for k, value in samples[0].items() if is_numeric(value) or holds_tensors(value)
-            ]
+            keys = [key for key, value in first.items() if _is_input(value)]
             set_generator_states(states)
             try:
                 batch = self._collated(samples, keys)
@@ -116,9 +118,7 @@ class Collator:
     def _collated(self, samples: Sequence[Any], keys: Sequence[str] | None) -> Batch:
         """Call the function. It gets copies of dicts, which it may change."""
         assert self.collate is not None
-        if isinstance(samples[0], Mapping):
-            samples = [{key: sample[key] for key in keys or sample} for sample in samples]
-        batch = self.collate([*samples])
+        batch = self.collate([_own_copy(sample, keys) for sample in samples])
         if isinstance(batch, Mapping):
             converted = {key: _as_tensor(value) for key, value in batch.items()}
             batch = batch if all(converted[key] is batch[key] for key in batch) else converted
@@ -139,6 +139,25 @@ class Collated(Dataset[Any]):
 
     def __getitem__(self, index: int) -> Any:
         return self.dataset[index]
+
+
+def _own_copy(sample: Any, keys: Sequence[str] | None) -> Any:
+    """Copy a dict with its class, and with only `keys` if given. Other samples pass unchanged."""
+    if not isinstance(sample, Mapping):
+        return sample
+    is_mutable = isinstance(sample, MutableMapping)
+    if not (is_mutable or keys):
+        return sample
+    if type(sample) is dict or not is_mutable:
+        return {key: sample[key] for key in keys or sample}
+    if isinstance(sample, dict | UserDict):
+        copied: Any = copy.copy(sample)
+    else:  # its entries are in an inner container, which must be copied without the values
+        values = [*sample.values()]
+        copied = copy.deepcopy(sample, {id(value): value for value in values})
+    for key in set(sample) - set(keys or sample):
+        del copied[key]
+    return copied
 
 
 def _stack_columns(optional: set[str], samples: list[Any]) -> dict[str, Any]:

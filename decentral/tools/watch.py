@@ -7,7 +7,9 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
+from rich import box
 from rich.console import Console
+from rich.table import Table
 
 from decentral.errors import UserError
 from decentral.records.progress import Bars, RunDisplay
@@ -17,7 +19,9 @@ from decentral.records.run_directory import (
     is_run,
     open_file,
     parse,
+    read,
     read_config,
+    read_summary,
 )
 
 POLL_S = 0.5
@@ -40,6 +44,32 @@ def watch(
             wait()
     finally:
         bars.stop()
+
+
+def runs_in(folder: Path) -> Table | None:
+    """Return a table of the runs and sweeps in `folder`, or None if it is no folder of runs."""
+    if is_run(folder) or not folder.is_dir():
+        return None
+    table = Table("directory", "status", "step", "loss", box=box.SIMPLE_HEAD)
+    for path in sorted(folder.iterdir()):
+        if (path / "compare.yaml").is_file():
+            table.add_row(path.name, "sweep" if has_ended(path) else "sweep, running")
+        elif is_run(path):
+            table.add_row(path.name, *_state_of(path))
+    table.caption = "to follow a run, name its directory"
+    return table if table.row_count else None
+
+
+def _state_of(directory: Path) -> tuple[str, str, str]:
+    """Return the status, the step and the last loss of a run, as texts."""
+    status = read_summary(directory).get("status", "killed") if has_ended(directory) else "running"
+    try:
+        last = next(reversed(read(directory / "metrics.jsonl")), {})
+        steps = read_config(directory).steps
+    except (OSError, UserError):
+        return "unreadable", "", ""
+    loss = f"{last['loss']:.4f}" if isinstance(last.get("loss"), float) else ""
+    return str(status), f"{last.get('step', 0)}/{steps}", loss
 
 
 class _Run:

@@ -34,7 +34,7 @@ def test_tasks_on_ray_reserve_a_gpu(quick, monkeypatch, count, slots, share):
     resources = {"CPU": 16, "GPU": 2}
     monkeypatch.setattr(on_ray, "ray", Mock(cluster_resources=lambda: resources))
     monkeypatch.setattr(on_ray, "connect", Mock())
-    monkeypatch.setattr(on_ray, "DriverContext", Mock())
+    monkeypatch.setattr(on_ray, "Inheritance", Mock())
     assert runner_of(quick, on="ray", processes=count).slots == slots
     assert on_ray.ray.remote.call_args.kwargs["num_gpus"] == share
     del resources["GPU"]

@@ -1,4 +1,4 @@
-"""Copies torch's global settings for kernels, such as TF32, from the driver to a worker."""
+"""Copies torch's global settings, such as TF32 and the default dtype, to another process."""
 
 import warnings
 from collections.abc import Callable
@@ -32,6 +32,7 @@ def _attention(kernel: str) -> Accessors:
 
 
 SETTINGS: dict[str, Accessors] = {
+    "default dtype": (torch.get_default_dtype, torch.set_default_dtype),
     "matmul precision": (torch.get_float32_matmul_precision, torch.set_float32_matmul_precision),
     # The driver may have no GPU, so a kernel without a deterministic form must not end the run.
     "deterministic": (

@@ -5,9 +5,10 @@ import multiprocessing
 import pytest
 import torch
 
-from decentral.cluster.torch_settings import apply_settings, read_settings
+from decentral.runs.torch_settings import apply_settings, read_settings
 
 SCRIPTS = [
+    "torch.set_default_dtype(torch.float64)",
     "torch.set_float32_matmul_precision('medium')",
     "torch.backends.cudnn.benchmark = True",
     "torch.backends.cudnn.deterministic = True",

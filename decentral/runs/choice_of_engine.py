@@ -1,0 +1,72 @@
+"""Chooses the engine of a run whose config does not name one, and says where a run executes."""
+
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from decentral.config.reading import Source, load, overridden_address
+from decentral.config.schema import Config
+from decentral.errors import UserError
+
+
+def load_run(
+    source: Source, overrides: Mapping[str, Any], resumed: Path | None = None
+) -> tuple[Config, list[str]]:
+    """Load the config of a run. Without `engine`, the override `ray.address` selects Ray.
+
+    An address in a file does not, because a stranger's config must not choose a cluster unasked.
+
+    Args:
+        source: See `load`.
+        overrides: See `load`.
+        resumed: The directory of a run that may be continued. It keeps its engine.
+
+    Returns:
+        The config, and the warnings to give when the run starts.
+    """
+    config = load(source, overrides)
+    if "engine" in config.model_fields_set:
+        return config, []
+    if overridden_address(overrides) is not None and not _is_simulated(resumed):
+        return load(source, {**overrides, "engine": "ray"}), []
+    keys = [f"ray.{key}" for key in config.ray.model_dump(exclude_defaults=True)]
+    if not keys:
+        return config, []
+    return config, [
+        f"this run is simulated in one process, and does not use {' and '.join(keys)}. Set"
+        " engine=ray to run on a cluster, or engine=sim to avoid this warning"
+    ]
+
+
+def describe_place(config: Config) -> str:
+    """Return a line with the engine, the machines and the devices of a run."""
+    workers = f"{config.workers} worker{'s' if config.workers > 1 else ''}"
+    if config.engine == "sim":
+        device = "GPU" if config.sim.device == "cuda" else "CPU"
+        return f"simulating {workers} in one process, on the {device} of this machine"
+    ray = config.ray
+    if config.min_workers is not None:
+        workers = f"up to {workers}"
+    gpus = ray.gpus_per_worker * (config.workers - ray.cpu_workers)
+    devices = f"{gpus:g} GPU{'' if gpus == 1 else 's'}" if gpus else "the CPUs"
+    if "ray" in sys.modules and sys.modules["ray"].is_initialized():
+        machines = "the cluster that this process has joined"
+    elif ray.address is None:
+        machines = "this machine"
+    else:
+        machines = f"the cluster at {ray.address}"
+    return f"running {workers} with Ray, on {devices} of {machines}"
+
+
+def _is_simulated(directory: Path | None) -> bool:
+    """Return whether `directory` holds a simulated run."""
+    if directory is None:
+        return False
+    from decentral.records import run_directory  # slow to import
+
+    if run_directory.is_run(directory):
+        with suppress(UserError):  # the resume reports a damaged config
+            return run_directory.read_config(directory).engine == "sim"
+    return False
