@@ -21,7 +21,6 @@ from decentral.evaluation.single_process import checking_collectives, single_pro
 from decentral.experiment import Experiment
 from decentral.messages import muted
 from decentral.network.comm import accumulation_dtype
-from decentral.tasks.collation import Batch
 from decentral.tasks.data import fetch
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.snapshot import restoring
@@ -82,13 +81,13 @@ def trial_loss(experiment: Experiment) -> TrialLoss | None:
             return None
         model = _cpu_model(experiment)
         with _limiting_time():
-            values = _run_pass(experiment, model, pickle.loads(batch))
+            values = _run_pass(experiment, model, batch)
         # The same copy is used again, so that the results also differ if it has its own generator.
         with torch.no_grad():
             for parameter in model.module.parameters():
                 if parameter.is_floating_point():
                     parameter.mul_(1 + PERTURBATION * (2 * torch.rand_like(parameter) - 1))
-        again = _run_pass(experiment, model, pickle.loads(batch))
+        again = _run_pass(experiment, model, batch)
         tolerances = Values(*map(_tolerance, values, again))
         return TrialLoss(batch, values, tolerances, _random_numbers())
     return None
@@ -105,17 +104,14 @@ def difference_from(expected: TrialLoss | None, experiment: Experiment) -> str |
         if _random_numbers() != expected.random_numbers:
             return None
         model = _cpu_model(experiment)
-        values = _run_pass(experiment, model, pickle.loads(expected.batch))
+        values = _run_pass(experiment, model, expected.batch)
         for name, found, wanted, tolerance in zip(
             ("loss", "gradient norm"), values, expected.values, expected.tolerances, strict=True
         ):
             if abs(found - wanted) > tolerance:  # false for NaN
-                for _ in range(REPEATS):
-                    if (
-                        _run_pass(experiment, model, pickle.loads(expected.batch)).loss
-                        != values.loss
-                    ):
-                        return None  # the task draws from a generator that cannot be seeded
+                repeats = (_run_pass(experiment, model, expected.batch) for _ in range(REPEATS))
+                if any(repeat.loss != values.loss for repeat in repeats):
+                    return None  # the task has a generator of its own
                 return (
                     f"computes the {name} {found:.6g} on a trial batch, but the driver computes"
                     f" {wanted:.6g}. {HOW_TO_PASS}"
@@ -127,8 +123,9 @@ def _cpu_model(experiment: Experiment) -> FlatModel:
     return FlatModel(copy_module(experiment.task.model), accumulation_dtype(experiment.dtype))
 
 
-def _run_pass(experiment: Experiment, model: FlatModel, batch: Batch) -> Values:
+def _run_pass(experiment: Experiment, model: FlatModel, pickled_batch: bytes) -> Values:
     """Run a forward and a backward pass in training mode, with fixed random numbers."""
+    batch = pickle.loads(pickled_batch)  # a new one, because a model may change its input
     seed_generators(0)
     with torch.enable_grad():
         loss = experiment.task.compute(model.module, model.cast(batch))[0]

@@ -395,7 +395,7 @@ def test_the_gap_is_the_pooled_loss_above_its_least(dtype, saved):
     last = decentral.run(keys, watcher=listener).metrics.iloc[-1]
     found = last[["train_loss_of_mean", "optimality_gap", "distance_to_optimum"]]
     np.testing.assert_allclose([*found], [0.5**2 / 2, 0.4**2 / 2, 0.4], rtol=1e-5)
-    assert "workers have 1 to 9 samples, but equal weights" in listener.lines[1]
+    assert "workers have 1 to 9 samples, but equal weights" in listener.lines[2]
     assert decentral.run(keys, weighting="samples").metrics.optimality_gap.iloc[-1] < 1e-12
 
 
@@ -435,7 +435,7 @@ def test_without_an_optimum_a_run_says_so_and_records_no_gap():
     listener = Listener()
     metrics = decentral.run(IRIS, steps=1, watcher=listener, **{"task.l2": 0.0}).metrics
     assert "optimality_gap" not in metrics
-    assert "add an L2 term" in listener.lines[1]
+    assert "add an L2 term" in listener.lines[2]
 
 
 @pytest.mark.parametrize(
@@ -461,7 +461,7 @@ def test_a_run_prints_and_records_what_it_has_read(saved):
     task["test_file"] = saved(frame.assign(note="x").iloc[:3].to_csv(), "test")
     listener = Listener()
     summary = decentral.run(IRIS, workers=2, steps=1, task=task, watcher=listener).summary
-    assert listener.lines == [summary["data"]]
+    assert listener.lines[1:] == [summary["data"]]
     assert summary["data"] == (
         "data: 4 rows, 2 features; the label is the column label, with 2 classes: -1 (2), 1 (2);"
         " the worker is the column site; left out: the row names in column 1, 1 line above the"
