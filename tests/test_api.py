@@ -84,7 +84,7 @@ def test_a_watcher_hears_begin_then_every_segment_then_end(quick):
     # the last average, where the workers' own models are evaluated.
     segments = [(3, 3), (4, None), (6, 6), (7, None), (8, None), (9, 9), (10, 10)]
     expected = [("begin", 10, 0), *[("advance", *s) for s in segments], ("end",)]
-    assert diary.entries == expected
+    assert diary.entries[1:] == expected  # after the line that says where it runs
 
 
 @pytest.mark.slow
@@ -98,7 +98,7 @@ def test_a_watcher_may_stop_the_run_between_segments(quick, tmp_path):
 
     again = Diary()
     decentral.resume(tmp_path, watcher=again)
-    assert again.entries[0] == ("begin", 24, 4)
+    assert again.entries[1] == ("begin", 24, 4)
 
 
 @pytest.mark.slow
@@ -116,7 +116,7 @@ def test_a_watcher_hears_the_end_of_a_run_that_fails(quick):
     diary = Failing()
     with pytest.raises(RuntimeError, match="no more"):
         decentral.run(quick, watcher=diary)
-    assert diary.entries == [("begin", 24, 0), ("end",)]
+    assert diary.entries[1:] == [("begin", 24, 0), ("end",)]
 
 
 @pytest.mark.slow
@@ -125,7 +125,7 @@ def test_a_topology_that_only_the_clock_uses_is_reported(quick):
     local: dict[str, Any] = {"algorithm.name": "local_sgd"}
     decentral.run(quick, steps=4, watcher=diary, **local)
     said = "local_sgd does not use the topology; ring is only for the simulated clock"
-    assert diary.entries[0] == ("say", said)
+    assert diary.entries[1] == ("say", said)
 
 
 @pytest.mark.slow

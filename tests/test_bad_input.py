@@ -1,5 +1,6 @@
 """Wrong and hostile input ends with exit code 2 and one clear message, and changes no file."""
 
+import re
 import shlex
 import shutil
 import sys
@@ -339,7 +340,8 @@ def test_wrong_input_is_refused(typed, told, place):
     code, said = command(*shlex.split(typed))
     said = " ".join(said.split())
     assert told in said
-    assert said.removeprefix("starting the workers on Ray ").startswith(("error: ", "Usage: "))
+    start = r"((simulating|running) 4 workers .*? (this machine|has joined) )?"
+    assert re.match(f"{start}(starting the workers on Ray )?(error|Usage): ", said)
     assert len(said) < 2000
     assert code == 2
     assert contents(place) == before

@@ -214,7 +214,7 @@ def build_again(parts: Parts) -> Loaded:
         if missing_module(error) is not None:
             raise
         raise NodeError(
-            f"cannot build the task, although the driver can: {error}. Check that this node has the"
+            f"cannot build the task, although the driver can: {error}\nCheck that this node has the"
             " files, and name the environment variables that the task reads: ray.env=[NAME]"
         ) from None
     if files := own_code.differing_files(own_code.functions(parts.config), parts.code):

@@ -40,7 +40,7 @@ def test_workers_get_only_caches_and_named_variables_whose_values_are_not_stored
     for name, value in {"MY_TOKEN": SECRET, "HF_TOKEN": "unasked", "DECENTRAL_CACHE": "."}.items():
         monkeypatch.setenv(name, value)
     config = CONFIG | {"task": {"name": reading_variables, "driver": os.getpid()}}
-    with pytest.raises(WorkerError, match=r"KeyError: 'MY_TOKEN'.* ray.env=\[NAME\]$"):
+    with pytest.raises(WorkerError, match=r"(?s)KeyError: 'MY_TOKEN'.* ray.env=\[NAME\]$"):
         decentral.run(config)
     with pytest.raises(WorkerError, match=f"OSError: {SECRET} (?!unasked)"):
         decentral.run(config, ray={"env": ["MY_TOKEN"]}, out=tmp_path)

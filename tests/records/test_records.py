@@ -643,7 +643,7 @@ def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
     damage(crashed / "checkpoints/step-00000010", name, change, forged=False)
     diary = Diary()
     assert_same_run(whole, decentral.resume(crashed, watcher=diary))
-    said = [line for line in diary.said if "waiting" not in line]  # steps are shorter than writes
+    said = [line for line in diary.said[1:] if "waiting" not in line]  # writes outlast steps
     assert len(said) == 1
     assert said[0].startswith(f"warning: checkpoint step-00000010 is damaged: {name} {told}")
     assert said[0].endswith("; taking step-00000005")

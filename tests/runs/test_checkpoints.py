@@ -322,10 +322,11 @@ def test_the_next_checkpoint_waits_for_the_one_before(
     class Listening(Diary):
         def say(self, line):
             lines.append(line)
-            gate.open.set()
+            if "waiting" in line:
+                gate.open.set()
 
     decentral.run(small, out=tmp_path, watcher=Listening(99))
-    assert lines == ["a checkpoint is due before the last one is written; waiting for it"]
+    assert lines[1:] == ["a checkpoint is due before the last one is written; waiting for it"]
     assert saved(tmp_path) == ["step-00000015", "step-00000020"]
 
 
@@ -450,9 +451,8 @@ def test_records_wait_for_space_on_a_full_disk(small, small_disk):
     small |= {"record": {"every": 1}, "checkpoint": {}, "steps": 60}
     diary = Filler(small_disk, full=3, free=50)
     decentral.run(small, out=small_disk / "run", watcher=diary)
-    told = [entry[1] for entry in diary.entries if entry[0] == "say"]
-    assert len(told) == 1
-    assert "is full; training continues" in told[0]
+    _, told = diary.said
+    assert "is full; training continues" in told
     assert [row["step"] for row in rows_of(small_disk / "run")] == list(range(1, 61))
 
 

@@ -195,7 +195,7 @@ def test_a_run_resumes_with_another_number_of_workers(points, tmp_path, workers)
         3: ["3 of 5 workers continue"],
         7: ["5 of 5 workers continue", "2 new workers start from their mean"],
     }
-    assert diary.said[: len(told[workers])] == told[workers]
+    assert diary.said[1 : 1 + len(told[workers])] == told[workers]
     assert list(resumed.metrics.step) == list(range(1, 9))
 
 

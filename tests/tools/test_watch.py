@@ -232,4 +232,5 @@ def test_ctrl_c_leaves_the_run_alone_and_a_wrong_directory_exits_with_2(run, cap
         finally:
             process.kill()
     assert (process.returncode, rest, errors) == (130, "", "")
-    assert "holds no run" in call(capsys, "watch", str(Path(run.folder).parent), code=2)
+    (empty := Path(run.folder).with_name("empty")).mkdir()
+    assert "holds no run" in call(capsys, "watch", str(empty), code=2)
