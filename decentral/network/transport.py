@@ -297,7 +297,7 @@ class Transport:
             messages: Pairs of a peer's rank and the tensor to send or to receive into.
             kind: The shape, dtype and number of pieces of each message.
         """
-        tag = first_tag(self.connections, *kind) if self._posts_ahead(kind) else 0
+        tag = first_tag(self.group, self.connections, *kind) if self._posts_ahead(kind) else 0
         in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
         for number in range(len(exchange.works)):
             for peer, pieces in in_pieces:

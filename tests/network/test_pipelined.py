@@ -36,7 +36,8 @@ def averages(rank, n, round_trips_s):
     comm = connected(round_trips_s)
     in_pieces = mock.patch.object(distance, "SHARD_PIECE_BYTES", 100)
     no_gloo = mock.patch.object(dist.ProcessGroup, "allreduce", None)
-    with in_pieces, mock.patch.object(messages, "MIN_BYTES", 8), no_gloo:
+    equal_hashes = mock.patch.object(messages, "SLOTS", 1)
+    with in_pieces, mock.patch.object(messages, "MIN_BYTES", 8), no_gloo, equal_hashes:
         sent = [numbers(n, size, turn)[rank] for turn in range(2) for size in SIZES]
         pending = [comm.start_mean(x, 0) for x in sent]
         found = [finish() for finish in pending]

@@ -1,25 +1,42 @@
 """Splits messages into consecutive pieces, and pieces into parts for parallel connections."""
 
+import threading
 import zlib
 from collections.abc import Sequence
+from weakref import WeakKeyDictionary
 
+import torch.distributed as dist
 from torch import Tensor
 
 HEADER = 2**10  # the tag of headers
 CONFIRMATION = HEADER + 2  # the tag of `Transport.confirm` between neighbours
 BARRIER = HEADER + 3  # the tag of `Transport.confirm` after a collective
 MIN_BYTES = 2**14  # per connection, when a message is split across several
+SLOTS = 2**27  # a tag has 31 bits, of which 3 select the connection
+
+# The kind of message that has each slot, by group.
+_kinds: WeakKeyDictionary[dist.ProcessGroup, dict[int, str]] = WeakKeyDictionary()
+_lock = threading.Lock()
 
 
-def first_tag(connections: int, *kind: object) -> int:
+def first_tag(group: dist.ProcessGroup, connections: int, *kind: object) -> int:
     """Return the gloo tag that sends a message over the first of `connections` connections.
 
     Add k to the tag to use connection k: gloo selects the connection by tag modulo `connections`.
-    `kind` describes the message, for example by shape and dtype, and is hashed into the tag. That
-    keeps messages of different sizes apart, which would make gloo abort. All workers get the same
-    tag, and it is greater than HEADER.
+    The tag is greater than HEADER.
+
+    `kind` describes the message, for example by shape and dtype. Each kind gets its own tag,
+    because gloo aborts if messages of different sizes meet. The tag is a hash of the kind, so that
+    it also differs between workers that disagree about the next message. If an earlier kind has
+    that hash, the next free tag is used. All workers first use the kinds in the same order.
     """
-    return (2 * HEADER + zlib.crc32(repr(kind).encode()) % 2**20) * connections
+    name = repr(kind)
+    slot = zlib.crc32(name.encode()) % SLOTS
+    with _lock:
+        kinds = _kinds.setdefault(group, {})
+        while kinds.setdefault(slot, name) != name:
+            slot += 1
+    return (2 * HEADER + slot) * connections
 
 
 def parts(message: Tensor, connections: int) -> Sequence[Tensor]:

@@ -114,7 +114,7 @@ class PipelinedAllReduce:
         """Start an all-reduce of `total` in place. `timeout` applies to each message."""
         # The offset lets equally large parts of one buffer travel at the same time.
         kind = total.numel(), total.dtype, total.storage_offset()
-        tag = first_tag(self._connections, "all-reduce", *kind)
+        tag = first_tag(group, self._connections, "all-reduce", *kind)
         before = self._last.get(tag)
         errors = []
 
@@ -157,7 +157,7 @@ class PipelinedAllReduce:
 
         gloo has no call for this, so each connection gets a receive that times out immediately.
         """
-        never = first_tag(self._connections, "never sent")
+        never = first_tag(group, self._connections, "never sent")
         for connection in range(self._connections):
             for peer in set(range(group.size())) - {group.rank()}:
                 with suppress(RuntimeError):
