@@ -204,12 +204,12 @@ class RendezvousClient:
                 everyone, subgroup = open_groups(
                     store, rank, n, groups, patience, backend, self._address
                 )
-            self._connections.keep_shared(dist.PrefixStore("ends", store), rank, n, limit)
+            self._connections.keep_shared(dist.PrefixStore("ends", store), n, limit)
             if backend == "gloo":
                 distance = self._connections.round_trips_s(), store, patience
                 with self._connections:
                     everyone = for_distance(everyone, *distance, self._address)
-                self._connections.keep_shared(dist.PrefixStore("far ends", store), rank, n, limit)
+                self._connections.keep_shared(dist.PrefixStore("far ends", store), n, limit)
             else:
                 self._nccl_groups = [group for group in (everyone, subgroup) if group is not None]
             return everyone, subgroup

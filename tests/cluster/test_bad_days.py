@@ -244,10 +244,11 @@ def test_only_connections_between_workers_are_closed_after_a_failure():
         with second:
             stack.enter_context(server.accept()[0])
         limit = timedelta(hours=1)
-        other = threading.Thread(target=second.keep_shared, args=(store, 1, 2, limit))
+        other = threading.Thread(target=second.keep_shared, args=(store, 2, limit))
         other.start()
-        first.keep_shared(store, 0, 2, limit)
+        first.keep_shared(store, 2, limit)
         other.join()
+        assert store.num_keys() == 3  # two of the barrier, and that of the logger
         first.close(), second.close()
         of_logger.sendall(b"loss 0.1")
         with pytest.raises(BrokenPipeError):

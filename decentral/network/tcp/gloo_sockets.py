@@ -51,25 +51,26 @@ class OwnSockets:
                 else:
                     copy.close()
 
-    def keep_shared(self, store: dist.Store, rank: int, n: int, timeout: timedelta) -> None:
+    def keep_shared(self, store: dist.Store, n: int, timeout: timedelta) -> None:
         """Stop tracking connections that do not lead to one of the `n` processes of a group.
 
         Another thread, such as a user's logger, may have opened those. All `n` processes must call
-        this, each with its `rank`. They compare their socket addresses through `store`.
+        this. Each writes a key for each of its connections to `store`, and looks only for the keys
+        of the other ends.
 
         Raises:
             RuntimeError: If a process does not call this within `timeout`.
         """
         ends = {connection: _ends(connection) for connection in self._sockets}
-        store.set(
-            f"{rank}", " ".join(["ends", *(f"{here}>{there}" for here, there in ends.values())])
-        )
-        keys = [f"{other}" for other in range(n) if other != rank]
-        if keys:
-            store.wait(keys, timeout)
-        theirs = {word for key in keys for word in store.get(key).decode().split()}
+        own_keys = {f"{here}>{there}" for here, there in ends.values()}
+        for key in own_keys:
+            store.set(key, "")
+        if store.add("written", 1) == n:
+            store.set("complete", "")
+        store.wait(["complete"], timeout)
         for connection, (here, there) in ends.items():
-            if f"{there}>{here}" not in theirs:
+            key = f"{there}>{here}"
+            if key in own_keys or not store.delete_key(key):  # only this process needs that key
                 self._sockets.remove(connection)
                 connection.close()
 
