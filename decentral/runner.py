@@ -1,8 +1,8 @@
 """Executes a run from config to result, for `decentral run` and `decentral.run`."""
 
 import os
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -47,6 +47,7 @@ from decentral.simulator.stacked_pass import quiet_fallbacks
 from decentral.tasks import length
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.task import model_and_loss
+from decentral.training.freed_memory import collect_finished_runs
 from decentral.training.module_copies import with_one_dtype
 from decentral.validation import engine_errors, refuse
 
@@ -215,7 +216,7 @@ def continue_run(
         refuse(engine_errors(config))
         if config.engine == "ray":
             check_cluster(config.ray.address, overrides)
-        with _turn(config):
+        with _hosting_workers(config):
             resumed = resumed_run(directory, config)
             return _execute(resumed.config, directory, watcher, callbacks, resumed)
 
@@ -233,7 +234,7 @@ def execute(
     `warnings` are those of `load_run`.
     """
     lock = nullcontext() if out is None else run_directory.locked(out)
-    with sent_to(watcher.say), lock, _turn(config):
+    with sent_to(watcher.say), lock, _hosting_workers(config):
         if out is None or not auto_resume:
             return _execute(config, out, watcher, callbacks, None, auto_resume, warnings)
 
@@ -255,9 +256,15 @@ def execute(
         return start(finished)
 
 
-def _turn(config: Config) -> AbstractContextManager[None]:
-    """Reserve the generators for a simulated run. Workers on Ray have generators of their own."""
-    return exclusive_generators() if config.engine == "sim" else nullcontext()
+@contextmanager
+def _hosting_workers(config: Config) -> Iterator[None]:
+    """Reserve the generators for simulated workers, and free their memory afterwards."""
+    if config.engine != "sim":
+        yield
+        return
+    with exclusive_generators():
+        yield
+    collect_finished_runs(is_on_gpu=config.sim.device == "cuda")
 
 
 def _execute(

@@ -15,16 +15,15 @@ from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.errors import UserError, first_line
 from decentral.evaluation.objective import Objective, split
 from decentral.evaluation.probe import plan_evaluation
-from decentral.experiment import DTYPES, Experiment, Trial, build
+from decentral.experiment import Experiment, Trial, build
 from decentral.network.checksums import digest
 from decentral.network.comm import accumulation_dtype
-from decentral.resources import allowed_memory
 from decentral.runs.best_model import criterion_of
+from decentral.runs.memory_check import check_memory
 from decentral.tasks import Reader
 from decentral.tasks.collation import size_of
 from decentral.tasks.generators import forked_generators
 from decentral.tasks.mistakes import task_warnings
-from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import restoring
 from decentral.tasks.target_counts import TargetCounts
 from decentral.training.flat_model import FlatModel
@@ -60,7 +59,7 @@ def tried(experiment: Experiment, model: FlatModel | None = None, processes: int
     """
     config, device = experiment.config, "cpu" if model is None else model.device
     with forked_generators(), restoring(loss=experiment.task.loss):
-        _check_memory(experiment)
+        check_memory(experiment)
         trial = _try_first_batch(experiment, model or experiment.flat_model(), processes)
         experiment = replace(experiment, trial=trial)
         if config.diagnostics is not None and config.diagnostics.curvature:
@@ -73,30 +72,6 @@ def tried(experiment: Experiment, model: FlatModel | None = None, processes: int
 def with_evaluation(experiment: Experiment) -> Experiment:
     """Return `experiment` with the plan of its evaluation, without trying to train."""
     return replace(experiment, trial=experiment.trial or Trial(plan_evaluation(experiment)))
-
-
-def _check_memory(experiment: Experiment) -> None:
-    """Raise UserError if the parameters and gradients, or the batches of a step, exceed memory."""
-    config = experiment.config
-    task = experiment.task
-    replicas = config.workers if config.engine == "sim" else 1
-    parameters = experiment.parameters
-    sample = sum(part.numel() * part.element_size() for part in tensors_in(task.train[0]))
-    itemsize = DTYPES[config.dtype].itemsize
-    needs = {
-        "workers": replicas * 2 * parameters * itemsize,
-        "task.batch_size": replicas * config.task.batch_size * (8 + sample),
-    }
-    total = allowed_memory()
-    if config.engine == "sim" and config.sim.device == "cuda":
-        total = torch.cuda.get_device_properties(0).total_memory
-    for key, size in needs.items():
-        if size > total:
-            raise UserError(
-                f"{replicas} workers in one process need more than {size / 1e9:.3g} GB, and there"
-                f" are {total / 1e9:.3g} GB; use fewer workers, a smaller model or smaller batches",
-                key,
-            )
 
 
 def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -> Trial:
