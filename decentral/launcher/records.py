@@ -26,8 +26,9 @@ class Records:
         # step -> incarnation of a worker -> (bytes sent so far, logged values)
         self._logged: dict[int, dict[str, tuple[int, Mapping[str, float]]]] = {}
         self._sent: dict[str, int] = {}  # up to the last record; includes failed workers
-        self._sent_at_start: dict[str, int] = {}  # positive in a resumed run
+        self._sent_at_start: dict[str, Sequence[int]] = {}  # see `begin`
         self._recorded_at_start = 0  # `bytes_sent` of the last record before the run resumed
+        self._resumes_at_record = False  # whether that record is of the checkpoint's step
         self._step = -1  # of the last record; -1 until training begins
         self._started = self._began = time.monotonic()
 
@@ -41,7 +42,7 @@ class Records:
         incarnation: str,
         step: int,
         steps: int,
-        sent: int,
+        sent: Sequence[int],
         chosen: Mapping[str, Any],
         parameters: int,
     ) -> None:
@@ -51,7 +52,7 @@ class Records:
             incarnation: Identifies the worker. A replacement has a new incarnation.
             step: The step at which the worker starts.
             steps: The step at which the loop ends.
-            sent: The bytes that the worker has sent before.
+            sent: The bytes that the worker had sent at its last periodic record, and until now.
             chosen: The optimizer, algorithm and topology of the loop, as config sections.
             parameters: The number of trained parameters.
         """
@@ -74,6 +75,7 @@ class Records:
         for last in self._writer.records[-1:]:
             self._began -= last["time_s"] or 0
             self._recorded_at_start = int(last.get("bytes_sent") or 0)
+            self._resumes_at_record = last["step"] == step
 
     def add(self, incarnation: str, step: int, sent: int, values: Mapping[str, float]) -> None:
         """Store the `values` that a worker has logged at `step`, and its total bytes `sent`."""
@@ -141,7 +143,11 @@ class Records:
 
         `absent` holds the counts of lost and waiting workers, which are added to each record.
         """
-        sent_by_absent = bytes_of_absent(self._recorded_at_start, sum(self._sent_at_start.values()))
+        of_present = sum(
+            now if self._resumes_at_record else at_record
+            for at_record, now in self._sent_at_start.values()
+        )
+        sent_by_absent = bytes_of_absent(self._recorded_at_start, of_present)
         for step in sorted(step for step in self._logged if step <= newest):
             self._step = step
             by_worker = self._logged.pop(step)

@@ -1,5 +1,6 @@
 """The `Worker` object that `launch` passes to the user's function."""
 
+import math
 import os
 import threading
 import time
@@ -49,6 +50,7 @@ class Worker:
         self._drawn = 0  # batches assigned to all processes, including absent ones
         self._logged: dict[str, float | Tensor] = {}  # since the last record
         self._sent = 0  # bytes, by all processes of this worker
+        self._sent_at_record = math.inf  # `_sent` at the last record, if that is known
         self._is_over = False  # whether the loop has ended
 
     @property
@@ -163,8 +165,9 @@ class Worker:
                 peers.choices.algorithm.model_dump(), steps, peers.replica_groups
             )
         self._count_bytes(peers)
+        self._sent_at_record = min(self._sent_at_record, self._sent)  # a new worker has a peer's
         if self.process == 0:
-            about = describe(peers) | {"sent": self._sent}
+            about = describe(peers) | {"sent": (self._sent_at_record, self._sent)}
             self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
         samples = samples_of_batches(source, self._drawn + offset, stride, config.seed)
         batches = source.batches(samples)
@@ -269,6 +272,7 @@ class Worker:
         """Send the logged values to the driver, with the learning rate, period and bytes sent."""
         if not self._is_over:  # a collective; after the loop, only some processes may get here
             self._count_bytes(peers)
+            self._sent_at_record = self._sent
         if self.process:
             return
         period = peers.period
@@ -284,12 +288,13 @@ class Worker:
         self._sent = int(peers.replica_groups.sum(torch.tensor(peers.bytes_sent)))
 
     def state_dict(self) -> dict[str, Any]:
-        """Return the worker's position in the data, for checkpoints."""
-        return {"drawn": self._drawn}
+        """Return the worker's position in the data and in the records, for checkpoints."""
+        return {"drawn": self._drawn, "sent_at_record": min(self._sent_at_record, self._sent)}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Restore the position in the data from the result of `state_dict`."""
+        """Restore the position from the result of `state_dict`."""
         self._drawn = int(state["drawn"])
+        self._sent_at_record = state.get("sent_at_record", math.inf)
 
     def __repr__(self) -> str:
         return f"worker {self.number} of {self.workers}, process {self.process}"

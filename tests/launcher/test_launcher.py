@@ -403,6 +403,29 @@ def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path
     assert last["bytes_sent"] == 2 * last["own_bytes"] > first["bytes_sent"]
 
 
+@pytest.mark.system
+def test_a_resume_without_a_worker_counts_the_bytes_since_the_last_record(launch, tmp_path):
+    out = tmp_path / "run"
+
+    def train(worker):
+        loop = Loop(tmp_path, period=1)
+        optimizer, model, scheduler = loop.build(worker)
+        for step, number in worker.steps(int, 20, scheduler=scheduler):
+            if (worker.workers, worker.number, step) == (3, 0, 11):
+                stop_run(driver, out)
+            loop.loss(model, number).backward()
+            optimizer.step()
+            worker.log(own_bytes=optimizer.bytes_sent)
+
+    driver = os.getpid()
+    with pytest.raises(KeyboardInterrupt, match=r"stopped after step 1\d"):
+        launch(train, 3, out=out)
+    launch(train, 2, out=out, resume=True)
+    first, last = map(json.loads, (out / "metrics.jsonl").read_text().splitlines())
+    total = first["own_bytes"] + 2 * last["own_bytes"]  # means of slightly different counts
+    assert last["bytes_sent"] == pytest.approx(total, rel=0.005)
+
+
 def test_a_stop_within_a_period_resumes_exactly(launch, tmp_path):
     out, driver = tmp_path / "run", os.getpid()
 
