@@ -1,4 +1,4 @@
-"""The one place that decides what an exception of a worker or of Ray means for a run.
+"""Decides what an exception of a worker or of Ray means for a run.
 
 A failure of a worker or its machine is handled as `on_worker_failure` says. An error in the user's
 code stops the run, and so does any other error, because nothing suggests that a replacement would

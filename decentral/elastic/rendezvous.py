@@ -111,7 +111,7 @@ class RendezvousClient:
 
     @property
     def is_stopping(self) -> bool:
-        """Whether the user has asked to stop the run. Processes learn this at different times."""
+        """Whether the run is about to stop. Processes learn this at different times."""
         return self.heartbeat.is_stopping
 
     def round_trips(self) -> dict[str, float]:

@@ -150,7 +150,7 @@ class Driver:
         worker_group.decide_stop()
 
     def _pause_to_save(self, training: set[str]) -> None:
-        """Request a pause if a checkpoint is due, and end it once the `training` workers have."""
+        """Request a pause if a checkpoint is due. End it when all `training` workers are ready."""
         worker_group = self._worker_group
         has_new_drain = self._drains.nodes != self._saved_drains
         if worker_group.stops.is_open:

@@ -1,4 +1,4 @@
-"""Decides when a checkpoint is due by the clock. `run` and `launch` both use it."""
+"""Decides when a timed checkpoint is due. `run` and `launch` both use it."""
 
 import math
 

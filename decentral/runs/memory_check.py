@@ -57,7 +57,7 @@ def copies_per_worker(experiment: Experiment) -> float:
 
 
 def _optimizer_copies(experiment: Experiment) -> float:
-    """Measure the size of the optimizer's state on a small matrix. Of two, take the smaller."""
+    """Return the optimizer's state size, in models. With two optimizers, use the smaller."""
     sizes = []
     for make in factories(experiment.config.optimizer):
         x = torch.ones(64, 64, requires_grad=True)
