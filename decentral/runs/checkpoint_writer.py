@@ -24,6 +24,8 @@ from decentral.runs.checkpoint_folders import CheckpointFolders, Contents
 from decentral.runs.checkpoints import FORMAT, Checkpoints, folder_of
 from decentral.runs.coordinator import Coordinator
 from decentral.runs.engine import Engine
+from decentral.runs.state_files import state_bytes
+from decentral.training.flat_model import dense_buffers
 from decentral.units import written
 from decentral.version import VERSION
 
@@ -220,7 +222,7 @@ class CheckpointWriter:
             return
         experiment = engine.experiment
         model = experiment.task.model
-        model_bytes = sum(tensor.nbytes for tensor in (*model.parameters(), *model.buffers()))
+        model_bytes = state_bytes([*model.parameters(), *dense_buffers(model).values()])
         models = 1 if experiment.config.record.metric_for_best_model is None else 2
         # The next checkpoint, which may be that of a stop, is written before this one is removed.
         checkpoints = 1 if self._has_automatic else 2

@@ -312,3 +312,25 @@ def task_that_waits(workers, seed, folder: str):
 
     SynchronousReplica.run_step, Storage.write = waiting, late
     return task(workers, seed)
+
+
+def with_sparse_buffer(workers, seed):
+    model = torch.nn.Linear(2, 2)
+    model.register_buffer("graph", torch.eye(3).to_sparse())
+    x = torch.randn(16, 2)
+    return decentral.Task(model, torch.nn.functional.mse_loss, (x, x))
+
+
+@pytest.mark.slow
+def test_a_model_with_a_sparse_buffer_saves_automatic_checkpoints(tmp_path, monkeypatch):
+    monkeypatch.setattr("decentral.records.checkpoint_timer.CheckpointTimer.is_due", True)
+    config = {
+        "workers": 2,
+        "steps": 4,
+        "task": {"name": with_sparse_buffer, "batch_size": 2},
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "algorithm": {"name": "local_sgd", "period": 2},
+    }
+    summary = decentral.run(config, out=tmp_path).summary
+    assert summary["status"] == "done"
+    assert not any("checkpoint" in warning for warning in summary.get("warnings", ()))
