@@ -67,6 +67,7 @@ from decentral.training.loss_parameters import with_trained_loss
 from decentral.training.loss_scaling import LossScaling
 from decentral.training.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.recovery import Repair
+from decentral.training.step_sender import StepSender
 from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.training.weighting import Participation, Weighting
 from decentral.validation import (
@@ -304,8 +305,8 @@ class Experiment:
         comm: Comm,
         workers: Tensor,
         members: Sequence[int] | None = None,
-        kind: type[SynchronousReplica] = SynchronousReplica,
         scaling: LossScaling | None = None,
+        sender: StepSender | None = None,
     ) -> SynchronousReplica:
         """Build the replica that holds the optimizer of `workers` and runs a synchronous method.
 
@@ -315,8 +316,8 @@ class Experiment:
             workers: The indices of the n workers that the simulator runs as one batch, int64 [n],
                 or the index of a single worker, int64 [].
             members: The workers that are currently present. Defaults to all.
-            kind: The class of the replica.
             scaling: The loss scaling of `gradient`, if it has one.
+            sender: Starts the average of each step, on a cluster.
         """
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
@@ -330,8 +331,9 @@ class Experiment:
             clips=None if limit is None else Clipping(limit, layout),
             weighting=self.weighting(workers, members),
             loss_scale=self.loss_scale(workers, members),
+            sender=sender,
         )
-        return kind(
+        return SynchronousReplica(
             algorithm.rule,
             LocalOptimizer(
                 gradient,

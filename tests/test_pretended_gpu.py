@@ -6,6 +6,7 @@ import time
 import weakref
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
@@ -33,6 +34,7 @@ from decentral.comm_hook.exchanges import MachineExchanges
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network import copy_queue
+from decentral.network.collectives import DirectExchange
 from decentral.network.comm import PeerError
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
@@ -621,14 +623,15 @@ def sent_behind_the_gpu(rank):
     store, other = dist.distributed_c10d._get_default_store(), 1 - rank
     with with_a_busy_gpu(rank) as (transport, finished):
         values = lambda k: torch.full((3,), 10.0 * k + rank, device="cuda")  # noqa: E731
-        received = transport.buffer(torch.Size([3, 3]), torch.float32)
+        received = torch.zeros(3, 3, device="cuda")
         waits()
-        exchanges = [transport.start_messages([(other, received[k]) for k in range(2)])]
-        exchanges += [transport.start_messages([], values(k), [other]) for k in (1, 2)]
+        start = partial(transport.start_exchange, is_queued=True)
+        exchanges = [start(values(k + 1), [other], [other], into=[received[k]]) for k in range(2)]
         exchanges.append(transport.start_sum_into(values(3), received[2]))
         assert waits() == 0
-        finished.release(4 if rank else 3)
+        finished.release(3 if rank else 2)
         if rank:
+            exchanges.pop(0).wait()
             exchanges.pop(0).wait()
             store.set("has arrived", "")
         else:  # its messages leave although it calls nothing, and the GPU is still busy
@@ -651,8 +654,8 @@ def scattered_behind_the_gpu(rank):
         for step in range(2):  # the second step uses receives that were posted in advance
             rows = torch.arange(2, dtype=torch.uint8, device="cuda")[:, None] + 10 * rank + step
             waits()
-            with comm.in_parts():
-                pending = [comm.start_scatter(rows + k, step) for k in (0, 100)]
+            exchange = DirectExchange(comm, is_queued=True)
+            pending = [exchange.start_scatter(rows + k, step) for k in (0, 100)]
             assert waits() == 0
             finished.release(2)
             seen += [(wait().flatten() - rank).tolist() for wait in pending]

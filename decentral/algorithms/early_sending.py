@@ -1,31 +1,40 @@
 """Decides whether a run sends during the backward pass. Workers and the simulated clock agree."""
 
+from typing import Literal
+
 from decentral.algorithms.algorithm import Algorithm
-from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
-from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
-from decentral.codecs.quantization import Bits
 from decentral.config.schema import Config
 from decentral.optim.optimizers import needs_whole_parameters
-from decentral.training.rule import StepRule
+from decentral.training.rule import Rule
+
+
+def early_message(rule: Rule) -> Literal["model", "gradient"] | None:
+    """Return the `early_message` of `rule`, unless it has replaced what that describes."""
+    if rule.custom_gossip is not None:
+        return None
+    if rule.early_message == "gradient" and not rule.averages_gradients:
+        return None
+    for owner in (rule, *type(rule).__mro__):
+        defined = getattr(owner, "__dict__", {})
+        if "early_message" in defined:
+            return rule.early_message
+        if "step" in defined or "average_gradient_" in defined:
+            break
+    return None
 
 
 def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
     """Return why messages cannot leave during the backward pass, or None if they can."""
-    rule, ray = algorithm.rule, config.ray
-    # A subclass inherits the declared properties, but its step may change x after the local step.
-    step = _function_of(rule, "step")
-    has_plain_mean = _function_of(rule, "average_gradient_") is StepRule.average_gradient_
-    sends_models = step is AdaptThenCombine.step and rule.custom_gossip is None
-    sends_gradients = step is Parallel.step and (has_plain_mean or bool(gradient_bits(rule)))
+    ray, message = config.ray, early_message(algorithm.rule)
+    sends_models = message == "model"
     optimizers = [each.name for each in config.optimizer.each.values() if sends_models]
-    clips_mean = sends_gradients and rule.averages_gradients
-    clips_own = config.gradient.clip_before_average or not clips_mean
+    clips_own = config.gradient.clip_before_average or message != "gradient"
     whole = sends_models and " and ".join(needs_whole_parameters(config.optimizer).values())
     obstacles = {
         "ray.send_early is false": not ray.send_early,
         "algorithm.overlap sends during the next step": algorithm.overlap,
         "algorithm.wire encodes whole messages": algorithm.wire,
-        f"{algorithm.name} has its own step rule": not (sends_models or sends_gradients),
+        f"{algorithm.name} has its own step rule": message is None,
         "gradient.clip_norm needs the whole gradient": config.gradient.clip_norm and clips_own,
         "loss scaling needs the whole gradient": config.gradient.autocast == "float16",
         "norm_test needs the whole gradient": config.norm_test,
@@ -39,14 +48,3 @@ def why_not_early(config: Config, algorithm: Algorithm) -> str | None:
         "ray.compile computes all gradients in one operation": ray.compile,
     }
     return next((reason for reason, applies in obstacles.items() if applies), None)
-
-
-def gradient_bits(rule: object) -> Bits | None:
-    """Return the bits of a rule that averages gradients as `QuantizedParallel` does, or None."""
-    is_inherited = _function_of(rule, "average_gradient_") is QuantizedParallel.average_gradient_
-    return rule.bits if isinstance(rule, QuantizedParallel) and is_inherited else None
-
-
-def _function_of(rule: object, method: str) -> object:
-    """Return the function that implements a method of `rule`, or None."""
-    return getattr(getattr(rule, method, None), "__func__", None)

@@ -33,7 +33,11 @@ class Exchanges(Protocol):
     """The part of `Comm` that a mean over all workers requires."""
 
     n: int
-    failure: PeerError | None
+
+    @property
+    def failure(self) -> PeerError | None:
+        """The error of a failed exchange, or None."""
+        ...
 
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
         """Start sending message j to worker j. The result holds one message from each worker."""

@@ -171,9 +171,13 @@ class ClusterWorker:
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
         """Create the gradient function and the replica."""
         self._gradient = self._parts.gradient(sampler)
-        self._model.x = self._gradient.parameters  # frees the initial copy
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
         self._replica = self._parts.replica(self._gradient, comm, store)
+
+    def _free_gradient(self) -> None:
+        """Make room for something of the model's size, between two steps."""
+        if isinstance(self._replica, SynchronousReplica):  # others may be computing one
+            self._gradient.free()
 
     def digests(self, only: Sequence[Digests] | None) -> Digests | StorageError:
         """Hash the replica's tensors with `digests`. `only` has one selection per process."""
@@ -202,6 +206,7 @@ class ClusterWorker:
         """
         report = partial(self._rendezvous.write_note, f"{note}/{self._number}/{self._local_rank}")
         own_shared = shared[self._local_rank]
+        self._free_gradient()
         self._files.save(storage, folder, self._saved_state, own_shared, members, report)
 
     def _saved_state(self) -> dict[str, Any]:
@@ -285,6 +290,7 @@ class ClusterWorker:
             A summary of the state that is not averaged, or None if the connections have failed.
         """
         self._evaluation.hold(None)
+        self._free_gradient()
         size = self._experiment.parameters
         mean = self._collective(
             "evaluation", lambda: mean_of_workers(self._trained, self.steps, size)
@@ -295,6 +301,7 @@ class ClusterWorker:
     def evaluate(self, request: Request) -> Share | EvaluationError | EvaluationInterrupted:
         """Evaluate the local model, and help to evaluate the averaged model."""
         uses_fsdp = self._experiment.config.ray.uses_fsdp
+        self._free_gradient()
         local = None
         if self._number in request.own_models:
             local = self._model.gather(self._trained.x), self._trained.buffers
@@ -460,6 +467,7 @@ class ClusterWorker:
     def switch_to(self, assignment: Assignment, comm: PeerComm) -> None:
         """Divide the data among the workers in `assignment`, and set this worker's weights."""
         self._members = assignment.members
+        self._free_gradient()
         if self._replica is None:
             sampler = self._parts.sampler(assignment.members)
             self._build(sampler, comm, self._rendezvous.store_of(assignment))

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from decentral.algorithms.early_sending import gradient_bits, why_not_early
+from decentral.algorithms.early_sending import early_message, why_not_early
 from decentral.algorithms.fragments import cut_shard
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.cluster.asynchronous_peer import PeerReplica
@@ -28,12 +28,12 @@ from decentral.optim.parameter_groups import for_model
 from decentral.runs.timing import step_seconds
 from decentral.tasks import Sampler
 from decentral.tasks.data_order import DataOrder
-from decentral.tasks.snapshot import restoring
+from decentral.tasks.snapshot import Snapshot
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.early_replica import EarlyReplica
 from decentral.training.flat_model import FlatModel, copy_tensors
 from decentral.training.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.module_gradient import ModuleGradient
+from decentral.training.step_sender import StepSender
 from decentral.training.synchronous import SynchronousReplica
 
 
@@ -127,13 +127,14 @@ class WorkerParts:
         experiment, rule = self.experiment, self.experiment.algorithm.rule
         number = torch.tensor(self.number, device=self.model.device)
         if not isinstance(rule, AsynchronousRule):
-            kind = EarlyReplica if self._sends_early else SynchronousReplica
-            replica = experiment.replica(
-                gradient, comm, number, kind=kind, scaling=gradient.scaling
+            sender = None
+            if early_message(rule) is not None:
+                sender = StepSender(
+                    gradient, self._sends_early, experiment.algorithm.quantized_bits
+                )
+            return experiment.replica(
+                gradient, comm, number, scaling=gradient.scaling, sender=sender
             )
-            if isinstance(replica, EarlyReplica):
-                replica.gradient_bits = gradient_bits(rule)
-            return replica
         assert experiment.matchings is not None, "set for asynchronous methods"
         assert store is not None, "set for asynchronous methods"
         return PeerReplica(
@@ -160,14 +161,20 @@ class WorkerParts:
     def dry_run(self) -> None:
         """Compute the gradient of step 0 and discard it, for example to trigger compilation."""
         gradient = self.gradient(self.sampler())
-        with self.restoring_state():
+        with self.restoring_state(), gradient.restoring_parameters():
             gradient(0)
+        gradient.free()
 
     @contextmanager
     def restoring_state(self) -> Iterator[None]:
         """On exit, undo the changes that forward and backward passes made to module and loss."""
         counters = [*self.model.counters().values()]
         before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
-        with restoring(model=self.model.module, loss=self.experiment.task.loss):
+        module = self.model.module
+        trained = [p for p in module.parameters() if p.requires_grad]  # each pass loads them from x
+        snapshot = Snapshot(trained, model=module, loss=self.experiment.task.loss)
+        try:
             yield
+        finally:
+            snapshot.restore()
         copy_tensors(before, counters)

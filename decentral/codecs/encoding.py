@@ -125,6 +125,12 @@ class Encoding(NamedTuple):
     parts: Sequence[Codec]
     pieces: int | None = None
 
+    @property
+    def message_shape(self) -> tuple[int, ...]:
+        """The shape of one worker's message."""
+        size = sum(part.piece_bytes(self.pieces or 1) for part in self.parts)
+        return (size,) if self.pieces is None else (self.pieces, size)
+
     def read(self, part: Codec, flat: Tensor) -> Tensor:
         """Return the padded elements of `part`, laid out like decoded values, [..., M]."""
         return part.read(flat, self.pieces or 1).flatten(-2)
@@ -133,11 +139,18 @@ class Encoding(NamedTuple):
         """Return the message for `flat`, [..., D]."""
         return self.encode_parts(self.read(part, flat) for part in self.parts)
 
-    def encode_parts(self, values: Iterable[Tensor]) -> Tensor:
-        """Return the message for the `values` of each part, which are laid out as by `read`."""
+    def encode_parts(self, values: Iterable[Tensor], out: Tensor | None = None) -> Tensor:
+        """Return the message for the `values` of each part, which are laid out as by `read`.
+
+        If `out` is given, it receives the message.
+        """
         if (pieces := self.pieces) is not None:
             values = (each.unflatten(-1, (pieces, -1)) for each in values)
-        return self._encode(values)
+        if out is None:
+            return self._encode(values)
+        for (part, place), each in zip(self._places(), values, strict=True):
+            out[..., place] = part.encode(each)
+        return out
 
     def decode(self, message: Tensor) -> Iterator[Tensor]:
         """Yield the decoded values of each part of `message`, [..., M]."""

@@ -169,7 +169,8 @@ class Comm(ABC):
         self._given_mixing = mixing
 
     @property
-    def _mixing(self) -> Mixing:
+    def mixing(self) -> Mixing:
+        """The mixing matrices, which only a method with a topology has."""
         assert self._given_mixing is not None, "the method has a topology"
         return self._given_mixing
 
@@ -226,7 +227,7 @@ class Comm(ABC):
         self.left_out, self.masked, self.not_finite = None, None, {}
         return records
 
-    def _count(self, kind: Kind, step: int, size: int, sent: int) -> None:
+    def count_exchange(self, kind: Kind, step: int, size: int, sent: int) -> None:
         """Record an exchange with messages of `size` bytes, and add `sent` to `bytes_sent`."""
         self.bytes_sent += sent
         self.events.append(Event(kind, step, size))

@@ -57,10 +57,6 @@ class CopyQueue:
             buffer.copy_(source, non_blocking=True)
         self._add_event(self._stream, source)
 
-    def follow_current_stream(self) -> None:
-        """Delay later operations until the current stream has finished its work so far."""
-        self._add_event(torch.cuda.current_stream(self._device), None)
-
     def submit(self, start: Callable[[], T]) -> Future[T]:
         """Call `start` after all earlier entries. If that fails, the future raises RuntimeError."""
         started: Future[T] = Future()

@@ -18,7 +18,8 @@ mean.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from typing import Generic, TypeVar
+from functools import cached_property
+from typing import Generic, NamedTuple, TypeVar
 
 import numpy as np
 from scipy.sparse import csr_array
@@ -61,6 +62,11 @@ class Mixing:
         self._entries: dict[int, tuple[_Entries, MessageFaults]] = {}  # by position in the sequence
         self._last: dict[int, tuple[np.ndarray, csr_array]] = {}  # last lost messages, and their W
         self._now: tuple[int, csr_array] | None = None  # the last step and its W
+
+    @cached_property
+    def max_senders(self) -> int:
+        """The maximum number of messages that any worker receives in any step."""
+        return max(int((np.diff(W.indptr) - (W.diagonal() != 0)).max()) for W in self.matrices)
 
     def matrix(self, step: int) -> csr_array:
         """Return the mixing matrix W(step), adjusted for the messages lost at `step`.
@@ -122,6 +128,32 @@ class Mixing:
             )
             self._entries[turn] = entries, messages
         return self._entries[turn]
+
+
+class Links(NamedTuple):
+    """One worker's entries in a mixing matrix.
+
+    Attributes:
+        self_weight: The weight of its own values.
+        sources: The sorted ranks that it receives from.
+        weights: The weights of their messages.
+        targets: The sorted ranks that it sends to.
+    """
+
+    self_weight: float
+    sources: list[int]
+    weights: list[float]
+    targets: list[int]
+
+
+def links_of(W: csr_array, rank: int) -> Links:
+    """Return the links of worker `rank` in the mixing matrix W."""
+    row = W[[rank], :].tocoo()
+    weights = {int(j): float(w) for j, w in zip(row.col, row.data, strict=True)}
+    self_weight = weights.pop(rank, 0.0)
+    sources = sorted(weights)
+    targets = sorted(int(i) for i in W[:, [rank]].tocoo().row if i != rank)
+    return Links(self_weight, sources, [weights[j] for j in sources], targets)
 
 
 class PerMatrix(Generic[T]):

@@ -1,61 +1,39 @@
-"""`PeerComm`, with which one worker averages with its peers and counts the bytes it sends."""
+"""`PeerComm`, with which one worker averages with its peers, and which handles their failures.
+
+gossip.py and collectives.py have the exchanges, headers.py the check that precedes each, and
+transport.py moves the tensors.
+"""
 
 import io
 import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from itertools import pairwise
-from typing import Any, Literal, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar
 
 import torch
 import torch.distributed as dist
-from scipy.sparse import csr_array
 from torch import Tensor
 
 from decentral.errors import PeerError, UserError
-from decentral.network.comm import (
-    BLOCK_BYTES,
-    Comm,
-    Decode,
-    Finish,
-    Left,
-    Mix,
-    Pending,
-    PendingMean,
-    accumulation_dtype,
-    all_finite,
-    all_reduce_bytes,
-    identity,
-    masked_average,
-    nbytes,
-    summed_bytes,
-)
-from decentral.network.headers import Header
-from decentral.network.mixing import Mixing, PerMatrix
-from decentral.network.relay import Wait, relay_mean_
-from decentral.network.tcp.messages import ends
-from decentral.network.transport import Exchange, Transport, TransportError
+from decentral.network.collectives import DirectExchange, MeanExchange, count_all_reduce
+from decentral.network.comm import Comm, Finish, Left, Mix, Pending, PendingMean, all_finite, nbytes
+from decentral.network.gossip import InPlaceGossip, NeighbourExchange
+from decentral.network.headers import HeaderChecks, Partners
+from decentral.network.mixing import Links, Mixing, PerMatrix, links_of
+from decentral.network.relay import relay_mean_
+from decentral.network.transport import Exchange, Receive, Transport, TransportError
 from decentral.states import load_safely
-
-# A large gossip message travels in pieces, so that averaging overlaps with the transfer.
-GOSSIP_PIECE_BYTES = 2**20  # the minimum of the mean size of a piece
-MAX_GOSSIP_PIECES = 16
 
 P = ParamSpec("P")
 T = TypeVar("T")
-Terms = Sequence[tuple[float, Tensor]]  # the weight and the message of each neighbour
-SendPart = Callable[[slice], None]  # sends a range of a tensor, which must then stay unchanged
-Receive = Callable[[], list[Tensor] | None]  # waits for messages, and returns None on failure
-Partners = Literal["neighbours", "group", "everyone"]
 
 
 class PeerComm(Comm):
     """Communication of one worker, which exchanges tensors with the others over `transport`.
 
     Messages that a scripted fault loses are not sent, because both ends know them from `mixing`.
-    Averaging in place needs memory for one message from each neighbour. Workers verify that they
-    exchange for the same purpose, and raise UserError otherwise: see headers.py.
+    Workers verify that they exchange for the same purpose, and raise UserError otherwise.
 
     Args:
         mixing: The mixing matrices, or None if neighbours do not average.
@@ -85,18 +63,18 @@ class PeerComm(Comm):
         self._survives_failure = survives_failure
         self._advice = advice
         self.deferred: Callable[[], None] | None = None  # starts an exchange before all others
-        self._parameters = 0  # the hash in headers
-        self._purpose = "step"  # the current key of PURPOSES
-        self._is_in_parts = False
-        self._calls = 0  # number of calls of `doing`
-        self._occasion = (-1, "", 0)  # step, purpose and `_calls` at the last exchange
-        self._checks: dict[Partners, Callable[[], None]] = {}  # header checks of that occasion
-        self._own_group = own_group
+        self.own_group = own_group
         self._on_any_process = on_any_process
-        self._masks_non_finite = mixing is not None and mixing.masks_non_finite
-        self._neighbours_in = PerMatrix(
-            partial(_neighbours, rank=self.rank), mixing.matrices if mixing else ()
+        self._links_in = PerMatrix(
+            partial(links_of, rank=self.rank), mixing.matrices if mixing else ()
         )
+        group_ranks = None
+        if own_group is not None:
+            first = self.rank - own_group.rank()  # groups have consecutive workers
+            group_ranks = range(first, first + own_group.size())
+        links_in = self._links_in  # a reference to `self` would delay closing the connections
+        links = None if mixing is None else lambda step: links_in(mixing.matrix(step))
+        self._headers = HeaderChecks(self.transport, links, group_ranks)
 
     @contextmanager
     def doing(self, purpose: str) -> Iterator[None]:
@@ -105,12 +83,8 @@ class PeerComm(Comm):
         Workers compare their labels, and raise UserError if they differ. PURPOSES lists the labels.
         """
         self.start_deferred()
-        before, self._purpose = self._purpose, purpose
-        self._calls += 1
-        try:
+        with self._headers.doing(purpose):
             yield
-        finally:
-            self._purpose = before
 
     def start_nccl(self, step: int) -> None:
         """Create the NCCL communicators of all workers and of this worker's group.
@@ -119,8 +93,8 @@ class PeerComm(Comm):
         that nothing can end. Point-to-point messages are batched, so they need no further one.
         """
         self._unless_failed(step, self.transport.start_nccl, self.transport.group)
-        if self._own_group is not None:
-            self._unless_failed(step, self.transport.start_nccl, self._own_group)
+        if self.own_group is not None:
+            self._unless_failed(step, self.transport.start_nccl, self.own_group)
 
     def start_deferred(self) -> None:
         """Start the `deferred` exchange, if there is one."""
@@ -130,254 +104,35 @@ class PeerComm(Comm):
 
     def expect_parameters(self, number: int) -> None:
         """Set `number`, the hash of parameter names and shapes that all workers must share."""
-        self._parameters = number
+        self._headers.parameters = number
+
+    def links(self, step: int) -> Links:
+        """Return this worker's neighbours and weights at `step`."""
+        return self._links_in(self.mixing.matrix(step))
 
     def start_gossip(self, message: Tensor, step: int) -> Callable[[], Mix]:
         """Send `message` to the neighbours, and return a function that waits for their messages."""
-        return self._gossip(message, *self._start_messages(message, step), join=identity)
-
-    def start_gossip_in_parts(
-        self, message: Tensor, step: int, parts: Sequence[slice], join: Decode
-    ) -> tuple[SendPart, Callable[[], Mix]]:
-        """Prepare `start_gossip` for a `message` whose `parts` become final one after the other.
-
-        `join` converts each complete message, including the worker's own, before it is decoded.
-
-        Returns:
-            A function to call with each part in order, and a function that waits for all messages.
-        """
-        send, self_weight, weights, receive = self._start_messages_in_parts(message, step, parts)
-        return send, self._gossip(message, self_weight, weights, receive, join)
-
-    def _gossip(
-        self,
-        message: Tensor,
-        self_weight: float,
-        weights: Sequence[float],
-        receive: Receive,
-        join: Decode,
-    ) -> Callable[[], Mix]:
-        """Return a function that waits for the neighbours' messages, and returns their `Mix`."""
-
-        def mix(
-            sent: Tensor, received: list[Tensor] | None, decode: Decode, masks: bool = True
-        ) -> tuple[Tensor, Tensor]:
-            local = decode(sent)
-            local = local.to(accumulation_dtype(local.dtype))
-            if received is None:
-                return local, local.clone()
-            terms = [*zip(weights, map(decode, received), strict=True)]
-            return local, self._mixed(local, self_weight, terms, masks=masks)
+        exchange = NeighbourExchange(self, step)
+        receive = exchange.send(message)
 
         def finish() -> Mix:
             received = receive()
-            received = received and [join(self.transport.to_device(each)) for each in received]
-            return partial(mix, join(message), received)
+            if received is None or not exchange.confirm():
+                return exchange.mix_of(message, None)
+            return exchange.mix_of(message, [*map(self.transport.to_device, received)])
 
         return finish
 
     def start_mix_(self, x: Tensor, step: int) -> Finish:
         """Send `x` to the neighbours; return a function that waits and averages in place."""
-        # Each piece is averaged while the next pieces are in flight.
-        pieces = max(1, min(MAX_GOSSIP_PIECES, nbytes(x) // GOSSIP_PIECE_BYTES)) if x.is_cpu else 1
-        parts = [*pairwise([0, *ends(len(x), pieces)])]
-        self_weight, weights, receive = self._start_messages(x, step, pieces)
+        gossip = InPlaceGossip(self, x, step)
+        gossip.send(slice(0, len(x)))
+        return gossip.finish
 
-        def finish(local: Tensor) -> None:
-            old: list[Tensor] = []  # backups of the averaged parts, restored after a failure
-            try:
-                for start, stop in parts:
-                    received = receive()
-                    if received is None:
-                        return
-                    part, messages = (
-                        local[start:stop],
-                        [message[start:stop] for message in received],
-                    )
-                    if stop < len(x):  # a later part may fail
-                        # The first message is not needed after averaging, so it holds the backup.
-                        old.append(messages[0] if messages else torch.empty_like(part))
-                    terms = [*zip(weights, messages, strict=True)]
-                    sent = None if local is x else x[start:stop]
-                    self._mix_(part, self_weight, terms, sent, old[-1] if stop < len(x) else None)
-                old.clear()
-            finally:
-                for (start, stop), values in zip(parts, old, strict=False):
-                    local[start:stop] = values
-
-        return finish
-
-    def start_mix_in_parts(
-        self, x: Tensor, step: int, parts: Sequence[slice]
-    ) -> tuple[SendPart, Finish]:
-        """Prepare `start_mix_` for an `x` whose `parts` become final one after the other.
-
-        Returns:
-            A function to call with each part in order, and a function that waits and averages `x`.
-            If any part fails to arrive, `x` stays unchanged.
-        """
-        send, self_weight, weights, receive = self._start_messages_in_parts(x, step, parts)
-
-        def finish(local: Tensor) -> None:
-            if (received := receive()) is not None:
-                self._mix_(local, self_weight, [*zip(weights, received, strict=True)])
-
-        return send, finish
-
-    def _start_messages_in_parts(
-        self, x: Tensor, step: int, parts: Sequence[slice]
-    ) -> tuple[SendPart, float, list[float], Receive]:
-        """Prepare to exchange `x` with the neighbours of `step`, one part at a time.
-
-        Returns:
-            A function that sends one of `parts`, followed by the values of `_start_messages`.
-        """
-        transport = self.transport
-        self_weight, sources, targets = self._neighbours_in(self._mixing.matrix(step))
-        received = {peer: transport.buffer(x.shape, x.dtype) for peer in sources}
-        waits = []
-
-        def start(awaited: Sequence[slice], message: Tensor | None = None) -> None:
-            incoming = [(peer, whole[part]) for part in awaited for peer, whole in received.items()]
-            arguments = incoming, message, targets
-            waits.append(self._start_part(step, "neighbours", transport.start_messages, *arguments))
-
-        def send(part: slice) -> None:
-            start([] if transport.in_host_memory else [part], x[part])
-
-        def receive() -> list[Tensor] | None:
-            has_arrived = all(wait() is not None for wait in waits)
-            if not (has_arrived and self.is_confirmed(step, "neighbours")):
-                return None
-            self._count("neighbours", step, nbytes(x), len(targets) * nbytes(x))
-            transport.reuse(*received.values())
-            return [*received.values()]
-
-        # gloo sends only to a posted receive. NCCL needs each receive together with its send.
-        if transport.in_host_memory:
-            start(parts)
-        return send, self_weight, [*sources.values()], receive
-
-    def start_mean_in_parts(self, x: Tensor, step: int) -> tuple[SendPart, PendingMean]:
-        """Prepare `start_mean` for an `x` whose parts become final in one order on all workers.
-
-        Returns:
-            A function to call with each part, and a function that waits for the mean.
-        """
-        transport = self.transport
-        received = transport.buffer(x.shape, accumulation_dtype(x.dtype))
-        waits = []
-
-        def send(part: slice) -> None:
-            arguments = x[part], received[part]
-            waits.append(self._start_part(step, "everyone", transport.start_sum_into, *arguments))
-
-        def finish(into: Tensor | None = None) -> Tensor:
-            has_arrived = all(wait() is not None for wait in waits)
-            has_arrived = has_arrived and self.is_confirmed(step, "everyone")
-            if not (has_arrived and all_finite(total := transport.to_device(received))):
-                # All workers have the same sum, so all repeat it without those that are not finite.
-                return self.start_mean(x, step)(into)
-            self._count_all_reduce(x, step, None)
-            if into is None:
-                return total.div_(self.n).to(x)
-            torch.div(total, self.n, out=into)
-            transport.reuse(received)
-            return into
-
-        return send, finish
-
-    def _mixed(
-        self,
-        local: Tensor,
-        self_weight: float,
-        terms: Terms,
-        into: Tensor | None = None,
-        masks: bool = True,
-    ) -> Tensor:
-        """Return `self_weight * local + sum(weight * message for weight, message in terms)`.
-
-        `into` is an optional output buffer. If the mixing has `masks_non_finite`, non-finite values
-        are left out of the average, unless `masks` is False.
-        """
-        mixed = torch.mul(local, self_weight, out=into)
-        for weight, theirs in terms:
-            mixed.add_(theirs.to(local.device, non_blocking=True), alpha=weight)
-        if not (masks and self._masks_non_finite) or all_finite(mixed):
-            return mixed
-        total, finite_weight = torch.zeros_like(local), torch.zeros_like(local)
-        for weight, theirs in ((self_weight, local), *terms):
-            theirs = theirs.to(local)
-            finite = theirs.isfinite()
-            total += weight * torch.where(finite, theirs, 0)
-            finite_weight += weight * finite.to(local)
-        if (~local.isfinite() & (finite_weight > 0)).any():
-            self._note_not_finite(self.rank, local)
-            self.masked = torch.tensor(True, device=local.device)
-        return masked_average(local, total, finite_weight)
-
-    def _mix_(
-        self,
-        x: Tensor,
-        self_weight: float,
-        terms: Terms,
-        sent: Tensor | None = None,
-        old: Tensor | None = None,
-    ) -> None:
-        """Replace `x` by its weighted average with the neighbours' messages, block by block.
-
-        Args:
-            x: The local values.
-            self_weight: The weight of the local values.
-            terms: The weight and the message of each neighbour.
-            sent: The value of `x` when it was sent, if it has changed since. The change is added to
-                the average.
-            old: Receives a backup of `x`. It may be one of the messages in `terms`.
-        """
-        block = BLOCK_BYTES[x.device.type] // x.element_size()  # stays in the cache
-        dtype = accumulation_dtype(x.dtype)
-        memory = x.new_empty(min(block, x.numel()), dtype=dtype)
-        for start in range(0, x.numel(), block):
-            part = x[start : start + block]
-            block_terms = [(weight, theirs[start : start + block]) for weight, theirs in terms]
-            local = part if sent is None else sent[start : start + block]
-            mixed = self._mixed(local.to(dtype), self_weight, block_terms, memory[: len(part)])
-            if sent is not None:
-                change = part - local
-                # Discard the change where the model is not finite. A CPU checks first, because
-                # masking is slow there. On a GPU, the check would synchronize with the host.
-                if not (x.is_cpu and all_finite(local)):
-                    change = torch.where(local.isfinite(), change, 0)
-                mixed += change
-            if old is not None:
-                old[start : start + block] = part
-            part.copy_(mixed)
-
-    def _start_messages(
-        self, message: Tensor, step: int, pieces: int = 1
-    ) -> tuple[float, list[float], Receive]:
-        """Start exchanging `message` with the neighbours of `step`, in `pieces` pieces.
-
-        Returns:
-            The worker's own weight, the weights of the incoming messages, and a function that waits
-            for their next piece. That function returns the messages, or None on failure.
-        """
-        self_weight, sources, targets = self._neighbours_in(self._mixing.matrix(step))
-        start, peers = self.transport.start_exchange, (targets, [*sources])
-        wait = self._start(step, "neighbours", start, message, *peers, pieces=pieces, repeats=True)
-        arrived = 0
-
-        def receive() -> list[Tensor] | None:
-            nonlocal arrived
-            received = wait()
-            if received is not None:
-                arrived += 1
-                if arrived == pieces:
-                    size = nbytes(message)
-                    self._count("neighbours", step, size, len(targets) * size)
-            return received
-
-        return self_weight, list(sources.values()), receive
+    def note_masked(self, values: Tensor) -> None:
+        """Record that a gossip average has left out some of this worker's own `values`."""
+        self._note_not_finite(self.rank, values)
+        self.masked = torch.tensor(True, device=values.device)
 
     def mean(self, x: Tensor, step: int, counted: bool = True) -> Tensor:
         """Return the mean of `x` over all workers. If `counted`, add the bytes to `bytes_sent`."""
@@ -401,24 +156,13 @@ class PeerComm(Comm):
             of_group: Average within this worker's group only.
             among: Count the bytes of an all-reduce over this number of workers. Defaults to all.
         """
-        group = self._own_group if of_group else None
-        wait = self._start_sum(x, step, group=group, counted=counted, among=among)
-        size = self.n if group is None else group.size()
+        exchange = MeanExchange(self, x, step, counted, self.own_group if of_group else None, among)
+        exchange.send()
+        return exchange.finish
 
-        def finish(into: Tensor | None = None) -> Tensor:
-            received = wait()
-            if received is None:
-                return x.clone() if into is None else into.copy_(x)
-            total, number = received[:-1].view(x.shape), received[-1].item()
-            if counted and 0 < number < size:
-                self._leave_out(None if all_finite(x) else self.rank, x.reshape(-1))
-            if into is None:
-                return total.div_(number).to(x)
-            torch.div(total, number, out=into)
-            self.transport.reuse(received)
-            return into
-
-        return finish
+    def note_left_out(self, values: Tensor) -> None:
+        """Record that a global average has left out a worker. This worker has sent `values`."""
+        self._leave_out(None if all_finite(values) else self.rank, values)
 
     def _leave_out(self, worker: int | None, message: Tensor) -> None:
         """Record that a global average left out `worker`, whose `message` is not finite.
@@ -434,14 +178,15 @@ class PeerComm(Comm):
     def mean_of_others(self, x: Tensor, new: Tensor) -> Tensor:
         """Return the mean of `x` over the workers that pass False as `new`, a bool scalar."""
         self._before_all_reduce(0)
-        total = self._start_sum(x, 0, takes_part=not new, counted=False)()
-        return x.clone() if total is None else (total[:-1] / total[-1]).view(x.shape).to(x)
+        exchange = MeanExchange(self, x, 0, counted=False, takes_part=not new)
+        exchange.send()
+        return exchange.finish()
 
     def give_mean_(self, tensors: Sequence[Tensor], new: Tensor) -> None:
         """Give the workers that pass True as `new` the mean of the others' flat `tensors`."""
         transport = self.transport
 
-        def start(message: Tensor, send_to: Sequence[int], receive_from: Sequence[int]) -> Wait:
+        def start(message: Tensor, send_to: Sequence[int], receive_from: Sequence[int]) -> Receive:
             if not (send_to or receive_from):
                 return list
             message = message.to(transport.device)
@@ -479,6 +224,7 @@ class PeerComm(Comm):
         """
         self._verify_headers(0)  # a new worker does not know the step yet
         copy = self._unless_failed(step, self.transport.broadcast, x, root)
+        self.transport.timeout.reset()
         return x if copy is None else copy
 
     def has_failed(self, step: int) -> bool:
@@ -502,120 +248,20 @@ class PeerComm(Comm):
         if received is None:
             return x.clone()
         if counted:
-            self._count_all_reduce(x, step, None)
+            count_all_reduce(self, x, step)
         return self.transport.to_device(received[0]).to(x)
-
-    def _start_sum(
-        self,
-        x: Tensor,
-        step: int,
-        takes_part: bool = True,
-        group: dist.ProcessGroup | None = None,
-        counted: bool = True,
-        among: int | None = None,
-    ) -> Callable[[], Tensor | None]:
-        """Start an all-reduce of `x`, and return a function that waits for the sum.
-
-        A worker whose `x` is not finite is left out. If that leaves no worker, all are included.
-
-        Args:
-            x: This worker's values.
-            step: The current step.
-            takes_part: If False, this worker contributes nothing to the sum.
-            group: The process group. Defaults to all workers.
-            counted: Whether the exchange counts in `bytes_sent` and `events`.
-            among: Count the bytes of an all-reduce over this number of workers. Defaults to all.
-
-        Returns:
-            A function that returns the flat sum followed by the number of contributing workers, as
-            one tensor, or None on failure.
-        """
-        kind = "everyone" if group is None else "group"
-        arguments = self.transport.start_sum, x, takes_part, group
-        wait = self._start(step, kind, *arguments)
-
-        def finish() -> Tensor | None:
-            received = wait()
-            # No worker's values are finite. That can be legitimate, as in a mask of infinities.
-            if received is not None and received[0][-1] == 0:
-                received = self._start(step, kind, *arguments, include_non_finite=True)()
-            if received is None:
-                return None
-            if counted:
-                self._count_all_reduce(x, step, group, among)
-            return received[0].to(x.device, non_blocking=x.is_cuda)
-
-        return finish
-
-    def _count_all_reduce(
-        self, x: Tensor, step: int, group: dist.ProcessGroup | None, among: int | None = None
-    ) -> None:
-        """Record an all-reduce of `x`, and add this worker's share of it to `bytes_sent`.
-
-        The total is that of a ring of `among` workers, by default all in `group` (None: everyone).
-        """
-        size, rank = (self.n, self.rank) if group is None else (group.size(), group.rank())
-        # This worker's share, rounded so that the shares of all workers add up exactly.
-        whole = all_reduce_bytes(summed_bytes(x), among or size)
-        share = whole * (rank + 1) // size - whole * rank // size
-        self._count("everyone" if group is None else "group", step, summed_bytes(x), share)
 
     def start_scatter(self, messages: Tensor, step: int) -> Pending:
         """Send row j of `messages` to worker j; return a function that waits for their rows."""
-        return self._start_direct(messages, messages[self.rank], step, one_each=True)
+        exchange = DirectExchange(self)
+        wait = exchange.start_scatter(messages, step)
+        return partial(_finish_direct, exchange, wait, messages[self.rank], step)
 
     def start_gather(self, message: Tensor, step: int) -> Pending:
         """Send `message` to all workers; return a function that waits for all messages, [n, M]."""
-        return self._start_direct(message, message, step, one_each=False)
-
-    @contextmanager
-    def in_parts(self) -> Iterator[None]:
-        """Treat the scatters and gathers that start in the context as parts of one exchange.
-
-        After the last part, the caller must call `is_confirmed` and `count_direct`.
-        """
-        self._is_in_parts = True
-        try:
-            yield
-        finally:
-            self._is_in_parts = False
-
-    def count_direct(self, size: int, step: int) -> None:
-        """Record that this worker has sent `size` bytes to each other worker."""
-        self._count("direct", step, size, (self.n - 1) * size)
-
-    def _start_direct(self, sent: Tensor, local: Tensor, step: int, one_each: bool) -> Pending:
-        """Start exchanging messages with every other worker.
-
-        Args:
-            sent: The tensor to send.
-            local: This worker's own entry in the result.
-            step: The current step.
-            one_each: If True, worker j gets row j of `sent`. Otherwise each gets all of `sent`.
-
-        Returns:
-            A function that waits, and returns one message per worker, stacked.
-        """
-        # Messages leave in this order. If all workers began with worker 0, the last worker's link
-        # would be idle until the end, and the exchange would take twice as long.
-        others = [(self.rank + shift) % self.n for shift in range(1, self.n)]
-        is_part = self._is_in_parts
-        start = partial(self.transport.start_exchange, is_queued=is_part)
-        sent = sent.roll(-self.rank, 0)[1:] if one_each else sent
-        wait = (self._start_part if is_part else self._start)(
-            step, "everyone", start, sent, others, others, one_each=one_each, repeats=True
-        )
-
-        def finish() -> Tensor:
-            received = wait()
-            if received is None:
-                return local.expand(self.n, *local.shape)
-            if not is_part:
-                self.count_direct(nbytes(local), step)
-            answers = [local, *map(self.transport.to_device, received)]
-            return torch.stack([answers[(worker - self.rank) % self.n] for worker in range(self.n)])
-
-        return finish
+        exchange = DirectExchange(self)
+        wait = exchange.start_gather(message, step)
+        return partial(_finish_direct, exchange, wait, message, step)
 
     def difference(self, x: Tensor, peer: int, step: int) -> Tensor:
         """Exchange `x`, [D], with `peer`, and return the peer's `x` minus ours (0 on failure)."""
@@ -642,11 +288,11 @@ class PeerComm(Comm):
     def swap(self, messages: Tensor, step: int) -> Tensor:
         """Send each neighbour its row of `messages`, and return the rows that they sent."""
         start, peers = self.transport.start_exchange, self._static_neighbours
-        sent = messages.contiguous()
-        received = self._start(step, "neighbours", start, sent, peers, peers, one_each=True)()
+        sent, rows = messages.contiguous(), range(len(peers))
+        received = self._start(step, "neighbours", start, sent, peers, peers, rows)()
         if received is None:
             return messages
-        self._count("neighbours", step, nbytes(messages[:1]), nbytes(messages))
+        self.count_exchange("neighbours", step, nbytes(messages[:1]), nbytes(messages))
         answers = torch.empty_like(messages)
         for row, theirs in zip(answers, received, strict=True):
             row.copy_(theirs)
@@ -655,57 +301,25 @@ class PeerComm(Comm):
     def close(self) -> None:
         """Release the process groups. Their connections close when no reference remains."""
         self.transport.close()
-        self._own_group = self.deferred = None
+        self.own_group = self.deferred = None
 
     @property
     def _static_neighbours(self) -> list[int]:
         """The sorted ranks of this worker's neighbours, in a topology that never changes."""
-        return self._neighbours_in(self._mixing.matrices[0])[2]
+        return self._links_in(self.mixing.matrices[0]).targets
 
-    def _send_header(self, step: int, partners: Partners) -> Callable[[], None]:
-        """Send a header (step, purpose, hash of parameters) for peers to compare with theirs.
-
-        Exchanges of the same step and purpose share one header.
-
-        Args:
-            step: The current step.
-            partners: Who takes part in the exchange: "neighbours", "group" or "everyone".
-
-        Returns:
-            A function that waits for the peers' headers, and raises UserError on a mismatch.
-        """
+    def _send_header(self, step: int, partners: Partners) -> Callable[[], object]:
+        """Send the header of an exchange, and return a function that verifies the peers'."""
         self.start_deferred()
-        occasion = step, self._purpose, self._calls
-        if occasion != self._occasion:
-            self._occasion, self._checks = occasion, {}
-        cached = self._checks.get(partners) or self._checks.get("everyone")
-        if cached is not None:
-            return cached
-        # To keep the cost low, each worker receives headers from only a few peers. The header of an
-        # all-reduce also goes to the neighbours, which may be waiting for a gossip message.
-        send_to, receive_from = self._partners(step, partners)
-        header = Header(step, self._purpose, self._parameters)
-        in_flight: Exchange | None = None
-        if (send_to or receive_from) and self.transport.header_group is not None:
-            start = self.transport.start_header
-            in_flight = self._unless_failed(step, start, header.encode(), send_to, receive_from)
-
-        def check() -> None:
-            nonlocal in_flight
-            exchange, in_flight = in_flight, None
-            for number, peer in enumerate(receive_from if exchange else ()):
-                assert exchange is not None
-                header.compare(exchange.wait()[number], peer)
-
-        self._checks[partners] = check
-        return check
+        check = self._unless_failed(step, self._headers.send, step, partners)
+        return lambda: check and self._unless_failed(step, check)
 
     def _verify_headers(self, step: int) -> None:
         """Raise UserError unless the peers are about to exchange for the same step and purpose.
 
         Call this before a collective of all workers: gloo aborts if their tensors differ in size.
         """
-        self._unless_failed(step, self._send_header(step, "everyone"))
+        self._send_header(step, "everyone")()
 
     def _before_all_reduce(self, step: int) -> None:
         """Verify that the peers are at the same step and purpose, before an all-reduce starts.
@@ -716,32 +330,6 @@ class PeerComm(Comm):
         if not self.transport.is_far:
             self._verify_headers(step)
 
-    def _partners(self, step: int, partners: Partners) -> tuple[list[int], list[int]]:
-        """Return the ranks to send a header to, and the ranks to receive a header from.
-
-        A header states the step and purpose of an exchange. `partners` says who takes part in that
-        exchange: "neighbours", "group" or "everyone".
-        """
-        if self.n == 1:
-            return [], []
-        if partners == "group":
-            assert self._own_group is not None, "the method has groups"
-            size, place = self._own_group.size(), self._own_group.rank()
-            first = self.rank - place  # groups have consecutive workers
-            around = first + (place + 1) % size, first + (place - 1) % size
-        else:
-            around = (self.rank + 1) % self.n, (self.rank - 1) % self.n
-        send_to: list[int] = []
-        receive_from: list[int] = []
-        if partners != "group" and self._given_mixing is not None:
-            _, sources, targets = self._neighbours_in(self._mixing.matrix(step))
-            send_to, receive_from = [*targets], [*sources]
-        if partners != "neighbours":  # a ring reaches everyone, whatever the topology is
-            for others, other in zip((send_to, receive_from), around, strict=True):
-                if other not in (self.rank, *others):
-                    others.append(other)
-        return send_to, receive_from
-
     def _start(
         self,
         step: int,
@@ -750,30 +338,16 @@ class PeerComm(Comm):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Receive:
-        """Start an exchange with `start(*args, **kwargs)`; return a function that waits for it.
+        """Start an exchange that has a single part. See `start_part`."""
+        wait = self.start_part(step, partners, start, *args, **kwargs)
 
-        The function returns the received tensors, or None if this or an earlier exchange has
-        failed. It first verifies that `partners` ("neighbours", "group" or "everyone") are at the
-        same step and purpose. With `partners=None` it skips that check and `is_confirmed`.
-        """
-        wait = self._start_part(step, partners, start, *args, **kwargs)
-
-        def confirmed() -> list[Tensor] | None:
+        def wait_and_confirm() -> list[Tensor] | None:
             received = wait()
-            return received if partners is None or self.is_confirmed(step, partners) else None
+            return received if self.confirm(step, partners) else None
 
-        return confirmed
+        return wait_and_confirm
 
-    def is_confirmed(self, step: int, partners: Partners) -> bool:
-        """Return whether the results of the exchanges with `partners` so far may be used."""
-        if self.failure is None and self.transport.needs_confirmation:
-            peers = self._own_group if partners == "group" else None
-            if partners == "neighbours":
-                peers = self._partners(step, partners)
-            self._unless_failed(step, self.transport.confirm, peers or self.transport.group)
-        return self.failure is None
-
-    def _start_part(
+    def start_part(
         self,
         step: int,
         partners: Partners | None,
@@ -781,16 +355,36 @@ class PeerComm(Comm):
         *args: P.args,
         **kwargs: P.kwargs,
     ) -> Receive:
-        """Start one part of an exchange. Call `is_confirmed` after all parts have arrived."""
-        check = None if partners is None else self._send_header(step, partners)
+        """Start a part of an exchange with `start(*args, **kwargs)`, a method of `transport`.
+
+        Returns:
+            A function that waits for the received tensors. It returns None if this or an earlier
+            exchange has failed. Unless `partners` is None, it first verifies that they are at the
+            same step and purpose. Call `confirm` after the last part has arrived.
+        """
+        verify = None if partners is None else self._send_header(step, partners)
         exchange = self._unless_failed(step, start, *args, **kwargs)
 
         def wait() -> list[Tensor] | None:
-            if check is not None:
-                self._unless_failed(step, check)
+            if verify is not None:
+                verify()
             return None if exchange is None else self._unless_failed(step, exchange.wait)
 
         return wait
+
+    def confirm(self, step: int, partners: Partners | None) -> bool:
+        """End an exchange with `partners`, and return whether its results may be used."""
+        transport = self.transport
+        if self.failure is None and partners is not None and transport.needs_confirmation:
+            if partners == "neighbours":
+                links = self.links(step)
+                peers = links.targets, links.sources
+            else:
+                peers = self.own_group if partners == "group" else None
+            self._unless_failed(step, transport.confirm, peers or transport.group)
+        if self.failure is None:
+            transport.timeout.reset()
+        return self.failure is None
 
     def _unless_failed(
         self, step: int, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
@@ -816,15 +410,10 @@ class PeerComm(Comm):
         return None
 
 
-def _neighbours(W: csr_array, rank: int) -> tuple[float, dict[int, float], list[int]]:
-    """Return the links of worker `rank` in the mixing matrix W.
-
-    Returns:
-        Its own weight, {sender: weight} for the messages it receives, and the ranks it sends to.
-    """
-    row = W[[rank], :].tocoo()
-    sources = {int(j): float(w) for j, w in zip(row.col, row.data, strict=True)}
-    self_weight = sources.pop(rank, 0.0)
-    column = W[:, [rank]].tocoo()
-    targets = sorted(int(i) for i in column.row if i != rank)
-    return self_weight, dict(sorted(sources.items())), targets
+def _finish_direct(exchange: DirectExchange, wait: Pending, local: Tensor, step: int) -> Tensor:
+    """Wait for the only part of `exchange`. After a failure, all messages equal `local`."""
+    received = wait()
+    if not exchange.confirm(step):
+        return local.expand_as(received)
+    exchange.count(nbytes(local), step)
+    return received

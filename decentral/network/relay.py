@@ -13,13 +13,13 @@ import torch
 from torch import Tensor
 
 from decentral.network.comm import all_finite
+from decentral.network.transport import Receive
 
 MIN_PIECE_BYTES, MAX_PIECE_BYTES = 2**14, 2**20
 PIECES_PER_WORKER = 32  # filling the chain then adds 3% to the time
 WINDOW = 4  # pieces in flight on a link
 
-Wait = Callable[[], list[Tensor] | None]  # returns the received tensors, or None after a failure
-Start = Callable[[Tensor, Sequence[int], Sequence[int]], Wait]  # message, receivers, senders
+Start = Callable[[Tensor, Sequence[int], Sequence[int]], Receive]  # message, receivers, senders
 
 
 def relay_mean_(tensors: Sequence[Tensor], is_new: Sequence[bool], rank: int, start: Start) -> None:
@@ -44,7 +44,7 @@ def relay_mean_(tensors: Sequence[Tensor], is_new: Sequence[bool], rank: int, st
         for piece in tensor.split(size // tensor.itemsize)
     ]
     receives = (start(_blank_message(piece), [], source) for piece, _ in pieces)
-    incoming, outgoing = deque(islice(receives, WINDOW)), deque[Wait]()
+    incoming, outgoing = deque(islice(receives, WINDOW)), deque[Receive]()
     for piece, is_finite in pieces:
         if (received := incoming.popleft()()) is None:
             return

@@ -105,7 +105,7 @@ class StackedComm(Comm):
 
         def mix(product: Product, decode: Decode, masks: bool = True) -> tuple[Tensor, Tensor]:
             x = decode(message).to(self._dtype)
-            if self._mixing.delays:
+            if self.mixing.delays:
                 return x, self._mix_late(x, step)
             return x, self._masked(product, x) if masks and self._must_mask(x) else product.of(x)
 
@@ -131,7 +131,7 @@ class StackedComm(Comm):
     def _mix_in_place(self, x: Tensor, step: int) -> None:
         """Replace `x` by W(step) x in blocks of columns, so that no second [n, D] is needed."""
         product = self._count_messages(x, step)
-        if self._mixing.delays:
+        if self.mixing.delays:
             x.copy_(self._mix_late(x.to(self._dtype), step))
             return
         if self._must_mask(x):
@@ -143,7 +143,7 @@ class StackedComm(Comm):
 
     def _must_mask(self, x: Tensor) -> bool:
         """Return whether `x` has non-finite values and gossip is configured to leave them out."""
-        return self._mixing.masks_non_finite and not all_finite(x)
+        return self.mixing.masks_non_finite and not all_finite(x)
 
     def _masked(self, product: Product, x: Tensor) -> Tensor:
         """Return W x with non-finite values left out, and record the workers that had them.
@@ -162,9 +162,9 @@ class StackedComm(Comm):
 
     def _count_messages(self, message: Tensor, step: int) -> Product:
         """Record the traffic of a gossip step, and return the operator that applies W(step)."""
-        product = self._products(self._mixing.matrix(step))
+        product = self._products(self.mixing.matrix(step))
         size = nbytes(message) // self.n
-        self._count("neighbours", step, size, product.messages * size)
+        self.count_exchange("neighbours", step, size, product.messages * size)
         return product
 
     def _contiguous(self, block: Tensor) -> Tensor:
@@ -195,7 +195,7 @@ class StackedComm(Comm):
 
     def _mix_late(self, x: Tensor, step: int) -> Tensor:
         """Return W(step) x, with delayed messages taken from the history of earlier steps."""
-        delays = self._mixing.delays
+        delays = self.mixing.delays
         self._call = self._call + 1 if self._last_step == step else 0
         self._last_step = step
         past = self.history.setdefault(self._call, [])
@@ -204,7 +204,7 @@ class StackedComm(Comm):
             for delay in delays
             if past and past[0][0] <= step - delay
         }
-        now, late = self._mixing.split(step, delayed)
+        now, late = self.mixing.split(step, delayed)
         mixed = self._products(now).of(x)
         for delay, W in late.items():
             mixed += self._product(W).of(delayed[delay])
@@ -293,13 +293,15 @@ class StackedComm(Comm):
         """
         if counted:
             size = summed_bytes(x[0])
-            self._count("everyone", step, size, all_reduce_bytes(size, among or self.n))
+            self.count_exchange("everyone", step, size, all_reduce_bytes(size, among or self.n))
 
     def _mean_of_group(self, x: Tensor, step: int) -> Tensor:
         """Return the mean of each worker's group, shaped like `x`, and record the traffic."""
         size = summed_bytes(x[0])
         mean = torch.empty_like(x)
-        self._count("group", step, size, sum(all_reduce_bytes(size, len(m)) for m in self._groups))
+        self.count_exchange(
+            "group", step, size, sum(all_reduce_bytes(size, len(m)) for m in self._groups)
+        )
         for members in self._groups:
             mean[members] = self._mean_of(x[members], members)
         return mean
@@ -324,7 +326,9 @@ class StackedComm(Comm):
 
     def _count_direct(self, message: Tensor, step: int) -> None:
         """Record the traffic of every worker sending one such `message` to every other worker."""
-        self._count("direct", step, nbytes(message), self.n * (self.n - 1) * nbytes(message))
+        self.count_exchange(
+            "direct", step, nbytes(message), self.n * (self.n - 1) * nbytes(message)
+        )
 
     def difference(self, x: Tensor, other: Tensor) -> Tensor:
         """Return `other - x` for the models [D] of two workers, and count their exchange."""
@@ -343,7 +347,7 @@ class StackedComm(Comm):
     def swap(self, messages: Tensor, step: int) -> Tensor:
         """Exchange `messages`, one row per directed link: link (i, j) gets the row of (j, i)."""
         size = nbytes(messages) // max(1, len(messages))
-        self._count("neighbours", step, size, nbytes(messages))
+        self.count_exchange("neighbours", step, size, nbytes(messages))
         return messages[self._links[1]]
 
     @cached_property
@@ -352,7 +356,7 @@ class StackedComm(Comm):
 
         The links are sorted by (i, j).
         """
-        entries = self._mixing.matrices[0].tocoo()
+        entries = self.mixing.matrices[0].tocoo()
         between = entries.row != entries.col
         owner, other = entries.row[between], entries.col[between]
         order = np.lexsort((other, owner))

@@ -11,6 +11,7 @@ from concurrent import futures
 from contextlib import suppress
 from datetime import timedelta
 from functools import cache, partial
+from itertools import zip_longest
 from multiprocessing.util import Finalize
 from typing import NamedTuple, ParamSpec
 
@@ -28,7 +29,7 @@ from decentral.network.tcp.groups import (
     sends_from_host,
     start_communicator,
 )
-from decentral.network.tcp.messages import BARRIER, CONFIRMATION, HEADER, cut, first_tag, parts
+from decentral.network.tcp.messages import BARRIER, CONFIRMATION, HEADER, first_tag, parts
 from decentral.network.tcp.waiter import Disconnected, Waiter
 from decentral.network.timeout import AdaptiveTimeout, FixedTimeout
 
@@ -45,6 +46,7 @@ MAX_POSTED_BYTES = 2**20  # see `Transport._posts_ahead`
 MIN_NCCL_START_S = 60.0  # the minimum timeout of NCCL's start, which takes longer than an exchange
 
 Messages = Sequence[tuple[int, Tensor]]  # pairs of the peer's rank and a tensor
+Receive = Callable[[], list[Tensor] | None]  # waits for tensors, and returns None after a failure
 
 
 class TransportError(Exception):
@@ -61,7 +63,7 @@ class _Kind(NamedTuple):
 
     shape: torch.Size
     dtype: torch.dtype
-    pieces: int
+    label: int
 
 
 class Transport:
@@ -71,9 +73,9 @@ class Transport:
     start and await them in the same order.
 
     With gloo, tensors on a GPU are sent from and received in pinned host memory. Host buffers are
-    reused, so a received tensor is valid only until the next exchange starts. `start_messages` and
-    `start_sum_into` do not wait for the GPU: a `CopyQueue` hands their operations to gloo later. So
-    only this transport may use the group until they have been awaited.
+    reused, so a received tensor is valid only until the next exchange starts. A *queued* exchange
+    does not wait for the GPU: a `CopyQueue` hands its operations to gloo later. So only this
+    transport may use the group until it has been awaited.
 
     Args:
         group: The process group. Defaults to the default group.
@@ -119,7 +121,7 @@ class Transport:
         # need that. In other groups, torch's watchdog ends the process after the group's timeout.
         self._has_deadlines = self.in_host_memory or backend is not None
         self.needs_confirmation = self._has_deadlines and not self.in_host_memory
-        self._copies_from_gpu = on_gpu and self.in_host_memory
+        self.copies_from_gpu = on_gpu and self.in_host_memory
         self._queue: CopyQueue | None = None
         self._unused: dict[tuple[int, torch.dtype], list[Tensor]] = {}  # by size and dtype
         self._posted: dict[tuple[int, _Kind], Exchange] = {}  # receives posted in advance
@@ -153,86 +155,59 @@ class Transport:
         message: Tensor,
         send_to: Sequence[int],
         receive_from: Sequence[int],
-        one_each: bool = False,
-        pieces: int = 1,
+        rows: Sequence[int] | None = None,
+        into: Sequence[Tensor] = (),
+        label: int = 0,
         repeats: bool = False,
         is_queued: bool = False,
     ) -> "Exchange":
         """Start sending `message` to some ranks, and receiving tensors like it from others.
 
         Args:
-            message: The tensor to send.
+            message: The tensor to send. It must stay unchanged until the exchange has been awaited.
             send_to: The ranks to send to.
             receive_from: The ranks to receive from.
-            one_each: If True, `message[i]` goes to `send_to[i]`, and each received tensor has the
-                shape of one row.
-            pieces: Number of pieces per message, for CPU tensors. `Exchange.wait` waits for one
-                piece at a time.
+            rows: If given, `message[rows[i]]` goes to `send_to[i]`, and each received tensor has
+                the shape of one row.
+            into: Contiguous tensors for the first of the received messages. The others get buffers.
+            label: Distinguishes messages of one shape that are in flight at the same time.
             repeats: Whether the same ranks will send such messages again. The next receives may
                 then be posted in advance, and no other code may use the group afterwards.
-            is_queued: Whether to return without waiting for the GPU, as `start_messages` does.
+            is_queued: Whether to return without waiting for the GPU.
         """
         if (queue := self._open_queue() if is_queued else None) is not None:
             queue.copy(sent := self.buffer(message.shape, message.dtype), message)
         else:
             self._flush_queue()
-            sent = self._copy(message, message.dtype) if self._copies_from_gpu else message
-        messages = list(sent) if one_each else [sent] * len(send_to)
-        kind = _Kind(sent.shape[1:] if one_each else sent.shape, sent.dtype, pieces)
-        timeout = self.timeout.duration
+            sent = self._copy(message, message.dtype) if self.copies_from_gpu else message
+        messages = [sent] * len(send_to) if rows is None else [sent[row] for row in rows]
         outgoing = [*zip(send_to, messages, strict=True)]
+        kind = _Kind(sent.shape if rows is None else sent.shape[1:], sent.dtype, label)
+        sources = [*zip_longest(receive_from, into)]
+        timeout = self.timeout.duration
         if not self.in_host_memory:
-            received = [self.buffer(kind.shape, kind.dtype) for _ in receive_from]
-            exchange = Exchange(self, received, [], timeout if self._has_deadlines else None)
+            incoming = [(peer, self._place(kind, wanted)) for peer, wanted in sources]
+            received = [place for _, place in incoming]
+            timeout = timeout if self._has_deadlines else None
+            exchange = Exchange(self, received, [], timeout, into=into)
             _in_flight.add(exchange)
-            incoming = [*zip(receive_from, received, strict=True)]
             if incoming or outgoing:  # for an empty batch, torch returns None instead of a Work
                 exchange.add(0, None, self._post_together, incoming, outgoing)
             return exchange
         # Receives first: gloo announces a receive to the other end in the same queue as it sends
         # data. Behind a large message, the two directions would run one after the other.
         receives = [
-            self._posted.pop((p, kind), None) or self._receive(p, kind, queue) for p in receive_from
+            self._posted.pop((peer, kind), None) or self._receive(peer, kind, queue, wanted)
+            for peer, wanted in sources
         ]
-        received = [message for each in receives for message in each.received]
-        reusable = [*received, sent] if self._copies_from_gpu else received
-        exchange = Exchange(self, [], reusable, timeout, pieces, queue=queue)
+        reusable = [sent] if self.copies_from_gpu else []
+        exchange = Exchange(self, [], reusable, timeout, queue=queue, into=into)
         _in_flight.add(exchange)
         for posted in receives:
             exchange.adopt(posted)
         self._post(exchange, self.group.send, outgoing, kind)
         if repeats and self._posts_ahead(kind):
             self._posted |= {(p, kind): self._receive(p, kind, queue) for p in receive_from}
-        return exchange
-
-    def start_messages(
-        self, incoming: Messages, message: Tensor | None = None, send_to: Sequence[int] = ()
-    ) -> "Exchange":
-        """Start receiving into the tensors of `incoming`, and sending `message` to some ranks.
-
-        The received tensors must be parts of a `buffer`. Unless `in_host_memory` is set, the peers
-        must start the matching messages in one call too. `message` must stay unchanged until the
-        exchange has been awaited.
-        """
-        reusable, queue = [], self._open_queue()
-        if queue is not None and message is not None:
-            reusable.append(self.buffer(message.shape, message.dtype))
-            queue.copy(reusable[0], message)
-            message = reusable[0]
-        elif queue is not None:  # `to_device` may still be reading the reused buffers
-            queue.follow_current_stream()
-        outgoing = [] if message is None else [(peer, message) for peer in send_to]
-        timeout = self.timeout.duration
-        timeout = timeout if self._has_deadlines else None
-        exchange = Exchange(self, [], reusable, timeout, queue=queue)
-        _in_flight.add(exchange)
-        if self.in_host_memory:
-            for peer, tensor in incoming:
-                exchange.add(0, peer, self.group.recv, [tensor], peer, 0)
-            for peer, tensor in outgoing:
-                exchange.add(0, peer, self.group.send, [tensor], peer, 0)
-        elif incoming or outgoing:
-            exchange.add(0, None, self._post_together, incoming, outgoing)
         return exchange
 
     def _posts_ahead(self, kind: "_Kind") -> bool:
@@ -242,16 +217,23 @@ class Transport:
         long link, and waits behind other messages on a slow one. The price is a buffer for each
         peer, so nearby workers do this only for small encoded messages.
         """
-        is_distant = self.connections > 1 or self._pipelined is not None
         is_small = kind.dtype == torch.uint8 and kind.shape.numel() <= MAX_POSTED_BYTES
-        return is_distant or (self._owns_group and is_small)
+        return self.is_distant or (self._owns_group and is_small)
 
-    def _receive(self, peer: int, kind: "_Kind", queue: CopyQueue | None) -> "Exchange":
-        """Start receiving the next message from `peer`. `kind` is its shape, dtype and pieces."""
-        message = self.buffer(kind.shape, kind.dtype)
-        exchange = Exchange(self, [message], [], pieces=kind.pieces, queue=queue)
+    def _receive(
+        self, peer: int, kind: "_Kind", queue: CopyQueue | None, wanted: Tensor | None = None
+    ) -> "Exchange":
+        """Start receiving the next message of `kind` from `peer`, into `wanted` if possible."""
+        message = self._place(kind, wanted)
+        exchange = Exchange(self, [message], [] if message is wanted else [message], queue=queue)
         self._post(exchange, self.group.recv, [(peer, message)], kind)
         return exchange
+
+    def _place(self, kind: "_Kind", wanted: Tensor | None) -> Tensor:
+        """Return `wanted` if the backend can write into it, and a buffer otherwise."""
+        if wanted is not None and wanted.is_cpu == self.in_host_memory:
+            return wanted
+        return self.buffer(kind.shape, kind.dtype)
 
     def start_header(
         self, header: Tensor, send_to: Sequence[int], receive_from: Sequence[int]
@@ -295,14 +277,12 @@ class Transport:
             exchange: Collects the operations, so that the caller can wait for them.
             call: The process group's `send` or `recv`.
             messages: Pairs of a peer's rank and the tensor to send or to receive into.
-            kind: The shape, dtype and number of pieces of each message.
+            kind: The layout of each message.
         """
         tag = first_tag(self.group, self.connections, *kind) if self._posts_ahead(kind) else 0
-        in_pieces = [(peer, cut(tensor, len(exchange.works))) for peer, tensor in messages]
-        for number in range(len(exchange.works)):
-            for peer, pieces in in_pieces:
-                for connection, part in enumerate(parts(pieces[number], self.connections)):
-                    exchange.add(number, peer, call, [part], peer, tag + connection)
+        for peer, message in messages:
+            for connection, part in enumerate(parts(message, self.connections)):
+                exchange.add(0, peer, call, [part], peer, tag + connection)
 
     def _post_together(self, incoming: Messages, outgoing: Messages) -> dist.Work:
         """Post all receives and sends as one coalesced operation, as NCCL requires."""
@@ -359,6 +339,7 @@ class Transport:
         takes_part: bool = True,
         group: dist.ProcessGroup | None = None,
         include_non_finite: bool = False,
+        into: Tensor | None = None,
     ) -> "Exchange":
         """Start an all-reduce that sums `x` and counts the contributing workers.
 
@@ -367,12 +348,16 @@ class Transport:
             takes_part: If False, this worker contributes nothing.
             group: The process group. Defaults to the transport's.
             include_non_finite: If False, a worker whose `x` is not finite contributes nothing.
+            into: A tensor for the result, on the device of `x`. By default it gets a buffer.
 
         Returns:
             An exchange that receives one flat tensor: the sum, followed by the count.
         """
         size, dtype = x.numel(), accumulation_dtype(x.dtype)
-        total = self._memory(size + 1, dtype)
+        if into is not None and into.is_cpu == self.in_host_memory:
+            total = into
+        else:
+            total = self._memory(size + 1, dtype)
         self._fill(total[:size], x.reshape(-1))
         total[size] = 1
         if not takes_part:
@@ -381,18 +366,21 @@ class Transport:
             total.masked_fill_(~is_finite(total), 0)
         elif not include_non_finite and not all_finite(total):
             total.zero_()
-        return self._start_all_reduce(total, dist.ReduceOp.SUM, group or self.group, x.is_cuda)
+        group = group or self.group
+        return self._start_all_reduce(total, dist.ReduceOp.SUM, group, x.is_cuda, into=into)
 
-    def start_sum_into(self, x: Tensor, total: Tensor) -> "Exchange":
-        """Start an all-reduce that sums `x` into `total`, which is a part of a `buffer`.
+    def start_sum_into(self, x: Tensor, into: Tensor) -> "Exchange":
+        """Start a queued all-reduce that sums `x` into the tensor `into`, without a count.
 
         `x` must stay unchanged until the exchange has been awaited.
         """
+        total = self._place(_Kind(into.shape, into.dtype, 0), into)
         if (queue := self._open_queue()) is None:
             self._fill(total, x)
         else:
             queue.copy(total, x)
-        return self._start_all_reduce(total, dist.ReduceOp.SUM, self.group, False, queue)
+        is_copy = total is not into
+        return self._start_all_reduce(total, dist.ReduceOp.SUM, self.group, is_copy, queue, into)
 
     def start_minimum(self, x: Tensor) -> "Exchange":
         """Start an all-reduce for the element-wise minimum of `x`."""
@@ -406,8 +394,9 @@ class Transport:
         group: dist.ProcessGroup,
         from_gpu: bool,
         queue: CopyQueue | None = None,
+        into: Tensor | None = None,
     ) -> "Exchange":
-        """Start an all-reduce of `total` in place.
+        """Start an all-reduce of `total` in place. The result is copied to `into`, if given.
 
         `from_gpu` says that `total` was copied from a GPU tensor. If that copy is in host memory,
         it is valid only until the next exchange starts. Otherwise the caller owns the result.
@@ -421,7 +410,8 @@ class Transport:
         options.reduceOp = dist.ReduceOp(operation)
         options.timeout = self.timeout.duration
         reusable = [total] if from_gpu and self.in_host_memory else []
-        exchange = Exchange(self, [total], reusable, queue=queue, group=group)
+        places = [] if into is None else [into]
+        exchange = Exchange(self, [total], reusable, queue=queue, group=group, into=places)
         if self.finishes_at_exit or queue is not None or self.waiter is not None:
             _in_flight.add(exchange)
         pipeline = self._pipelined if group is self.group else None
@@ -509,9 +499,14 @@ class Transport:
         """Whether workers are so distant that the group uses the pipelined all-reduce."""
         return self._pipelined is not None
 
+    @property
+    def is_distant(self) -> bool:
+        """Whether messages use several connections, or the group `is_far`."""
+        return self.connections > 1 or self.is_far
+
     def _open_queue(self) -> CopyQueue | None:
         """Return the queue for messages from a GPU through gloo, or None if there are none."""
-        if self._queue is None and self._copies_from_gpu:
+        if self._queue is None and self.copies_from_gpu:
             self._queue = CopyQueue(self.device)
         return self._queue
 
@@ -532,7 +527,7 @@ class Transport:
     def _fill(self, buffer: Tensor, x: Tensor) -> None:
         """Copy `x` into `buffer`. A copy from GPU to host blocks until it has finished."""
         buffer.copy_(x, non_blocking=True)
-        if self._copies_from_gpu and x.is_cuda:
+        if self.copies_from_gpu and x.is_cuda:
             # This also waits until earlier calls of `to_device` have read their buffers, which the
             # next exchange may overwrite.
             torch.cuda.current_stream(x.device).synchronize()
@@ -548,11 +543,11 @@ class Transport:
             return torch.empty(size, dtype=dtype, device=self.device)
         if unused := self._unused.get((size, dtype)):
             return unused.pop()
-        return torch.empty(size, dtype=dtype, pin_memory=self._copies_from_gpu)
+        return torch.empty(size, dtype=dtype, pin_memory=self.copies_from_gpu)
 
 
 class Exchange:
-    """Messages in flight. The caller must call `wait` once for each of their pieces.
+    """Messages in flight. The caller must call `wait` once for each round, usually one.
 
     After a failure, no reference to a `dist.Work` may remain, not even in a traceback's frames. It
     would keep the connection open, and the peers would not notice that this worker has left.
@@ -562,11 +557,12 @@ class Exchange:
         received: The tensors that receive the incoming messages.
         reusable: Buffers to return to the transport's pool when the exchange has finished.
         timeout: The timeout of each wait, or None to use the operation's own.
-        pieces: Number of consecutive pieces in which each message is sent.
-        is_header: Whether this is the small check that precedes an exchange. It shares the timeout
-            of that exchange.
+        rounds: The number of groups of operations, which are awaited one after the other.
+        is_header: Whether this is a small check, which gloo carries even beside NCCL.
         queue: Starts the operations after its copies from the GPU. By default, they start at once.
         group: The process group, if the operations are collectives.
+        into: Where the caller wants the first of the `received` tensors. A message that has
+            arrived elsewhere is copied there.
     """
 
     def __init__(
@@ -575,12 +571,14 @@ class Exchange:
         received: list[Tensor],
         reusable: list[Tensor],
         timeout: timedelta | None = None,
-        pieces: int = 1,
+        rounds: int = 1,
         is_header: bool = False,
         queue: CopyQueue | None = None,
         group: dist.ProcessGroup | None = None,
+        into: Sequence[Tensor] = (),
     ):
-        self.works: list[Works] = [[] for _ in range(pieces)]  # one list per unfinished piece
+        self.works: list[Works] = [[] for _ in range(rounds)]  # one list per unfinished round
+        self._into = into
         self._group = group
         self._queue = queue
         self.transport = transport
@@ -599,8 +597,8 @@ class Exchange:
     ) -> None:
         """Start a send, receive or collective by calling `start(*args, **kwargs)`.
 
-        `number` is the index of the message piece that the operation belongs to. `peer` is the rank
-        to report if the operation fails, or None if unknown.
+        `number` is the index of the round that the operation belongs to. `peer` is the rank to
+        report if the operation fails, or None if unknown.
         """
         if self._queue is not None:
             self.works[number].append((peer, self._queue.submit(partial(start, *args, **kwargs))))
@@ -616,18 +614,18 @@ class Exchange:
             if is_profiled:
                 torch.autograd._enable_record_function(True)
 
-    def adopt(self, posted: "Exchange", first: int = 0) -> None:
-        """Take over the receives of `posted`, whose first piece becomes piece number `first`."""
+    def adopt(self, posted: "Exchange", number: int = 0) -> None:
+        """Take over the receives and the buffers of `posted`, in the round `number`."""
         self.received += posted.received
-        for number in range(len(posted.works)):
-            self.works[first + number] += posted.works.pop(0)
+        self._reusable += posted._reusable
+        self.works[number] += posted.works.pop()
 
     def wait(self) -> list[Tensor]:
-        """Wait for the next piece of all messages. By default, a message is a single piece.
+        """Wait for the operations of the next round.
 
         Returns:
-            The received tensors, in which only the awaited pieces are valid. They may be in host
-            memory: see `Transport.to_device`.
+            The received tensors, which are valid once their round has been awaited. They may be in
+            host memory: see `Transport.to_device`.
 
         Raises:
             TransportError: If an operation fails or times out.
@@ -638,23 +636,25 @@ class Exchange:
         if self._timeout is not None:
             # The worker may have computed since the start, and its peers may take longer for that.
             self._timeout = max(self._timeout, transport.timeout.duration)
-        if (reason := self._wait_for_piece()) is not None:
+        if (reason := self._wait_for_round()) is not None:
             peer = next((peer for peer, _ in self.works[0]), None)
             raise self._failed(peer, reason)
         del self.works[0]
         if not self.works:
             _in_flight.discard(self)
             self._group = None
-            if not self._is_header:
-                transport.timeout.reset()
-            transport.reuse(*self._reusable)
             # Drop the references, so that keeping this exchange does not keep its buffers.
-            received, self.received, self._reusable = self.received, [], []
+            received, self.received = self.received, []
+            for number, place in enumerate(self._into):
+                if received[number] is not place:
+                    received[number] = place.copy_(received[number], non_blocking=place.is_cuda)
+            transport.reuse(*self._reusable)
+            self._reusable, self._into = [], ()
             return received
         return self.received
 
-    def _wait_for_piece(self) -> str | None:
-        """Wait for the operations of the next piece. Return the reason if one of them fails."""
+    def _wait_for_round(self) -> str | None:
+        """Wait for the operations of the next round. Return the reason if one of them fails."""
         transport = self.transport
         wait = partial(_wait_for, self.works[0], self._timeout)
         try:
@@ -675,7 +675,7 @@ class Exchange:
         """Drop the pending operations without waiting for them."""
         _in_flight.discard(self)
         if self._group is not None and self._waiter is not None:
-            _keep_until_finished(self._group, [work for piece in self.works for work in piece])
+            _keep_until_finished(self._group, [work for works in self.works for work in works])
         self.works.clear()
         self._group = None
 

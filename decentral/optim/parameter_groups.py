@@ -230,7 +230,12 @@ def _on_views(makes: Sequence[MakeOptimizer], places: Mapping[Group, list[slice]
             for view, place in views:
                 view.grad = None if flat.grad is None else flat.grad[..., place]
 
+        def clear_view_gradients(*_: Any) -> None:  # they would keep a freed gradient alive
+            for view, _place in views:
+                view.grad = None
+
         optimizer.register_step_pre_hook(set_view_gradients)
+        optimizer.register_step_post_hook(clear_view_gradients)
         return optimizer
 
     return make

@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -26,6 +26,14 @@ from decentral.training.module_pass import ModulePass
 from decentral.training.segment import Batches
 
 
+class _Memory(NamedTuple):
+    """The memory of a gradient: all of it, the gradient in it, and a view for each parameter."""
+
+    whole: Tensor
+    value: Tensor
+    views: list[Tensor]
+
+
 class ModuleGradient:
     """The gradient of one worker at `parameters` [D], with the float buffers `buffers` [B].
 
@@ -35,7 +43,7 @@ class ModuleGradient:
     as long.
 
     Args:
-        model: The model to train.
+        model: The model to train. Its `x` becomes `parameters`.
         task: The task that provides the data and the loss.
         sampler: Draws the worker's batches.
         clip_norm: The maximum norm of the gradient, or None.
@@ -92,19 +100,18 @@ class ModuleGradient:
         self.variance: Tensor | None = None
         self.stopwatch = Stopwatch(model.device)
         self.data_stopwatch = Stopwatch(model.device)
-        self.parameters = model.x.clone()
+        self.parameters = model.x
         self.scaling = LossScaling(self.parameters) if autocast == "float16" else None
         self.layout = model.shard
         self.buffers = model.b.clone()
-        self.value = torch.empty_like(self.parameters)  # uses no host memory until it is written
+        self._allocated: _Memory | None = None
         # Views of the flat tensors, one for each tensor of the module.
         views = self.layout.views(self.parameters) | model.buffers.views(self.buffers)
         self._views = [*views.values()]
-        self._gradient_views = [*self.layout.views(self.value).values()]
         self.counters = model.counters()
         self._buckets = GradientBuckets(self._module.parameters, releases_early, bucket_bytes)
-        self._all = slice(0, len(self._gradient_views))  # a bucket of all parameters
-        self._starts = [0, *itertools.accumulate(view.numel() for view in self._gradient_views)]
+        self._all = slice(0, len(self.layout.shapes))  # a bucket of all parameters
+        self._starts = [0, *itertools.accumulate(view.numel() for view in self._views[self._all])]
         ranges = map(self._range_of, self._buckets.buckets)
         self.ranges = [place for place in ranges if place.start < place.stop]
         self._on_range: Callable[[slice], None] | None = None
@@ -122,6 +129,43 @@ class ModuleGradient:
         self._read = Reader(
             self._task.train, sampler, self._readers, self._model.device != "cpu", self._picklable
         )
+
+    @property
+    def value(self) -> Tensor:
+        """The gradient that the last call computed, [D]."""
+        return self._memory.value
+
+    @property
+    def memory(self) -> Tensor:
+        """`value` and one more element, [D + 1], so that an all-reduce with its count fits in."""
+        return self._memory.whole
+
+    @property
+    def _memory(self) -> _Memory:
+        if self._allocated is None:
+            whole = self.parameters.new_empty(len(self.parameters) + 1)
+            value = whole[:-1]
+            self._allocated = _Memory(whole, value, [*self.layout.views(value).values()])
+        return self._allocated
+
+    def free(self) -> None:
+        """Release the gradient's memory until the next call, to make room for something else."""
+        self._allocated = self.parameters.grad = None
+        for parameter in self._module.parameters:
+            parameter.grad = None
+
+    @contextlib.contextmanager
+    def restoring_parameters(self, runs_passes: bool = True) -> Iterator[None]:
+        """Undo the context's changes to `parameters`. Unless it `runs_passes`, make no copy."""
+        if runs_passes:
+            restore = partial(self.parameters.copy_, self.parameters.clone())
+        else:
+            self._load()
+            restore = partial(self._store_parameters, self._all)
+        try:
+            yield
+        finally:
+            restore()
 
     def skip_to(self, batch: int) -> None:
         """Advance a stream, so that the micro-batch with the positive index `batch` is the next."""
@@ -239,7 +283,7 @@ class ModuleGradient:
 
     def _prepare_gradients(self) -> None:
         """Let autograd add to `value` in place, so that no second gradient exists."""
-        for parameter, view in zip(self._module.parameters, self._gradient_views, strict=True):
+        for parameter, view in zip(self._module.parameters, self._memory.views, strict=True):
             if type(parameter) is nn.Parameter and parameter.is_contiguous():
                 parameter.grad = view
 
@@ -247,7 +291,7 @@ class ModuleGradient:
         """Run a backward pass, after which `value` has the gradients of all passes so far."""
 
         def collect(bucket: slice) -> Callable[[], None]:
-            copy_gradients(self._module.parameters[bucket], self._gradient_views[bucket])
+            copy_gradients(self._module.parameters[bucket], self._memory.views[bucket])
             return lambda: None
 
         if self._on_range is None:

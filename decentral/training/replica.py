@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
@@ -29,6 +30,9 @@ from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.measurements import sketch, squared_distance
 from decentral.training.segment import Averaging
 from decentral.training.weighting import Weighting, scaled_step
+
+if TYPE_CHECKING:
+    from decentral.training.step_sender import PendingAverage, StepSender
 
 REBOUND = (
     "a step rule must change replica.x in place, and this one gives it another tensor; write"
@@ -55,6 +59,7 @@ class AveragingOptions:
         weighting: Weights of the workers in global means. Defaults to equal weights.
         loss_scale: Weight of each worker's loss, [..., 1], for methods whose averages must have
             equal weights. It scales `Replica.gradient` and `Replica.local_step`.
+        sender: Starts the average of a step on a cluster, if the rule declares an `early_message`.
     """
 
     outer: Outer | None = None
@@ -70,6 +75,7 @@ class AveragingOptions:
     clips: Clipping | None = None
     weighting: Weighting | None = None
     loss_scale: Tensor | None = None
+    sender: "StepSender | None" = None
 
 
 class Replica:
@@ -192,9 +198,32 @@ class Replica:
         """Take a step of the local optimizer on x, with `direction`, [..., D], as the gradient."""
         self._local_optimizer.descend(direction)
 
-    def local_step(self, correction: Tensor | None = None) -> None:
-        """Take a step of the local optimizer: x <- x - gamma (g(x) + correction)."""
+    def local_step(
+        self, correction: Tensor | None = None, sends: bool = False
+    ) -> "PendingAverage | None":
+        """Take a step of the local optimizer: x <- x - gamma (g(x) + correction).
+
+        Args:
+            correction: A term to add to the gradient, [..., D].
+            sends: Whether the step's average may start now: see `Rule.early_message`.
+
+        Returns:
+            The average that has started, or None. Pass it to `average` before x changes again.
+        """
+        sender = self._options.sender
+        if sends and sender is not None and correction is None and self._is_average_plain:
+            encoded = self._averages.get(self.averaging)
+            return sender.step_and_send(self, self._local_optimizer.optimizer, encoded)
         self.start_local_step(correction)()
+        return None
+
+    @property
+    def _is_average_plain(self) -> bool:
+        """Whether this step averages x as it is, with others of equal weight, and applies that."""
+        options = self._options
+        has_peers = self.averaging is not Averaging.NOBODY and self.comm.n > 1
+        extras = self.weighting, self.overlap, options.wire, options.clips
+        return has_peers and self.x.numel() > 0 and all(extra is None for extra in extras)
 
     def start_local_step(self, correction: Tensor | None = None) -> Callable[[], None]:
         """Compute the gradient now, and return a function that takes the optimizer step later.
@@ -225,13 +254,14 @@ class Replica:
 
     # Averages.
 
-    def average(self) -> None:
+    def average(self, started: "PendingAverage | None" = None) -> None:
         """Average the models and their buffers: x_i <- sum_j W(k)_ij x_j.
 
         The consensus distance is recorded first. The outer optimizer steps after a global average.
+        `started` is the result of `local_step`.
         """
         if self.overlap is None:
-            self._start_average(self.x)()
+            self._start_average(self.x, started)()
             return
         self.overlap.advance(self.models(), self.averaging)
         self.record(self.x)
@@ -435,10 +465,13 @@ class Replica:
             return self.comm.start_mean(v, step, counted, of_group)
         return self.weighting.start_mean(self.comm, v, step, counted, of_group, include_idle)
 
-    def _start_average(self, x: Tensor) -> Callable[[], None]:
+    def _start_average(
+        self, x: Tensor, started: "PendingAverage | None" = None
+    ) -> Callable[[], None]:
         """Start averaging `x` and the buffers, and return a function that updates the model.
 
         `x` is `self.x` or a copy. After a global average, the function also runs the outer step.
+        If the average of x has already `started`, only that of the buffers starts here.
         """
         everyone = self.averaging is Averaging.EVERYONE
         encoded = self._averages.get(self.averaging)
@@ -447,14 +480,19 @@ class Replica:
         elif not x.numel():  # an empty shard must report the same measurements as the other shards
             self.record(x, x)
         finish_buffers = self._start_buffers(self.averaging)
-        if encoded is not None:
-            self._run_average(encoded)
-        finish_x = self._start_mix(x) if encoded is None else lambda target: None
+        if started is not None:
+            finish_x = started.finish
+        elif encoded is None:
+            finish_x = partial(self._start_mix(x), self.x)
+        else:
+            encoded.run(self.models(encodes=True))
+            finish_x = None
 
         def finish() -> None:
             measured = self.passes.measured
             before = self.x.clone() if measured.wants_movement else None
-            finish_x(self.x)
+            if finish_x is not None:
+                finish_x()
             finish_buffers()
             if before is not None:
                 counted = ..., self.passes.counted
@@ -468,10 +506,6 @@ class Replica:
                     self.x.copy_(new)
 
         return finish
-
-    def _run_average(self, average: ModelAverage) -> None:
-        """Run all stages of an encoded `average` of the models."""
-        average.run(self.models(encodes=True))
 
     def _start_buffers(self, averaging: Averaging) -> Callable[[], None]:
         """Start averaging the float buffers, and return a function that applies the result.

@@ -2,8 +2,8 @@
 
 A step rule defines the training step of a method; algorithms/rules/ has one file per rule. The rest
 of the package reads these properties, so a custom rule works in both engines and with `wrap`. Some
-features require a built-in class: fragments and delayed outer steps (`OuterSteps`), quantized
-gradients (`QuantizedParallel`), and sending during the backward pass (see early_sending.py).
+features require a built-in class: fragments and delayed outer steps (`OuterSteps`), and quantized
+gradients (`QuantizedParallel`).
 """
 
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple
@@ -111,6 +111,11 @@ class Rule(_StateFields):
     overlaps = False
     """Whether a step's exchange is independent of its computation, so that both can run at the same
     time: see `Replica.start_average`."""
+    early_message: Literal["model", "gradient"] | None = None
+    """What a worker on a cluster may send during the backward pass. With "model", `step` passes the
+    result of `local_step(sends=True)` to `average`, which overwrites the gradient. With "gradient",
+    it calls `mean_gradient`. A subclass that overrides `step` or `average_gradient_` does not
+    inherit this."""
     custom_gossip: "ModelAverage | None" = None
     """Replaces the exchange with neighbours in `Replica.average`: see averaging/models.py."""
     every_step = False

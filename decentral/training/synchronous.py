@@ -4,6 +4,7 @@ Engines run whole segments. A user's training loop runs one step at a time.
 """
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -18,6 +19,7 @@ from decentral.training.measurements import CHECK_EVERY, per_worker
 from decentral.training.replica import REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
+from decentral.training.step_sender import PendingAverage
 
 
 class Periods(NamedTuple):
@@ -169,11 +171,16 @@ class SynchronousReplica(Replica):
         if not self.rule.averages_gradients:
             return super().mean_gradient(with_buffers)
         reduction = self.passes.gradient.reduction
+        sender = self._options.sender
         with reduction.awaiting_mean():
-            gradient = self.gradient()
+            if sender is None:
+                finish_mean = partial(self._average_gradient_, self.gradient())
+            else:
+                finish_mean = sender.send_gradient(self, self._average_gradient_)
+        gradient = self.passes.gradient.value
         wait_for_targets = self._start_mean_of_targets(gradient)
         with self.averaging_buffers(Averaging.EVERYONE if with_buffers else Averaging.NOBODY):
-            self._average_gradient_(gradient)
+            finish_mean()
         reduction.finish_mean_(gradient, wait_for_targets())
         return gradient
 
@@ -295,7 +302,9 @@ class SynchronousReplica(Replica):
             self.scaling.overflowed = share.squeeze(-1) > 0
         self.has_mean_gradient = False
 
-    def _start_average(self, x: Tensor) -> Callable[[], None]:
+    def _start_average(
+        self, x: Tensor, started: PendingAverage | None = None
+    ) -> Callable[[], None]:
         """Start averaging `x`, and return a function that applies the result to the model.
 
         If clipping is enabled and the rule does not clip by itself, the change of `x` since the
@@ -306,7 +315,7 @@ class SynchronousReplica(Replica):
             assert self.anchor is not None, "clipping keeps an anchor"
             self.clip_(change := x - self.anchor)
             torch.add(self.anchor, change, out=x)
-        return super()._start_average(x)
+        return super()._start_average(x, started)
 
     def _set_anchor(self) -> None:
         """Save the current parameters as the point from which drift and updates are measured."""
@@ -329,7 +338,8 @@ class SynchronousReplica(Replica):
         self.passes.measured.choose(segment, last=True)
         self.record(self.x)
         if segment.global_average:
-            self.mean_(self.x)
+            if self.x.numel():  # `mean_` would keep a buffer like x for the next call
+                self.x.copy_(self._start_mean(self.x)())
             self.average_buffers(self.mean_)
             for tensor in self.state.values():
                 self.mean_(tensor)

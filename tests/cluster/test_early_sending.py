@@ -13,11 +13,11 @@ from decentral.algorithms.early_sending import why_not_early
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.config.reading import load
 from decentral.experiment import build
-from decentral.network.peer import PeerComm
+from decentral.network import gossip
 from decentral.network.tcp import groups
-from decentral.network.transport import Transport
 from decentral.runs.coordinator import Coordinator
 from decentral.training import gradient_buckets
+from decentral.training.module_gradient import ModuleGradient
 from tests.helpers.bucketed_task import CONFIG, assert_same_weights
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.random_configs import draw
@@ -32,19 +32,21 @@ BY_TARGETS = {"gradient": {"mean_over": "targets", "clip_norm": 0.1, "accumulate
 
 
 def trained(rank, config, port):
-    """Return the records, the local model, and the number of messages with a part of a tensor."""
+    """Return the records, the local model, and the number of steps that were sent in parts."""
     parts = count()
 
-    def counting(owner, name):
-        start = getattr(owner, name)
-        return mock.patch.object(owner, name, lambda *given: (next(parts), start(*given))[1])
+    release = ModuleGradient.releasing
+
+    def releasing(*given):
+        next(parts)
+        return release(*given)
 
     small_buckets = mock.patch.object(gradient_buckets, "MIN_BUCKET_BYTES", 1)
     pipeline = mock.patch.object(groups, "needs_pipeline", return_value=config.name == "pipelined")
-    starts = (Transport, "start_messages"), (Transport, "start_sum_into"), (PeerComm, "in_parts")
     with small_buckets, pipeline, ExitStack() as stack:
-        for start in starts:
-            stack.enter_context(counting(*start))
+        stack.enter_context(mock.patch.object(ModuleGradient, "releasing", releasing))
+        if config.name == "window":
+            stack.enter_context(mock.patch.object(gossip, "MIN_SMALL_PIECE_BYTES", 2**12))
         if config.name == "merged":
             stack.enter_context(mock.patch.object(gradient_buckets, "BUCKETS", 3))
             stack.enter_context(mock.patch.object(gradient_buckets, "MAX_BUCKET_BYTES", 8))
@@ -76,6 +78,8 @@ CASES = {
     "buffers": {"task.feature": "batch_norm", "topology": "one_peer_exponential"},
     "the all-reduce of many machines": {"name": "pipelined", "task.feature": "batch_norm"},
     "lost messages": {"faults": [{"kind": "lose", "probability": 0.4}]},
+    "a window": {"name": "window", "workers": 4, "topology": "star", "task.feature": "batch_norm"},
+    "nan in a window": {"name": "window", "task.feature": "nan", "task.at": 3},
     "gradients": PARALLEL | {"task.feature": "batch_norm", "gradient.accumulate": 2},
     "clipped gradients": PARALLEL | {"gradient.clip_norm": 0.1},
     "outer steps": {"algorithm": {"name": "diloco", "period": 3}, "topology": None},

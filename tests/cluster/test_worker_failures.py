@@ -21,6 +21,7 @@ import decentral
 from decentral import PeerError
 from decentral.cluster.engine import RayEngine
 from decentral.errors import WorkerError
+from decentral.network.collectives import MeanExchange
 from decentral.records.storage import Storage
 from decentral.runs.checkpoint_writer import CheckpointWriter
 from decentral.runs.checkpoints import Checkpoints
@@ -260,23 +261,17 @@ def own_model(worker):
 
 def miss_average(worker, step):
     """Let the average of `step` fail on this worker, while the others get it."""
-    comm = worker._joined
-    start = comm.start_mean
+    comm, finish = worker._joined, MeanExchange.finish
 
-    def hooked(x, at, *arguments, **options):
-        averaged = start(x, at, *arguments, **options)
+    def cut_off(exchange, into=None):
+        own = exchange._x.clone()
+        mean = finish(exchange, into)
+        if exchange._comm is not comm or exchange._step != step:
+            return mean
+        comm.failure = PeerError(comm.rank, step, None, "cut off")
+        return own if into is None else into.copy_(own)
 
-        def finish(into=None):
-            own = x.clone()
-            mean = averaged(into)
-            if at != step:
-                return mean
-            comm.failure = PeerError(comm.rank, at, None, "cut off")
-            return own if into is None else into.copy_(own)
-
-        return finish
-
-    comm.start_mean = hooked
+    MeanExchange.finish = cut_off
 
 
 def test_an_error_ahead_of_the_reports_keeps_earlier_records(cluster, quick):

@@ -9,7 +9,7 @@ import torch
 import torch.distributed as dist
 
 from decentral import topology as topologies
-from decentral.network import peer, stacked
+from decentral.network import gossip, stacked
 from decentral.network.agreement import default_store
 from decentral.network.comm import BLOCK_BYTES, all_reduce_bytes
 from decentral.network.headers import Header
@@ -18,7 +18,7 @@ from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
 from decentral.network.tcp import messages, pipelined
 from decentral.network.tcp.groups import open_group
-from decentral.network.tcp.messages import HEADER, cut
+from decentral.network.tcp.messages import HEADER
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
 from decentral.training.measurements import squared_distance
@@ -62,7 +62,7 @@ def mixed(comm, x, step):
 def in_pieces(rank, piece_bytes, function, *arguments):
     """`function(rank, *arguments)`, with messages in pieces of so many bytes."""
     least = mock.patch.object(messages, "MIN_BYTES", 8)
-    with mock.patch.object(peer, "GOSSIP_PIECE_BYTES", piece_bytes), least:
+    with mock.patch.object(gossip, "GOSSIP_PIECE_BYTES", piece_bytes), least:
         return function(rank, *arguments)
 
 
@@ -128,7 +128,7 @@ def mix_with_one_that_leaves(rank, sends_a_piece):
     store = dist.distributed_c10d._get_default_store()
     x = start(3, torch.float64)[rank]
     if rank == 1:
-        first, second = cut(x, 2)
+        first, second = (x[piece] for piece in gossip.tapered_pieces(x))
         notice = Header(0, "step", 0).encode()
         for other in (0, 2):
             answering = dist.irecv(notice.clone(), other, tag=HEADER)

@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import decentral
-from decentral.network import peer
+from decentral.network import gossip
 from decentral.wrapper.core.model import fingerprint
 from tests.helpers.processes import run_on_ranks
 
@@ -147,7 +147,7 @@ def test_a_model_may_have_several_precisions():
 
 
 def in_pieces(rank, piece_bytes):
-    with mock.patch.object(peer, "GOSSIP_PIECE_BYTES", piece_bytes):
+    with mock.patch.object(gossip, "GOSSIP_PIECE_BYTES", piece_bytes):
         model = network()
         model[1].float()
         forward = model[1].forward

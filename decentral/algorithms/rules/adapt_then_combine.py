@@ -22,8 +22,9 @@ class AdaptThenCombine(StepRule):
     sends = "D to each neighbour"
     requires = "doubly stochastic"
     plain_average = True
+    early_message = "model"
 
     def step(self, replica: Replica) -> None:
         """Take a local optimizer step, then average the models as the schedule prescribes."""
-        replica.local_step()
-        replica.average()
+        exchange = replica.local_step(sends=True)  # each part of x may leave once it has stepped
+        replica.average(exchange)

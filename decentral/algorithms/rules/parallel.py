@@ -30,6 +30,7 @@ class Parallel(StepRule):
     one_model = True
     averages_gradients = True
     takes_weights = True
+    early_message = "gradient"
 
     def step(self, replica: Replica) -> None:
         """Take an optimizer step with the mean gradient of all workers, and average the buffers."""
@@ -49,6 +50,7 @@ class QuantizedParallel(Parallel):
     equation = "x <- x - gamma (1/n) sum_j Q(g_j(x))"
     source = "Vargaftik et al. 2022, arXiv 2108.08842"
     sends = "all-reduce of Q(D)"
+    early_message = "gradient"
 
     def __init__(self, bits: Bits):
         self.bits: Bits = bits

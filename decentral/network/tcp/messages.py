@@ -1,4 +1,4 @@
-"""Splits messages into consecutive pieces, and pieces into parts for parallel connections."""
+"""Chooses the tags of messages, and splits messages into parts for parallel connections."""
 
 import threading
 import zlib
@@ -49,17 +49,3 @@ def parts(message: Tensor, connections: int) -> Sequence[Tensor]:
     whole = message.view(-1)
     max_parts = whole.numel() * whole.element_size() // MIN_BYTES
     return whole.tensor_split(max(1, min(connections, max_parts)))
-
-
-def cut(message: Tensor, pieces: int) -> Sequence[Tensor]:
-    """Split `message` into `pieces` views that are sent one after the other."""
-    return message.tensor_split(ends(len(message), pieces)[:-1]) if pieces > 1 else [message]
-
-
-def ends(length: int, pieces: int) -> list[int]:
-    """Return the end index of each piece when a message of `length` is cut into `pieces`.
-
-    The first and the last piece are small, because the link is idle while a worker prepares the
-    first piece and while it averages the last.
-    """
-    return [length * k**2 * (3 * pieces - 2 * k) // pieces**3 for k in range(1, pieces + 1)]

@@ -1,0 +1,175 @@
+"""Starts the average of a cluster worker's step, as early and in as little memory as possible.
+
+x <- W (x - gamma g) holds for each coordinate. So a part of x can take its step and leave as soon
+as its gradient is final, and the average can then use that part of the gradient's memory. A whole
+message is the case with one part. algorithms/early_sending.py decides which runs send in several.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, NamedTuple
+
+from torch import Tensor
+from torch.optim import Optimizer
+
+from decentral.averaging.in_parts import GossipInParts, MeanInParts
+from decentral.averaging.models import ModelAverage, QuantizedGossip, QuantizedMean
+from decentral.codecs.quantization import Bits
+from decentral.network.collectives import MeanExchange
+from decentral.network.comm import Averaging
+from decentral.network.gossip import InPlaceGossip
+from decentral.network.peer import PeerComm
+from decentral.training.gradient_buckets import merge_buckets
+from decentral.training.module_gradient import ModuleGradient
+from decentral.training.range_step import RangeStep
+
+if TYPE_CHECKING:
+    from decentral.training.replica import Replica
+
+
+class PendingAverage(NamedTuple):
+    """An average whose parts leave one after the other. It is applied whole or not at all.
+
+    Attributes:
+        parts: The ranges of the flat tensor, from its end to its beginning.
+        send: Sends one of `parts`, which must then stay unchanged.
+        finish: Waits for all parts, and replaces the tensor by the average.
+    """
+
+    parts: Sequence[slice]
+    send: Callable[[slice], None]
+    finish: Callable[[], object]
+
+
+class StepSender:
+    """Computes the gradient of a step, and starts the step's `PendingAverage`.
+
+    All workers choose the same parts.
+
+    Args:
+        gradient: The worker's gradient.
+        sends_early: Whether parts may leave during the backward pass.
+        bits: The bits to which the method quantizes its messages, or None.
+    """
+
+    def __init__(self, gradient: ModuleGradient, sends_early: bool, bits: Bits | None):
+        self._gradient = gradient
+        self._sends_early = sends_early
+        self._bits: Bits | None = bits
+
+    def step_and_send(
+        self, replica: "Replica", optimizer: Optimizer, encoded: ModelAverage | None
+    ) -> PendingAverage:
+        """Take a local step, and send the new x. The average overwrites the gradient.
+
+        Args:
+            replica: The replica, whose workers have equal weights and average in this step.
+            optimizer: Its local optimizer.
+            encoded: The quantized average to take, or None for an exact one.
+        """
+        average = self._average_of_model(replica, encoded)
+        if len(average.parts) == 1:
+            replica.local_step()
+            average.send(average.parts[0])
+        else:
+            step = RangeStep(optimizer, replica.x, self._gradient.value)
+            self._compute_and_send(replica, average, step)
+            step.finish()
+
+        def finish() -> None:
+            average.finish()
+            if replica.comm.failure is not None:  # abandoned messages may still write into it
+                self._gradient.free()
+
+        return average._replace(finish=finish)
+
+    def send_gradient(
+        self, replica: "Replica", average_whole_: Callable[[Tensor], None]
+    ) -> Callable[[], object]:
+        """Compute the gradient, and return a function that replaces it by the workers' mean.
+
+        A gradient that cannot leave in parts is passed to `average_whole_`.
+        """
+        comm, bits, value = _comm_of(replica), self._bits, self._gradient.value
+        parts = self._parts(replica, is_quantized=bits is not None)
+        average_whole = partial(average_whole_, value)
+        if len(parts) == 1:
+            replica.gradient()
+            return average_whole
+        if bits is None:
+            mean = MeanExchange(comm, value, replica.step)
+            average = PendingAverage(parts, mean.send, partial(mean.finish, value))
+        else:
+            tensors = replica.models()._replace(x=value, anchor=value[:0])
+            quantized = MeanInParts(bits, tensors, parts, comm, average_whole)
+            average = PendingAverage(parts, quantized.send, quantized.finish)
+        self._compute_and_send(replica, average)
+        return average.finish
+
+    def _average_of_model(self, replica: "Replica", encoded: ModelAverage | None) -> PendingAverage:
+        """Return the average of x that the schedule prescribes, before any part has left."""
+        comm, x, step = _comm_of(replica), replica.x, replica.step
+        parts = self._parts(replica, is_quantized=encoded is not None)
+        models = replica.models(encodes=encoded is not None)
+        scratch = self._gradient.memory
+        if isinstance(encoded, QuantizedGossip):
+            quantized = GossipInParts(encoded.bits, models, parts, comm, scratch)
+            return PendingAverage(parts, quantized.send, quantized.finish)
+        if isinstance(encoded, QuantizedMean):
+            repeat = partial(encoded.run, models)
+            quantized = MeanInParts(encoded.bits, models, parts, comm, repeat, scratch)
+            return PendingAverage(parts, quantized.send, quantized.finish)
+        assert encoded is None, "other averages send whole messages by themselves"
+        if replica.averaging is Averaging.NEIGHBOURS:
+            gossip = InPlaceGossip(comm, x, step, len(parts) > 1, scratch[:-1])
+            return PendingAverage(parts, gossip.send, partial(gossip.finish, x))
+        group = comm.own_group if replica.averaging is Averaging.GROUP else None
+        mean = MeanExchange(comm, x, step, group=group, scratch=scratch)
+        return PendingAverage(parts, mean.send, partial(_finish_mean, replica, mean))
+
+    def _parts(self, replica: "Replica", is_quantized: bool) -> list[slice]:
+        """Return the ranges in which this step's message leaves."""
+        comm, ranges = _comm_of(replica), self._gradient.ranges
+        is_whole = (
+            not self._sends_early
+            or len(ranges) < 2
+            or comm.n == 1
+            or comm.transport.connections > 1  # which carry pieces of one message in parallel
+            or replica.averaging is Averaging.GROUP
+            or replica.passes.measured.wants_gradient_norm
+        )
+        if is_whole:
+            return [slice(0, len(replica.x))]
+        if is_quantized:
+            return [slice(each[-1].start, each[0].stop) for each in merge_buckets(ranges)]
+        return ranges
+
+    def _compute_and_send(
+        self, replica: "Replica", average: PendingAverage, step: RangeStep | None = None
+    ) -> None:
+        """Compute the gradient. Take `step` in each range once it is final, and send the parts."""
+        by_start = {part.start: part for part in average.parts}
+
+        def on_range(place: slice) -> None:
+            if step is not None:
+                step(place)
+            if place.start in by_start:
+                average.send(by_start[place.start])
+
+        with self._gradient.releasing(on_range, _comm_of(replica).transport.stopwatch):
+            replica.gradient()
+
+
+def _finish_mean(replica: "Replica", exchange: MeanExchange) -> None:
+    """Replace x by the workers' mean, which also gives the consensus distance for free."""
+    if replica.averaging is Averaging.EVERYONE and replica.passes.measured.wants_distances:
+        mean = exchange.finish()
+        replica.record(replica.x, mean)
+        replica.x.copy_(mean)
+    else:
+        exchange.finish(replica.x)
+
+
+def _comm_of(replica: "Replica") -> PeerComm:
+    assert isinstance(replica.comm, PeerComm), "only on a cluster"
+    return replica.comm
