@@ -1,10 +1,26 @@
 """Takes one step of an element-wise optimizer in several ranges of the flat parameters."""
 
+import math
 from collections import defaultdict
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
+
+
+# A first step creates the state of at most this share of x at a time, which is then copied.
+FIRST_STEP_SHARE = 1 / 64
+ALIGNMENT = 2**14  # numbers; kernels may round the unaligned end of a range differently
+
+
+class _Piece(NamedTuple):
+    """The range of x that a step covers of the parameter `whole`, in the group number `group`."""
+
+    group: int
+    whole: Tensor
+    start: int
+    stop: int
 
 
 class RangeStep:
@@ -17,33 +33,49 @@ class RangeStep:
             only the parameters and `optimizer.state`.
         x: The flat parameters, [D].
         gradient: Their gradient, [D].
+        is_first: Whether the step may create the optimizer's state.
     """
 
-    def __init__(self, optimizer: Optimizer, x: Tensor, gradient: Tensor):
+    def __init__(self, optimizer: Optimizer, x: Tensor, gradient: Tensor, is_first: bool = False):
         self._optimizer = optimizer
         self._x = x
         self._gradient = gradient
+        self._is_first = is_first
         # Counters, and tensors that this step creates. Later ranges must not see them yet.
         self._new_state: dict[Tensor, dict[str, Any]] = defaultdict(dict)
 
     def __call__(self, place: slice) -> None:
         """Step the parameters `x[place]`."""
+        pieces = []
+        for number, group in enumerate(self._optimizer.param_groups):
+            for whole in group["params"]:
+                offset = self._offset_of(whole)
+                start, stop = max(place.start, offset), min(place.stop, offset + whole.numel())
+                if start < stop or not whole.numel():  # an empty view needs its state too
+                    pieces.append(_Piece(number, whole, start, stop))
+        if not self._is_first:
+            self._step(pieces)
+            return
+        size = ALIGNMENT * math.ceil(FIRST_STEP_SHARE * len(self._x) / ALIGNMENT)
+        for piece in pieces:
+            for start in range(piece.start, piece.stop, size) or [piece.start]:
+                self._step([piece._replace(start=start, stop=min(start + size, piece.stop))])
+
+    def _step(self, pieces: Sequence[_Piece]) -> None:
+        """Step the optimizer with `pieces` in place of its parameters."""
         optimizer = self._optimizer
         groups, state = optimizer.param_groups, optimizer.state
         part_groups = [group | {"params": []} for group in groups]
         part_state: Any = defaultdict(dict)
         parts = []
-        for group, part_group in zip(groups, part_groups, strict=True):
-            for whole in group["params"]:
-                offset = whole.storage_offset() - self._x.storage_offset()
-                start, stop = max(place.start, offset), min(place.stop, offset + whole.numel())
-                if start < stop or not whole.numel():  # an empty view needs its state too
-                    part, within = self._x[start:stop], slice(start - offset, stop - offset)
-                    part.grad = self._gradient[start:stop]
-                    given = {name: _part(v, within) for name, v in state.get(whole, {}).items()}
-                    part_group["params"].append(part)
-                    part_state[part] = dict(given)
-                    parts.append((whole, within, given, part_state[part]))
+        for group, whole, start, stop in pieces:
+            offset = self._offset_of(whole)
+            part, within = self._x[start:stop], slice(start - offset, stop - offset)
+            part.grad = self._gradient[start:stop]
+            given = {name: _part(v, within) for name, v in state.get(whole, {}).items()}
+            part_groups[group]["params"].append(part)
+            part_state[part] = dict(given)
+            parts.append((whole, within, given, part_state[part]))
         optimizer.param_groups, optimizer.state = part_groups, part_state
         try:
             optimizer.step()
@@ -58,6 +90,9 @@ class RangeStep:
                     if name not in new:
                         new[name] = value.new_empty(whole.shape)
                     new[name][within] = value
+
+    def _offset_of(self, whole: Tensor) -> int:
+        return int(whole.storage_offset() - self._x.storage_offset())
 
     def finish(self) -> None:
         """Store the step counters and the newly created tensors in the optimizer's state."""

@@ -56,6 +56,7 @@ class StepSender:
         self._gradient = gradient
         self._sends_early = sends_early
         self._bits: Bits | None = bits
+        self._has_stepped = False
 
     def step_and_send(
         self, replica: "Replica", optimizer: Optimizer, encoded: ModelAverage | None
@@ -72,9 +73,10 @@ class StepSender:
             replica.local_step()
             average.send(average.parts[0])
         else:
-            step = RangeStep(optimizer, replica.x, self._gradient.value)
+            step = RangeStep(optimizer, replica.x, self._gradient.value, not self._has_stepped)
             self._compute_and_send(replica, average, step)
             step.finish()
+        self._has_stepped = True
 
         def finish() -> None:
             average.finish()
