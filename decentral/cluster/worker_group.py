@@ -539,7 +539,10 @@ class WorkerGroup:
                 else "no workers are left"
             ]
         elif self._failures_in_a_row[worker] > MAX_RETRIES:
-            reasons = [f"{MAX_RETRIES} workers failed without a step: {'; '.join(self._reasons)}"]
+            reasons = [
+                f"worker {worker} has failed {self._failures_in_a_row[worker]} times without"
+                f" finishing a step; the latest failures were: {'; '.join(self._reasons)}"
+            ]
         if reasons or needs.on_failure == "stop":
             reason = "; ".join([description, *reasons])
             if not (self._defers_stops and left):

@@ -248,7 +248,7 @@ def test_a_worker_that_dies_at_its_start_is_replaced_even_if_the_run_may_shrink(
 def test_a_run_ends_if_a_worker_dies_again_and_again_before_the_first_step():
     with (
         scripted(*[("die", 1, "start", 0)] * (MAX_RETRIES + 1)) as cluster,
-        pytest.raises(WorkerError, match=f"{MAX_RETRIES} workers failed without a step"),
+        pytest.raises(WorkerError, match="worker 1 has failed 11 times without finishing a step"),
     ):
         cluster.train(4)
 
