@@ -21,8 +21,8 @@ from decentral.elastic.control_channel import ControlChannel
 from decentral.elastic.heartbeat import Heartbeat
 from decentral.network.peer import Left, PeerComm
 from decentral.network.tcp.gloo_sockets import OwnSockets
-from decentral.network.tcp.groups import abort_groups, for_distance, open_groups
-from decentral.network.tcp.sockets import LOCAL, listen, why_unreachable
+from decentral.network.tcp.groups import abort_groups, agree_on_tuning, open_groups, reopen
+from decentral.network.tcp.sockets import LOCAL, discard_pending, listen, why_unreachable
 from decentral.network.wall_clock import REAL_TIME, WallClock
 
 log = logging.getLogger(__name__)
@@ -191,25 +191,24 @@ class RendezvousClient:
         rank, n = assignment.members.index(worker), len(assignment.members)
         self._unreachable, self._connect_error = {}, None
         patience = timedelta(seconds=(CONNECT_S + n / 10) * 2**assignment.attempt)
-        limit = GLOO_FACTOR * patience
         store = self.store_of(assignment)
         self._nccl_groups = []
         self._connections = OwnSockets()
         self.disconnected = threading.Event()
         if self._port is None:
             self._port = listen(self._address)
+        discard_pending(self._port)  # the probes of earlier attempts would fill its queue
         store.set(f"port/{rank}", f"{self._port.getsockname()[1]} {self._address}")
         try:
             with self._connections:
                 everyone, subgroup = open_groups(
                     store, rank, n, groups, patience, backend, self._address
                 )
-            self._connections.keep_shared(dist.PrefixStore("ends", store), n, limit)
+            self._connections.keep_shared(
+                dist.PrefixStore("ends", store), n, GLOO_FACTOR * patience
+            )
             if backend == "gloo":
-                distance = self._connections.round_trips_s(), store, patience
-                with self._connections:
-                    everyone = for_distance(everyone, *distance, self._address)
-                self._connections.keep_shared(dist.PrefixStore("far ends", store), n, limit)
+                everyone = self._tuned(everyone, store, patience)
             else:
                 self._nccl_groups = [group for group in (everyone, subgroup) if group is not None]
             return everyone, subgroup
@@ -219,6 +218,26 @@ class RendezvousClient:
             self._connections.forget()  # gloo closes its sockets when the groups are collected
             self._find_unreachable(assignment, store)
             return None
+
+    def _tuned(
+        self, group: dist.ProcessGroup, store: dist.Store, patience: timedelta
+    ) -> dist.ProcessGroup:
+        """Return `group` tuned for the distance between its members, or a group that replaces it.
+
+        A new group is opened only for additional connections, because every member then reads the
+        addresses of all members from the driver's store again.
+        """
+        connections = self._connections
+        tuning = agree_on_tuning(group, connections.round_trips_s(), patience)
+        if tuning is None:
+            return group
+        if tuning.connections > 1:
+            with connections:
+                group = reopen(group, tuning.connections, store, patience, self._address)
+            ends = dist.PrefixStore("far ends", store)
+            connections.keep_shared(ends, group.size(), GLOO_FACTOR * patience)
+        tuning.apply(group, connections)
+        return group
 
     def _find_unreachable(self, assignment: Assignment, store: dist.Store) -> None:
         """Record which members of `assignment` this process cannot reach over TCP, and why.

@@ -5,7 +5,7 @@ import threading
 from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import numpy as np
@@ -141,6 +141,60 @@ def _devices(connections: int, address: str | None) -> list[Any]:
     return [_Gloo.create_device(interface=names[n % len(names)]) for n in range(count)]
 
 
+class Tuning(NamedTuple):
+    """The settings of a process group on long links.
+
+    Attributes:
+        connections: Number of TCP connections between each pair of processes.
+        around_ring: Whether the pipelined all-reduce goes around a ring.
+    """
+
+    connections: int
+    around_ring: bool
+
+    def apply(self, group: dist.ProcessGroup, sockets: OwnSockets) -> None:
+        """Enable pacing and the pipelined all-reduce for `group`, which has these `sockets`."""
+        sockets.pace()
+        pipelined.use_for(group, self.connections, self.around_ring)
+
+
+def agree_on_tuning(
+    group: dist.ProcessGroup, round_trips_s: Collection[float], timeout: timedelta
+) -> Tuning | None:
+    """Return the tuning for the longest links in `group`, or None if all processes are near.
+
+    All processes must call this, each with its `round_trips_s` to the others.
+    """
+    options = dist.AllreduceOptions()
+    options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
+    options.timeout = timeout
+    farthest_s = max(round_trips_s, default=0.0)
+    needed = connections_for(farthest_s, send_buffer())
+    is_distant = needs_pipeline(farthest_s, group.size())
+    needs = torch.tensor([needed, is_distant, needs_ring(round_trips_s)])
+    group.allreduce([needs], options).wait()
+    connections, is_distant, around_ring = needs.tolist()
+    if connections == 1 and not is_distant:
+        return None
+    return Tuning(connections, bool(around_ring))
+
+
+def reopen(
+    group: dist.ProcessGroup,
+    connections: int,
+    store: dist.Store,
+    timeout: timedelta,
+    address: str | None = None,
+) -> dist.ProcessGroup:
+    """Open another gloo group of the processes in `group`, with `connections` between each pair.
+
+    The `timeout` applies to each of these connections.
+    """
+    store = dist.PrefixStore("far", store)
+    patience = timeout * connections
+    return open_group(store, group.rank(), group.size(), patience, "gloo", connections, address)
+
+
 def for_distance(
     group: dist.ProcessGroup,
     round_trips_s: Collection[float],
@@ -154,25 +208,14 @@ def for_distance(
     through `store`, and listens on `address`. All processes must call this, each with its
     `round_trips_s` to the others.
     """
-    options = dist.AllreduceOptions()
-    options.reduceOp = dist.ReduceOp(dist.ReduceOp.MAX)
-    options.timeout = timeout
-    farthest_s = max(round_trips_s, default=0.0)
-    needed = connections_for(farthest_s, send_buffer())
-    is_distant = needs_pipeline(farthest_s, group.size())
-    needs = torch.tensor([needed, is_distant, needs_ring(round_trips_s)])
-    group.allreduce([needs], options).wait()
-    connections, is_distant, around_ring = needs.tolist()
-    if connections == 1 and not is_distant:
+    tuning = agree_on_tuning(group, round_trips_s, timeout)
+    if tuning is None:
         return group
-    store = dist.PrefixStore("far", store)
-    patience = timeout * connections
     sockets = OwnSockets()
     with sockets:
-        far = open_group(store, group.rank(), group.size(), patience, "gloo", connections, address)
-    sockets.pace()
+        far = reopen(group, tuning.connections, store, timeout, address)
+    tuning.apply(far, sockets)
     sockets.forget()
-    pipelined.use_for(far, connections, bool(around_ring))
     return far
 
 

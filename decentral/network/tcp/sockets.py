@@ -3,6 +3,7 @@
 import os
 import socket
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from datetime import timedelta
 
 import psutil
@@ -11,6 +12,8 @@ import torch.distributed as dist
 GIVE_ADDRESS = "start Ray there with --node-ip-address=ADDRESS; `ip address` lists them"
 LOCAL = "127.0.0.1"
 CONNECT_S = 5.0  # timeout for connecting; a lost packet is sent again after 1 and after 3 seconds
+# Connections that may wait to be accepted. All workers may connect at once, and the default is 128.
+BACKLOG = 4096
 
 
 def open_store(address: str, timeout: timedelta) -> tuple[dist.TCPStore, int]:
@@ -32,7 +35,15 @@ def open_store(address: str, timeout: timedelta) -> tuple[dist.TCPStore, int]:
 def listen(address: str) -> socket.socket:
     """Return a socket that listens on a free port of the local `address`."""
     family = socket.AF_INET6 if ":" in address else socket.AF_INET
-    return socket.create_server((address, 0), family=family)
+    return socket.create_server((address, 0), family=family, backlog=BACKLOG)
+
+
+def discard_pending(listening: socket.socket) -> None:
+    """Accept and close all connections that wait at the socket `listening`, without blocking."""
+    listening.setblocking(False)
+    with suppress(OSError):  # raised when no more connections are pending
+        while True:
+            listening.accept()[0].close()
 
 
 def why_unreachable(port: tuple[str, int]) -> str | None:
