@@ -1,7 +1,8 @@
-"""The CPU cores and the memory that this process may use, within a container or a batch job."""
+"""The cores, memory and open files that this process may use, within a container or a batch job."""
 
 import math
 import os
+import resource
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -10,6 +11,7 @@ import psutil
 
 CGROUPS = Path("/sys/fs/cgroup")
 MEMBERSHIP = Path("/proc/self/cgroup")
+MAX_OPEN_FILES = 65536  # as in `ray.init`; some programs loop over all allowed descriptors
 
 
 def allowed_cores() -> int:
@@ -27,6 +29,21 @@ def allowed_memory() -> int:
     """Return the bytes of memory of this machine, or the limit of a cgroup if that is lower."""
     limits = [*_limits("memory", ["memory.max"]), *_limits("memory", ["memory.limit_in_bytes"])]
     return min([psutil.virtual_memory().total, *(limit for (limit,) in limits)])
+
+
+def allowed_open_files() -> int:
+    """Return the soft limit on the open files of this process, which include its sockets."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return MAX_OPEN_FILES if soft == resource.RLIM_INFINITY else soft
+
+
+def raise_open_files_limit() -> None:
+    """Raise the soft limit on open files to the hard limit, or to at most `MAX_OPEN_FILES`."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = MAX_OPEN_FILES if hard == resource.RLIM_INFINITY else min(hard, MAX_OPEN_FILES)
+    if allowed_open_files() < wanted:
+        with suppress(ValueError, OSError):  # a sandbox may forbid it
+            resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
 def _limits(controller: str, files: list[str]) -> Iterator[list[int]]:

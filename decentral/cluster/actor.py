@@ -17,12 +17,14 @@ from decentral.cluster.nccl_setup import (
     order_communicators,
     show_gpus_of_node,
 )
+from decentral.cluster.open_files import check_worker_limit
 from decentral.elastic.control_channel import PATIENCE, ControlChannel
 from decentral.elastic.heartbeat import Heartbeat
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.messages import sent_to
 from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
+from decentral.resources import raise_open_files_limit
 from decentral.runs.inheritance import Inheritance
 
 START_S = 300.0  # minimum timeout for the other processes of a worker, which may still be starting
@@ -40,6 +42,7 @@ class Place(NamedTuple):
         has_nccl_peers: Whether the worker communicates with other workers through NCCL.
         shares_gpus: Whether the process sees the other GPUs of its node if it uses NCCL.
         timeout_s: How long the process waits for the worker's other processes in a collective.
+        workers: The maximum number of workers of the run.
     """
 
     incarnation: str
@@ -50,6 +53,7 @@ class Place(NamedTuple):
     has_nccl_peers: bool = False
     shares_gpus: bool = True
     timeout_s: float = START_S
+    workers: int = 1
 
     @property
     def name(self) -> str:
@@ -80,6 +84,8 @@ class ProcessActor:
         self._receiving = sent_to(self._forward, partial(self._forward, is_warning=True))
         self._receiving.__enter__()  # for the life of this process
         _ignore_blocked_sigterm()
+        raise_open_files_limit()
+        check_worker_limit(place.workers)
         driver.use()
         self.number = number
         self.place = place

@@ -146,9 +146,13 @@ def _serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
     The parent never returns. Each child returns its request, and the file descriptors that it
     should use as stdin, stdout and stderr.
     """
+    # The listener keeps its number from the driver, and `select.select` refuses those above 1023.
+    sources = select.poll()
+    sources.register(listener, select.POLLIN)
+    sources.register(sys.stdin, select.POLLIN)
     while True:
-        ready, _, _ = select.select([listener, sys.stdin], [], [])
-        if sys.stdin in ready:  # the driver has died
+        ready = [descriptor for descriptor, _ in sources.poll()]
+        if sys.stdin.fileno() in ready:  # the driver has died
             _remove_for_good(os.path.dirname(listener.getsockname()))
             os._exit(0)
         connection, _ = listener.accept()

@@ -23,6 +23,7 @@ from ray.util.scheduling_strategies import PlacementGroupSchedulingStrategy
 
 from decentral.cluster.actor import Place, ProcessActor
 from decentral.cluster.capacity import live_addresses
+from decentral.cluster.open_files import check_driver_limit
 from decentral.cluster.ray_cluster import CHECK_S, ClusterHead
 from decentral.cluster.watchdog import STALL_FACTOR
 from decentral.network.tcp.keepalive import Watcher
@@ -89,6 +90,7 @@ class RayProcesses:
 
     def open_store(self) -> dist.Store:
         """Open the store that the processes connect to. It closes when it is garbage-collected."""
+        check_driver_limit(sum(self._needs.processes))  # `ray.init` has raised the soft limit
         address = ray.util.get_node_ip_address()
         store, port = open_store(address, timedelta(seconds=300))
         self._store_at = (address, port)
@@ -209,7 +211,7 @@ class RayProcesses:
         nccl = needs.allows_nccl, needs.has_nccl_peers, not needs.is_users_loop
         # The watchdog decides whether a worker hangs, so its processes must not give up earlier.
         timeout_s = STALL_FACTOR * needs.timeout_s
-        place = Place(incarnation, *local_rank, threads, *nccl, timeout_s)
+        place = Place(incarnation, *local_rank, threads, *nccl, timeout_s, needs.workers)
         return (
             ray.remote(ProcessActor)
             .options(  # pyright: ignore

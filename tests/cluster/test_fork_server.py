@@ -2,11 +2,12 @@
 
 import json
 import os
+import resource
 import signal
 import socket
 import subprocess
 import sys
-from contextlib import closing
+from contextlib import ExitStack, closing
 
 import psutil
 import pytest
@@ -134,6 +135,17 @@ def test_a_forked_process_equals_one_that_python_started(look, tmp_path):
         assert is_ == ordinary
         assert not comes["forked"]
         assert not comes["ready"]
+
+
+@pytest.mark.system
+@pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 2048, reason="needs more files")
+def test_a_driver_with_over_1024_open_files_has_a_fork_server(look, tmp_path):
+    with ExitStack() as stack:
+        for _ in range(1024):
+            stack.enter_context(open(os.devnull))
+        address = stack.enter_context(fork_server(str(tmp_path)))
+        _, comes = look(launching(address))
+    assert comes["forked"]
 
 
 @pytest.mark.nightly
