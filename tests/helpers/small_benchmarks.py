@@ -32,7 +32,14 @@ SCRIPTS = {
     if path.parent.name != "common" and path.stem not in HELPERS
 }
 # The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
-SUBCOMMANDS = {"bad_days", "gpu_rate", "killed_driver", "long_job", "simulator_rate"}
+SUBCOMMANDS = {
+    "bad_days",
+    "gpu_rate",
+    "killed_driver",
+    "long_job",
+    "many_workers",
+    "simulator_rate",
+}
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
 SMALL = {
@@ -43,6 +50,7 @@ SMALL = {
     "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
     "local_adam": ["--steps", "1"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
+    "many_workers": ["--workers", "3"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
     "race_map": ["--every", "9"],
@@ -88,6 +96,7 @@ NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", 
 # With child processes of their own.
 AS_A_USER = (
     "bad_days",
+    "many_workers",
     "map_runs",
     "race_on_hosts",
     "sample_order",
