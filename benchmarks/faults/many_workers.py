@@ -4,7 +4,7 @@ Workers on a local Ray cluster train a tiny model with Gossip-PGA on a ring, wit
 After the first record one worker gets SIGKILL, and the run stops two records after its replacement
 has joined. The driver's bytes are the payload that its store sends from the kill until the other
 workers continue, according to the kernel's TCP counters. They include the workers' heartbeats.
-Exits with 1 if a run loses another worker. Linux only; 64 workers need about 7 GB of memory.
+Exits with 1 if a run loses another worker. Linux only; 64 workers need about 9 GB of memory.
 
     python -m benchmarks.faults many_workers --out benchmarks/results/faults/many_workers.json
 """
