@@ -16,7 +16,7 @@ Resources = Mapping[str, float]
 ROUNDING = 1e-6
 KEYS = {"CPU": "ray.cpus_per_worker", "GPU": "ray.gpus_per_worker"}
 PROCESS_BYTES = 100e6  # a forked actor with a tiny model has 75 MB of its own
-MODEL_COPIES = 8  # the peak of a worker with AdamW: benchmarks/networks/worker_memory.py
+MODEL_COPIES = 6  # the peak of a worker with AdamW: benchmarks/networks/memory.py
 
 
 def unit_workers(config: RayConfig, workers: int) -> int:

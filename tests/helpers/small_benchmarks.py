@@ -62,7 +62,7 @@ SMALL = {
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
     "vocabulary": ["--steps", "2", "--seeds", "1"],
-    "worker_memory": ["--width", "64", "--case", "bits"],
+    "memory": ["--width", "64", "--case", "Local SGD"],
     "transients": [
         *("--trials", "3", "--steps", "40", "--stage", "20", "--samples", "20", "--law", "own"),
         *("--workers", "4", "--workers", "6"),
