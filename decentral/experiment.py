@@ -159,11 +159,23 @@ class Experiment:
             copy_module(self.task.model), self.dtype, device, self.config.gradient.autocast
         )
 
-    def module_with(self, state: Mapping[str, Any]) -> torch.nn.Module:
-        """Return a copy of the task's model for the user, with the values of `state`."""
+    def trial_model(self) -> FlatModel:
+        """Return a `flat_model` on the CPU. It lacks `x` if it is large: no trial needs it then."""
+        module = copy_module(self.task.model)
+        autocast = self.config.gradient.autocast
+        return FlatModel(module, self.dtype, autocast=autocast, with_x=not self.is_large)
+
+    def module_for_user(self) -> torch.nn.Module:
+        """Return a copy of the task's model, in the precision in which the user gets it."""
         model = copy_module(self.task.model)
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
-        cast_module(model, self.dtype, base).load_state_dict(state)
+        cast_module(model, self.dtype, base)
+        return model
+
+    def module_with(self, state: Mapping[str, Any]) -> torch.nn.Module:
+        """Return a `module_for_user` with the values of `state`."""
+        model = self.module_for_user()
+        model.load_state_dict(state)
         return model
 
     @property

@@ -9,6 +9,7 @@ the remaining workers finish the segments together.
     ray_processes.py   starts and stops their processes
     actor.py           one process, as a Ray actor
     shipping.py        sends that process the definitions of the driver's script
+    model_pieces.py    brings the averaged model to the driver
     worker.py          the worker in that process: trains, and joins a rendezvous after a failure
     call_errors.py     decides what an exception of a worker or of Ray means
     draining.py        finds the nodes that are about to shut down
@@ -28,7 +29,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import ray
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.algorithms.early_sending import why_not_early
 from decentral.cluster import placement
@@ -41,7 +42,7 @@ from decentral.cluster.poison_samples import PoisonSamples
 from decentral.cluster.ray_cluster import connect
 from decentral.cluster.ray_processes import Needs
 from decentral.cluster.shared_evaluation import SharedEvaluation
-from decentral.cluster.shipping import Shipped
+from decentral.cluster.shipping import Shipped, StoredTensors
 from decentral.cluster.stream_replay import NEXT_BATCH
 from decentral.cluster.transfers import Transfers
 from decentral.cluster.worker import ClusterWorker
@@ -66,9 +67,9 @@ from decentral.runs.engine import STOP_DELAY_S, Engine
 from decentral.runs.first_batches import warn_of_equal_batches
 from decentral.runs.preflight import tried
 from decentral.runs.trial_loss import trial_loss
-from decentral.states import pickled_as_arrays
 from decentral.tasks import Stream
 from decentral.tasks.data_order import DataOrder
+from decentral.training.freed_memory import release_freed_memory
 from decentral.training.segment import Report, Segment, joined, of_worker
 
 if TYPE_CHECKING:
@@ -392,10 +393,11 @@ class RayEngine(Engine):
         """Return the configured diagnostics of the averaged model after `step` steps."""
         return self._evaluation.diagnose(step)
 
-    def average_model(self) -> dict[str, Tensor]:
-        """Return the state_dict of the mean of the workers' models, on the CPU."""
-        here, workers = ray.util.get_node_ip_address(), self._worker_group.workers
-        return self._evaluation.average_model([i for i in self.members if workers[i].node == here])
+    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+        """Return the state_dict of the mean of the workers' models, in the tensors of `into`."""
+        here = ray.util.get_node_ip_address()
+        nearby = [worker for worker, machine in self.machines.items() if machine == here]
+        return self._evaluation.average_model(into, nearby)
 
     def check_storage(self, storage: Storage) -> None:
         """Raise UserError if a worker cannot read a test file that is written to `storage`."""
@@ -477,7 +479,8 @@ class RayEngine(Engine):
         weights = None
         if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
             say("workers have built other initial weights, so they get those of the driver")
-            weights = ray.put(pickled_as_arrays([each.cpu() for each in weights_of(experiment)]))
+            weights = StoredTensors(weights_of(experiment))
+        release_freed_memory()  # of the trials' copies of the model
         addresses = [worker_group.workers[worker].node for worker in range(count)]
         if config.placement != "rank" and len({*addresses}) > 1:
             chosen = placement.choose_actors(algorithm, topology, addresses)

@@ -1,6 +1,6 @@
 """A model that is sharded with FSDP over the processes of one worker."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
 import torch
@@ -10,8 +10,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 
-from decentral.states import copy_to_host
-from decentral.training.flat_model import FlatModel, copy_tensors
+from decentral.training.flat_model import FlatModel, copy_tensors, distinct_values
 from decentral.training.module_copies import cast_module, frozen_base
 
 T = TypeVar("T")
@@ -57,21 +56,24 @@ class ShardedModel(FlatModel):
         finally:
             self._root.reshard()  # otherwise the next forward pass would reuse these parameters
 
-    def state_dict(
-        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor], copy: bool = True
-    ) -> dict[str, Any]:
-        """Gather the full state_dict on the first process; return an empty dict on the others.
+    def state_entries(
+        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]
+    ) -> Iterator[tuple[list[str], Any]]:
+        """Yield each value of the full state_dict with its names, gathering one tensor at a time.
 
-        `x` and `buffers` are this process's flat parameter shard and buffers. The result is always
-        a copy, and has the module's own counters.
+        `x` and `buffers` are this process's flat parameter shard and buffers. The result has the
+        module's own counters. Only the first process yields the values that are not sharded. These
+        come last, because their sizes may differ between processes, which must gather together.
         """
         self._fill(self.parameters.views(x), self.buffers.views(buffers))
-        state = {}
-        for name, value in self.module.state_dict().items():
-            whole = value.full_tensor() if isinstance(value, DTensor) else value
-            if dist.get_rank() == 0:
-                state[name] = copy_to_host(whole)
-        return state
+        unsharded = []
+        for names, value in distinct_values(self.module.state_dict(keep_vars=True)):
+            if isinstance(value, DTensor):
+                yield names, value.full_tensor()
+            else:
+                unsharded.append((names, value))
+        if dist.get_rank() == 0:
+            yield from unsharded
 
     def sum_shards(self, values: Tensor) -> Tensor:
         """Sum `values` in place over the processes that share the model, and return it."""

@@ -14,9 +14,10 @@ from collections.abc import Callable, Mapping, Sequence
 from itertools import count
 from typing import TYPE_CHECKING, Any, Protocol, TypeVar
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.cluster.evaluation_suspects import TEST, TRAIN, EvaluationSuspects, Position
+from decentral.cluster.model_pieces import ReceivedModel
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_evaluation import Request
 from decentral.errors import EvaluationError, EvaluationInterrupted, WorkerError
@@ -206,25 +207,48 @@ class SharedEvaluation:
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""
-        return self._from_one(ClusterWorker.diagnose, (), step)
-
-    def average_model(self, nearby: Sequence[int] = ()) -> dict[str, Tensor]:
-        """Return the averaged model's state_dict, from one of the `nearby` workers if possible."""
-        return self._from_one(ClusterWorker.model_for_driver, nearby)
-
-    def _from_one(
-        self,
-        method: "Callable[[ClusterWorker, Unpack[Ts]], Any]",
-        preferred: Sequence[int],
-        *arguments: "Unpack[Ts]",
-    ) -> Any:
-        """Return the result of `method` on the first worker, or on an equal `preferred` one."""
         while True:
-            equal = [worker for worker, names in self._differences().items() if not names]
-            chosen = next((worker for worker in equal if worker in preferred), equal[0])
-            # If no other worker is waiting, a large model gets a longer timeout for its transfer.
-            if results := self._call(method, *arguments, only=chosen).get(chosen):
-                return results[0]
+            worker = self._first_or_equal(())
+            if results := self._call(ClusterWorker.diagnose, step, only=worker).get(worker):
+                return results[0] or {}
+
+    def average_model(
+        self, into: nn.Module | None = None, nearby: Sequence[int] = ()
+    ) -> dict[str, Tensor]:
+        """Return the averaged model's state_dict, from one of the `nearby` workers if possible.
+
+        The result reuses the parameters and buffers of `into`, and overwrites them.
+        """
+        while True:
+            if (state := self._fetch_model(self._first_or_equal(nearby), into)) is not None:
+                return state
+
+    def _fetch_model(self, worker: int, into: nn.Module | None) -> dict[str, Tensor] | None:
+        """Fetch all pieces of the averaged model from `worker`. Return None if any worker fails.
+
+        Another worker's pieces may differ. The rendezvous after a failure may also change the
+        parameters of `worker`, which are the mean itself if all workers have equal ones.
+        """
+        members = [*self._members()]
+        received = ReceivedModel(into)
+        known = received.checksums
+        while [*self._members()] == members:
+            # If no other worker is waiting, the transfer gets a longer timeout.
+            results = self._call(ClusterWorker.model_for_driver, known, only=worker).get(worker)
+            if not results:
+                break
+            piece = results[0]
+            assert piece is not None, "a worker holds the mean until training continues"
+            received.add(piece)
+            if piece.is_last:
+                return received.state
+            known = None
+        return None
+
+    def _first_or_equal(self, preferred: Sequence[int]) -> int:
+        """Return a `preferred` worker that equals the first worker, or else the first worker."""
+        equal = [worker for worker, names in self._differences().items() if not names]
+        return next((worker for worker in equal if worker in preferred), equal[0])
 
     def _differences(self) -> dict[int, list[str]]:
         """Average if needed, and return in what each worker differs from the first worker."""

@@ -15,6 +15,8 @@ import torch
 import torch.distributed as dist
 
 from decentral.cluster.asynchronous_peer import PeerReplica
+from decentral.cluster.model_pieces import Checksums
+from decentral.cluster.pieces import Piece
 from decentral.cluster.stream_replay import NEXT_BATCH, catch_up
 from decentral.cluster.worker_evaluation import Request, Share, WorkerEvaluation
 from decentral.cluster.worker_files import WorkerFiles
@@ -42,12 +44,10 @@ from decentral.network.transport import Transport
 from decentral.records.storage import Storage, StorageError, Written
 from decentral.runs.shared_tensors import Digests, digests, file_bytes
 from decentral.runs.state_files import CHANGED, failing_only_the_checkpoint
-from decentral.states import pickled_as_arrays
 from decentral.tasks import Sampler, Stream
 from decentral.tasks.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.changed_tensors import ChangedTensors
-from decentral.training.freed_memory import release_freed_memory
 from decentral.training.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.segment import Report, Segment, combine_reports
@@ -317,13 +317,12 @@ class ClusterWorker:
         assert self._diagnostics is not None, "called only if diagnostics are configured"
         return self._diagnostics.measure(step, *self._evaluation.averaged())
 
-    def model_for_driver(self) -> Any:
-        """Return an object that unpickles as the averaged model's state_dict."""
+    def model_for_driver(self, known: Checksums | None) -> Piece | None:
+        """Return a piece of the averaged model. See `WorkerEvaluation.next_piece`."""
         if not self._answers:
             return None
-        averaged = self._evaluation.averaged()
-        release_freed_memory()  # Ray copies the result to shared memory
-        return pickled_as_arrays(self._model.state_dict(*averaged, self._trained.counters, False))
+        piece = self._evaluation.next_piece(known, self._trained.counters)
+        return piece if self._local_rank == 0 else None
 
     def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:
         """Run the collective operation `exchange`, and retry it if a worker fails meanwhile.

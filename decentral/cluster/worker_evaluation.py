@@ -11,6 +11,8 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decentral.cluster.evaluation_suspects import TEST, Position, position_key
+from decentral.cluster.model_pieces import Checksums, model_pieces
+from decentral.cluster.pieces import Piece
 from decentral.elastic.rendezvous import RendezvousClient
 from decentral.errors import EvaluationInterrupted
 from decentral.evaluation.averaged_model import averaged_buffers, scorings_of
@@ -83,6 +85,7 @@ class WorkerEvaluation:
         self._initial = initial
         self._mean: tuple[Tensor, Tensor] | None = None
         self._is_recalibrated = False
+        self._pieces: Iterator[Piece] = iter(())  # of the mean, which the driver has yet to fetch
         self._changed_by_trial: dict[str, Any] = {}
 
     def try_batch(self) -> None:
@@ -94,6 +97,7 @@ class WorkerEvaluation:
         """Keep `mean`, the workers' mean parameters and buffers, or release them."""
         self._mean = mean and (self._model.gather(mean[0]), mean[1])
         self._is_recalibrated = False
+        self._pieces = iter(())
 
     def averaged(self) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model."""
@@ -102,6 +106,21 @@ class WorkerEvaluation:
             self._mean = self._mean[0], averaged_buffers(self._model, self._experiment, *self._mean)
             self._is_recalibrated = True
         return self._mean
+
+    def next_piece(self, known: Checksums | None, counters: dict[str, Tensor]) -> Piece | None:
+        """Return the next piece of the averaged model's state_dict, or None if none is left.
+
+        Args:
+            known: The driver's checksums, which begin a transfer, or None to continue it.
+            counters: The integer buffers of the model.
+        """
+        if known is not None:
+            entries = self._model.state_entries(*self.averaged(), counters)
+            self._pieces = model_pieces(entries, known)
+        piece = next(self._pieces, None)
+        if piece is not None and piece.is_last:
+            self._pieces = iter(())  # frees the blocks
+        return piece
 
     def private_state(self) -> dict[str, Any]:
         """Summarize what affects an evaluation but is not averaged, by name, for comparison."""

@@ -14,7 +14,7 @@ from torch import Tensor
 from decentral.cluster.actor import ProcessActor
 from decentral.cluster.call_errors import missing_module
 from decentral.cluster.reader_data import picklable_data
-from decentral.cluster.shipping import Shipped
+from decentral.cluster.shipping import Shipped, StoredTensors
 from decentral.cluster.worker import ClusterWorker
 from decentral.cluster.worker_parts import build_model
 from decentral.config import own_code
@@ -81,21 +81,22 @@ class Start(NamedTuple):
 
     Attributes:
         trial: The result of trying the task.
-        weights: Ray's reference to the driver's `weights_of`, if any worker had other weights.
+        weights: The driver's `weights_of`, if any worker had other weights.
         nodes: The number of machines of the first workers.
         trial_loss: Ray's reference to the driver's `trial_loss`.
     """
 
     trial: Trial
-    weights: Any
+    weights: StoredTensors | None
     nodes: int
     trial_loss: Any
 
 
 def weights_of(experiment: Experiment) -> list[Tensor]:
-    """Return all parameters and buffers of the task's model, without copying them."""
+    """Return the parameters and dense buffers of the task's model, without copying them."""
     model = experiment.task.model
-    return [tensor.detach() for tensor in (*model.parameters(), *model.buffers())]
+    tensors = *model.parameters(), *model.buffers()
+    return [tensor.detach() for tensor in tensors if tensor.layout is torch.strided]
 
 
 def load_task(process: ProcessActor, parts: Shipped) -> bool:
@@ -170,10 +171,7 @@ def join(
     if needed := [name for name in other_weights if not is_late or name.startswith(FROZEN)]:
         if start.weights is None:
             raise NodeError(OTHER_TASK.format(needed[0]))
-        for tensor, value in zip(weights_of(experiment), ray.get(start.weights), strict=True):
-            is_dense = tensor.layout is torch.strided
-            if is_dense and not tensor.cpu().equal(value):  # some buffers are expanded
-                tensor.copy_(value)
+        start.weights.copy_to(weights_of(experiment))
     batches = []
     if not is_late:
         if difference := difference_from(ray.get(start.trial_loss), experiment):

@@ -70,7 +70,7 @@ def plan_evaluation(experiment: Experiment, model: FlatModel | None = None) -> E
     Raises:
         UserError: If the loss or a metric fails on a batch of the evaluation.
     """
-    model = model or experiment.flat_model()
+    model = model or experiment.trial_model()
     with forked_generators(), restoring(loss=experiment.task.loss), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # such as a class that is missing from this batch
         with model.precision():

@@ -33,7 +33,8 @@ def output_layer_warnings(task: Task, shard: Tensor, config: Config) -> list[str
         seed_generators(0)
         indices = torch.arange(SAMPLES)  # the shard of a stream is empty
         batch = fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
-        trial = FlatModel(copy_module(task.model), torch.float32, autocast=config.gradient.autocast)
+        autocast = config.gradient.autocast
+        trial = FlatModel(copy_module(task.model), torch.float32, autocast=autocast, with_x=False)
         with torch.enable_grad(), trial.precision():
             loss = task.compute(trial.module, trial.cast(batch))[0]
         last = _last_matrices(loss, trial.module) & chosen_matrices(chosen, trial.module)

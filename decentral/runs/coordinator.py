@@ -208,7 +208,9 @@ class Coordinator:
 
     def average_model(self) -> nn.Module:
         """Return a new module that holds the mean of the workers' models."""
-        return self._experiment.module_with(self._engine.average_model())
+        module = self._experiment.module_for_user()
+        module.load_state_dict(self._engine.average_model(module))
+        return module
 
     def _run_segment(self, segment: Segment) -> tuple[Segment, Report]:
         """Run the step range `segment` on the engine, and advance the step count and clock.

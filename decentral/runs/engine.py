@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from typing import Protocol
 
 import numpy as np
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
@@ -151,8 +151,12 @@ class Engine(Protocol):
         """Return the configured diagnostics of the averaged model after `step` steps, by column."""
         ...
 
-    def average_model(self) -> dict[str, Tensor]:
-        """Return the state_dict of the averaged model, on the CPU."""
+    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+        """Return the state_dict of the averaged model, with new tensors on the CPU.
+
+        To save memory, an engine may instead overwrite and return the parameters and buffers of
+        `into`, the module into which the caller will load the result.
+        """
         ...
 
     def check_storage(self, storage: Storage) -> None:

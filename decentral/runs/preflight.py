@@ -27,6 +27,7 @@ from decentral.tasks.mistakes import task_warnings
 from decentral.tasks.snapshot import restoring
 from decentral.tasks.target_counts import TargetCounts
 from decentral.training.flat_model import FlatModel
+from decentral.training.freed_gradients import freeing_gradients
 from decentral.training.gradients import autograd_nodes, parameters_of
 from decentral.training.module_copies import copy_module
 from decentral.training.module_pass import ModulePass
@@ -60,7 +61,7 @@ def tried(experiment: Experiment, model: FlatModel | None = None, processes: int
     config, device = experiment.config, "cpu" if model is None else model.device
     with forked_generators(), restoring(loss=experiment.task.loss):
         check_memory(experiment)
-        trial = _try_first_batch(experiment, model or experiment.flat_model(), processes)
+        trial = _try_first_batch(experiment, model or experiment.trial_model(), processes)
         experiment = replace(experiment, trial=trial)
         if config.diagnostics is not None and config.diagnostics.curvature:
             _try_curvature(experiment, device)
@@ -95,7 +96,8 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
                 if processes > 1 and experiment.config.ray.fsdp:
                     outside.clear()  # FSDP computes with temporary parameters
                 gradients = {parameter: parameter.grad for parameter in outside}
-                loss.backward()
+                with freeing_gradients([] if model.has_collective_passes else module.parameters):
+                    loss.backward()
             module.store(())
     except Exception as error:
         raise UserError(

@@ -14,6 +14,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 import torch
+from torch import Tensor
 from torch.nn.modules.module import register_module_forward_pre_hook
 
 from decentral.errors import is_device_fault
@@ -25,9 +26,10 @@ from decentral.tasks.data import fetch
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.snapshot import restoring
 from decentral.training.flat_model import FlatModel
+from decentral.training.freed_gradients import freeing_gradients
 from decentral.training.module_copies import copy_module
 
-MAX_PARAMETERS = 2**28  # a pass needs a copy of the model and a gradient
+MAX_PARAMETERS = 2**28  # a pass needs a copy of the model
 MAX_FORWARD_S = 3.0  # on the driver
 MAX_BATCH_BYTES = 2**25
 MAX_SAMPLES, MAX_SAMPLES_IF_LARGE = 32, 2
@@ -86,7 +88,7 @@ def trial_loss(experiment: Experiment) -> TrialLoss | None:
         with torch.no_grad():
             for parameter in model.module.parameters():
                 if parameter.is_floating_point():
-                    parameter.mul_(1 + PERTURBATION * (2 * torch.rand_like(parameter) - 1))
+                    parameter.mul_(_random_factors(parameter))
         again = _run_pass(experiment, model, batch)
         tolerances = Values(*map(_tolerance, values, again))
         return TrialLoss(batch, values, tolerances, _random_numbers())
@@ -120,21 +122,31 @@ def difference_from(expected: TrialLoss | None, experiment: Experiment) -> str |
 
 
 def _cpu_model(experiment: Experiment) -> FlatModel:
-    return FlatModel(copy_module(experiment.task.model), accumulation_dtype(experiment.dtype))
+    dtype = accumulation_dtype(experiment.dtype)
+    return FlatModel(copy_module(experiment.task.model), dtype, with_x=False)
+
+
+def _random_factors(like: Tensor) -> Tensor:
+    """Return factors within `PERTURBATION` of 1, without a temporary tensor of their size."""
+    return torch.rand_like(like).mul_(2).sub_(1).mul_(PERTURBATION).add_(1)
 
 
 def _run_pass(experiment: Experiment, model: FlatModel, pickled_batch: bytes) -> Values:
     """Run a forward and a backward pass in training mode, with fixed random numbers."""
     batch = pickle.loads(pickled_batch)  # a new one, because a model may change its input
     seed_generators(0)
+    norms: list[float] = []
+
+    def add_norm(parameter: Tensor, gradient: Tensor) -> None:
+        norms.append(float(gradient.to_dense().norm()))
+
     with torch.enable_grad():
         loss = experiment.task.compute(model.module, model.cast(batch))[0]
         trained = [parameter for parameter in model.module.parameters() if parameter.requires_grad]
-        loss.backward(inputs=trained)
-    gradients = [parameter.grad for parameter in trained if parameter.grad is not None]
-    norm = math.hypot(*(float(gradient.to_dense().norm()) for gradient in gradients))
+        with freeing_gradients(trained, add_norm):
+            loss.backward(inputs=trained)
     model.module.zero_grad()
-    return Values(loss.item(), norm)
+    return Values(loss.item(), math.hypot(*norms))
 
 
 def _tolerance(value: float, again: float) -> float:

@@ -12,7 +12,7 @@ from typing import Any
 
 import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.clock.clock import Clock
 from decentral.clock.event_heap import EventHeap
@@ -245,8 +245,8 @@ class Simulator(Engine):
         with self._using_threads():
             return self._diagnostics.measure(step, *self._mean())
 
-    def average_model(self) -> dict[str, Tensor]:
-        """Return the state_dict of the averaged model, on the CPU."""
+    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+        """Return the state_dict of the averaged model, always with new tensors on the CPU."""
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
         return self._gradient.model_of(0).state_dict(*self._mean(), first)
 

@@ -63,6 +63,13 @@ class FlatModel:
 
     Integer buffers, which are mostly counters, are never averaged. Sparse buffers are constants.
 
+    Args:
+        module: The module, which is cast and moved in place.
+        dtype: The dtype of the flat vectors.
+        device: The device of the module and the flat vectors.
+        autocast: The autocast dtype, or None.
+        with_x: Whether to create `x`, a copy of the parameters. A call of `module` does not use it.
+
     Attributes:
         parameters: The layout of the trainable parameters. A shared parameter appears once, and
             frozen parameters are omitted.
@@ -81,6 +88,7 @@ class FlatModel:
         dtype: torch.dtype,
         device: str = "cpu",
         autocast: str | None = None,
+        with_x: bool = True,
     ):
         base = frozen_base(module, autocast)
         self.base_dtype = base[0].dtype if base else None
@@ -101,7 +109,8 @@ class FlatModel:
         self.parameters = self.shard = Layout(trainable)
         self.buffers = Layout(floating)
         self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
-        self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised
+        if with_x:
+            self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised
         self.b = self.buffers.flatten(floating, dtype).to(device)  # [B]
 
     def __call__(
@@ -170,24 +179,37 @@ class FlatModel:
         """Return `values` unchanged. A sharded subclass sums them over the model's processes."""
         return values
 
-    def state_dict(
-        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor], copy: bool = True
-    ) -> dict[str, Any]:
-        """Build a CPU state_dict from the flat parameters `x`, `buffers` and `counters`.
+    def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
+        """Build a CPU state_dict from the flat parameters `x`, `buffers` and `counters`."""
+        state = {}
+        for names, value in self.state_entries(x, buffers, counters):
+            state |= dict.fromkeys(names, copy_to_host(value))
+        return state
 
-        Without `copy`, its matrices may be views of `x` and `buffers`.
-        """
+    def state_entries(
+        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]
+    ) -> Iterator[tuple[list[str], Any]]:
+        """Yield each value of `state_dict` with all its names, on its device and without a copy."""
         views = self.parameters.views(x) | self.buffers.views(buffers) | counters
         named = *self.module.named_parameters(), *self.module.named_buffers()
         tied = {id(tensor): views[name] for name, tensor in named if name in views}
-        state = {}
-        for name, original in self.module.state_dict(keep_vars=True).items():
-            value = views[name] if name in views else tied.get(id(original))
-            if not copy and value is not None and value.numel() > 1:
-                state[name] = value.cpu()
-            else:
-                state[name] = copy_to_host(original if value is None else value)
-        return state
+        state = {
+            name: views[name] if name in views else tied.get(id(original), original)
+            for name, original in self.module.state_dict(keep_vars=True).items()
+        }
+        yield from distinct_values(state)
+
+
+def distinct_values(state: Mapping[str, Any]) -> list[tuple[list[str], Any]]:
+    """Return each value of `state` with its names. Tensors are detached, and tied ones grouped."""
+    entries: dict[int | str, tuple[list[str], Any]] = {}
+    for name, value in state.items():
+        if isinstance(value, Tensor):
+            names, _ = entries.setdefault(id(value), ([], value.detach()))
+            names.append(name)
+        else:
+            entries[name] = [name], value
+    return [*entries.values()]
 
 
 def dense_buffers(module: nn.Module) -> dict[str, Tensor]:

@@ -11,6 +11,7 @@ from decentral.tasks import Task, fetch
 from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.task import WithLoss, top1
 from decentral.training.flat_model import FlatModel
+from decentral.training.freed_gradients import freeing_gradients
 from decentral.training.module_copies import copy_module
 
 
@@ -35,10 +36,14 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
             seed_generators(0)
             indices = torch.arange(samples)  # the shard of a stream is empty
             batch = fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
-            trial = FlatModel(copy_module(both), torch.float32, autocast=config.gradient.autocast)
+            autocast = config.gradient.autocast
+            trial = FlatModel(copy_module(both), torch.float32, autocast=autocast, with_x=False)
+            reached: set[Tensor] = set()
             with torch.enable_grad(), trial.precision():
-                task.compute(trial.module, trial.cast(batch))[0].backward()
-            return {n for n in names if trial.module.get_parameter(f"loss.{n}").grad is None}
+                value = task.compute(trial.module, trial.cast(batch))[0]
+                with freeing_gradients(trial.module.parameters(), lambda p, _: reached.add(p)):
+                    value.backward()
+            return {n for n in names if trial.module.get_parameter(f"loss.{n}") not in reached}
         return None
 
     # The driver needs the answer to build the model, but a GPU's batch may not fit into its memory.
