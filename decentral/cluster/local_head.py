@@ -30,6 +30,7 @@ MAX_SOCKET_PATH_BYTES = 107 if sys.platform == "linux" else 103  # limit of Unix
 # The suffix that Ray appends to the folder's path, with the longest possible process id.
 SOCKET_SUFFIX = "/ray/session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_store"
 METRICS = "RAY_AUTH_SKIP_METRICS"  # exempts metrics from the token, as before Ray 2.61
+FREE_BATCH = "RAY_free_objects_batch_size"  # the number of objects that Ray frees together
 MAX_STARTS = 3  # attempts to start Ray
 # By default, Ray stops sending the workers' output to a driver that was suspended for 5 minutes.
 SUBSCRIBER_TIMEOUT_MS = 7 * 24 * 3600 * 1000
@@ -100,6 +101,8 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                 # seconds. `include_dashboard=False` leaves out only a part of the dashboard.
                 _patched(Node, start_api_server=_start_nothing, start_monitor=_start_nothing),
                 workers_from(address),
+                # By default, Ray frees objects once a second, so a model's pieces fill the store.
+                _environment({FREE_BATCH: os.environ.get(FREE_BATCH, "1")}),
                 signals_blocked(signal.SIGHUP, signal.SIGTSTP),
             ):
                 ray.init(

@@ -85,12 +85,11 @@ class ReceivedModel:
 
 
 def _reusable_tensors(module: nn.Module) -> Iterator[tuple[str, Tensor]]:
-    """Yield the dense parameters and buffers in the state_dict, but only one of each storage."""
-    own = {*map(id, module.parameters()), *map(id, module.buffers())}
+    """Yield the dense parameters and buffers by name, but only the first one of each storage."""
     storages = set()
-    for name, value in module.state_dict(keep_vars=True).items():
-        if id(value) in own and is_dense(value.detach()):
-            storage = value.untyped_storage().data_ptr()
+    for name, tensor in (*module.named_parameters(), *module.named_buffers()):
+        if is_dense(tensor.detach()):
+            storage = tensor.untyped_storage().data_ptr()
             if storage not in storages:
                 storages.add(storage)
-                yield name, value
+                yield name, tensor

@@ -7,13 +7,15 @@ import sys
 import pytest
 import ray
 import torch
+from ray import cloudpickle
 
 import decentral
 from decentral import UserError, WorkerError
 from decentral.cli import main
-from decentral.cluster.shipping import Shipped
+from decentral.cluster.shipping import MIN_PIECE_BYTES, Shipped, StoredTensors
 from decentral.tools.bucket_models import export
 from tests.helpers.pages import ROOT
+from tests.helpers.peak_bytes import PeakBytes
 from tests.helpers.pretrained import write_text
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("cluster")]
@@ -118,9 +120,44 @@ def test_a_launched_script_has_its_classes_and_settings_and_can_save_afterwards(
     assert "own_script" not in sys.modules, "results do not make the driver run the script again"
 
 
-def test_a_large_value_reaches_other_nodes_in_pieces(cluster, monkeypatch):
-    monkeypatch.setattr(ray, "nodes", lambda: [{}, {}])
+def test_a_large_value_reaches_workers_in_pieces():
     value = random.Random(0).randbytes(2**20)
     shipped = Shipped(value)
     assert len(shipped._pickled) == 3
     assert ray.get(ray.remote(lambda each: each.unpickle()).remote(ray.put(shipped))) == value
+
+
+def test_a_model_is_shipped_in_pieces_without_another_copy():
+    model = torch.nn.Sequential(*(torch.nn.Linear(1000, 1000) for _ in range(4)))
+    model[1].weight = model[0].weight
+    model[2].weight = torch.nn.Parameter(model[2].weight.detach().T, requires_grad=False)
+    model[3].bfloat16()
+    model.register_buffer("counts", torch.arange(10**5))
+    model.register_buffer("expanded", torch.rand(100).expand(1000, 100))
+    model.vars = {"same": model.counts}
+    with PeakBytes() as sending:
+        shipped = Shipped(model)
+    assert sending.peak < 4 * MIN_PIECE_BYTES
+    assert len(cloudpickle.dumps(shipped._pickled)) < MIN_PIECE_BYTES
+    pieces = ray.get(shipped._tensors._pieces)
+    sizes = [sum(block.values.nbytes for block in piece.blocks) for piece in pieces]
+    assert max(sizes) <= MIN_PIECE_BYTES
+    assert sum(sizes) == (4 + 4 + 2) * 10**6 + model.counts.nbytes
+    found = shipped.unpickle()
+    torch.testing.assert_close(
+        found.state_dict(), model.state_dict(), rtol=0, atol=0, check_stride=True
+    )
+    assert found[1].weight is found[0].weight
+    assert found.vars["same"] is found.counts
+    assert [p.requires_grad for p in found.parameters()] == [
+        p.requires_grad for p in model.parameters()
+    ]
+
+
+def test_stored_weights_overwrite_others_except_equal_expanded_ones():
+    def weights():
+        return [torch.rand(500, 700), torch.ones(3).expand(10**5, 3), torch.rand(()), torch.rand(0)]
+
+    expected, found = weights(), weights()
+    StoredTensors(expected).copy_to(found)
+    torch.testing.assert_close(found, expected, rtol=0, atol=0)
