@@ -7,7 +7,7 @@ a time also needs no further copy of the model.
 import itertools
 import math
 from collections.abc import Iterable, Iterator
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -17,20 +17,18 @@ from decentral.tasks.nests import tensors_in
 
 PIECE_BYTES = 2**22
 
-Index: TypeAlias = tuple[int | slice, ...]
-
 
 class Block(NamedTuple):
     """A part of a tensor, or any other value as a whole.
 
     Attributes:
         key: Identifies the tensor or the value.
-        index: The position of the part in the tensor. It is empty for a whole value.
+        position: The index of the part in the tensor. It is empty for a whole value.
         values: A copy of the part in host memory.
     """
 
     key: Any
-    index: Index
+    position: tuple[int | slice, ...]
     values: Any
 
 

@@ -27,6 +27,7 @@ from decentral.experiment import Experiment
 from decentral.messages import say_once, warn_once
 from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks.data import tensors_of
+from decentral.training.freed_memory import release_freed_memory
 
 if TYPE_CHECKING:
     from typing_extensions import TypeVarTuple, Unpack
@@ -243,6 +244,7 @@ class SharedEvaluation:
             if piece.is_last:
                 return received.state
             known = None
+            release_freed_memory()  # the pieces would fragment the heap
         return None
 
     def _first_or_equal(self, preferred: Sequence[int]) -> int:

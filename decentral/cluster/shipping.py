@@ -19,6 +19,7 @@ from ray import cloudpickle
 from torch import Tensor
 
 from decentral.cluster.pieces import PIECE_BYTES, blocks_of, in_pieces, is_dense
+from decentral.training.freed_memory import release_freed_memory
 from decentral.training.module_copies import is_expanded
 
 # Ray requests an object again, often from another node, if it has not arrived after 10 seconds. On
@@ -33,12 +34,18 @@ class StoredTensors:
     def __init__(self, tensors: Sequence[Tensor]):
         size = _piece_bytes(sum(tensor.numel() * tensor.element_size() for tensor in tensors))
         blocks = (block for i, tensor in enumerate(tensors) for block in blocks_of(i, tensor, size))
-        self._pieces = [ray.put(piece) for piece in in_pieces(blocks, size) if piece.blocks]
+        self._pieces: list[Any] = []
+        for piece in in_pieces(blocks, size):
+            if piece.blocks:
+                self._pieces.append(ray.put(piece))
+            if not piece.is_last:
+                release_freed_memory()  # the pieces would fragment the heap
 
     def copy_to(self, tensors: Sequence[Tensor]) -> None:
         """Fetch one piece at a time, and copy its values to `tensors` of the same shapes."""
-        for piece in self._pieces:
-            for number, index, values in ray.get(piece).blocks:
+        for reference in self._pieces:
+            [piece] = ray.get([reference])
+            for number, index, values in piece.blocks:
                 target = tensors[number][index] if index else tensors[number]
                 if not (is_expanded(target) and target.cpu().equal(values)):  # it is read-only
                     target.copy_(values)

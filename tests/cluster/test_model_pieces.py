@@ -111,7 +111,7 @@ class Driver:
             experiment, self._call, lambda: dict.fromkeys(workers, ""), lambda *_: []
         )
 
-    def fetch(self):
+    def fetch(self) -> Any:
         driver: Any = self
         return Coordinator.average_model(driver)
 
@@ -135,7 +135,7 @@ def test_blocks_cover_a_tensor_that_is_not_contiguous(shape):
     assert max(block.values.untyped_storage().nbytes() for block in blocks) <= PIECE_BYTES
     assert_equal(torch.cat([block.values.flatten() for block in blocks]), tensor.flatten())
     for block in blocks:
-        assert_equal(block.values, tensor[block.index])
+        assert_equal(block.values, tensor[block.position])
 
 
 @pytest.mark.usefixtures("small_pieces")

@@ -3,6 +3,7 @@
 import os
 import random
 import sys
+from typing import Any
 
 import pytest
 import ray
@@ -124,11 +125,12 @@ def test_a_large_value_reaches_workers_in_pieces():
     value = random.Random(0).randbytes(2**20)
     shipped = Shipped(value)
     assert len(shipped._pickled) == 3
-    assert ray.get(ray.remote(lambda each: each.unpickle()).remote(ray.put(shipped))) == value
+    reference: Any = ray.put(shipped)
+    assert ray.get(ray.remote(Shipped.unpickle).remote(reference)) == value
 
 
 def test_a_model_is_shipped_in_pieces_without_another_copy():
-    model = torch.nn.Sequential(*(torch.nn.Linear(1000, 1000) for _ in range(4)))
+    model: Any = torch.nn.Sequential(*(torch.nn.Linear(1000, 1000) for _ in range(4)))
     model[1].weight = model[0].weight
     model[2].weight = torch.nn.Parameter(model[2].weight.detach().T, requires_grad=False)
     model[3].bfloat16()
