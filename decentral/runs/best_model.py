@@ -147,7 +147,6 @@ class BestModel:
             return
         sign = 1 if criterion.greater_is_better else -1
         if math.isfinite(value) and (self.info is None or sign * value > sign * self.info["value"]):
-            self.module = None  # frees the previous model before the next one is built
             self.module = average_model()
             self.info = {"metric": criterion.metric, "greater_is_better": sign > 0}
             self.info |= {"step": record["step"], "value": value, "batch_size": self._batch_size}

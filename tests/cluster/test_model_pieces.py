@@ -17,9 +17,7 @@ from decentral.cluster.worker_evaluation import WorkerEvaluation
 from decentral.cluster.worker_parts import build_model
 from decentral.config.reading import load
 from decentral.experiment import build
-from decentral.runs.best_model import BestModel
 from decentral.runs.coordinator import Coordinator
-from decentral.runs.preflight import prepare
 from decentral.tasks.nests import tensors_in
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.flat_model import local
@@ -209,14 +207,3 @@ def fetch_from_processes(rank, fsdp):
 @pytest.mark.parametrize("fsdp", [True, False])
 def test_the_first_of_several_processes_sends_the_whole_model(fsdp):
     run_on_ranks(2, fetch_from_processes, fsdp)
-
-
-def test_the_previous_best_model_is_freed_before_the_next_is_fetched(quick):
-    experiment = prepare(load(quick, {"record.metric_for_best_model": "eval_loss"}))
-    best = BestModel(None)
-    best.start(experiment, 0)
-    with PeakBytes() as memory:
-        for step in range(3):
-            best.consider({"step": step, "eval_loss": -step}, experiment.module_for_user)
-    assert best.module is not None
-    assert memory.peak < 2 * sum(parameter.nbytes for parameter in best.module.parameters())

@@ -95,5 +95,5 @@ def test_no_phase_needs_another_copy_of_the_model(changes, limit):
         seen = pretended_gpu.run_on_gpus(WORKERS, peaks_by_phase, config, port, backend="gloo")
     for peaks in seen:
         print(peaks)
-        assert 5 <= peaks["gossip"]
+        assert peaks["gossip"] >= 5
         assert max(peaks.values()) < limit, peaks

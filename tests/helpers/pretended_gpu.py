@@ -98,7 +98,9 @@ def gpu_cluster(gpus: int = 4, module: str = "tests.helpers.with_gpu") -> Iterat
     from decentral.cluster import fork_server, local_head
 
     path = os.pathsep.join(filter(None, [str(SOURCE.parents[2]), os.environ.get("PYTHONPATH")]))
-    with mock.patch.dict(os.environ, PRELOADED, LD_PRELOAD=str(compiled()), PYTHONPATH=path):
+    variables = PRELOADED | {"LD_PRELOAD": str(compiled()), "PYTHONPATH": path}
+    variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # a thread would prevent forking
+    with mock.patch.dict(os.environ, variables):
         fork_server.start_early(module)
     init = ray.init
     with (
