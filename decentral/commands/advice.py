@@ -3,6 +3,7 @@
 import io
 import sys
 from contextlib import nullcontext, redirect_stdout
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -34,12 +35,13 @@ app = typer.Typer()
 @app.command(epilog="Example: decentral topology random_regular degree=3 -n 16 --period 8")
 def topology(
     words: Annotated[
-        list[str],
+        list[str] | None,
         Argument(
-            metavar="NAME|FILE [OPTION=VALUE ...]",
-            help="A built-in topology with its options, or a graph file.",
+            metavar="[NAME|FILE [OPTION=VALUE ...]]",
+            help="A built-in topology with its options, or a graph file. By default, list all"
+            " built-in topologies.",
         ),
-    ],
+    ] = None,
     workers: Annotated[
         int | None, Option("-n", help="Number of workers. Not needed with a graph file.")
     ] = None,
@@ -62,11 +64,21 @@ def topology(
         Option(callback=expanded, help="Draw the topology into this PNG, SVG or PDF file."),
     ] = None,
 ) -> None:
-    """Show how fast workers reach consensus on a topology, and the cost for each method."""
+    """Compare topologies, or show one's speed of consensus and its cost for each method."""
     from decentral import topology as topologies
     from decentral.config.reading import parse_overrides
-    from decentral.tools.topology import facts_table, methods_table
+    from decentral.tools.topology import facts_table, methods_table, overview_table
+    from decentral.topology.overview import overview
 
+    if not words:
+        if workers is None:
+            raise UserError("is required to list the topologies; write -n 16, or name one", "-n")
+        if plot is not None:
+            raise UserError(f"draws one topology; name it, as in ring -n {workers}", "--plot")
+        build = partial(topologies.build, workers, weights=weights)
+        listed = overview(build, period, parameters, latency_ms, bandwidth_gbps)
+        print_result(as_json, listed, overview_table(listed))
+        return
     find_user_code()
     source, *options = words
     is_file = source not in topologies.GENERATORS and ("." in source or "/" in source)

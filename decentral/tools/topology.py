@@ -1,8 +1,10 @@
-"""The tables that `decentral topology` prints, from the facts of `topology.describe`."""
+"""The tables that `decentral topology` prints, from `topology.describe` and `topology.overview`."""
 
 from typing import Any
 
 from rich.table import Table
+
+from decentral.units import written
 
 LABELS = {
     "n": "workers",
@@ -17,7 +19,7 @@ LABELS = {
     "period": "steps between global averages (H)",
     "spectral_gap": "spectral gap (1 - beta)",
     "effective_neighbours": "effective neighbours",
-    "c_beta": "steps until workers agree (C_beta)",
+    "c_beta": "steps that a difference lasts (C_beta)",
     "d_beta": "upper bound of C_beta (D_beta)",
 }
 
@@ -39,40 +41,86 @@ def facts_table(facts: dict[str, Any]) -> Table:
     return table
 
 
-def methods_table(facts: dict[str, Any]) -> Table:
-    """Tabulate each method's communication time per step and its time until linear speed-up.
-
-    `facts` is the result of `topology.describe`.
-    """
-    n = facts["n"]
-    table = Table(
-        title="communication of a step, and steps until speed-up",
-        caption=f"For a model of {facts['parameters']:,} numbers (--parameters), if every link were"
-        f" the slowest one: {facts['latency_ms']:g} ms and {facts['bandwidth_gbps']:g} Gbit/s."
-        f" Speed-up: {n} workers learn {n} times as fast as one. This is the order of magnitude,"
-        " for workers with similar and with different data.",
+def overview_table(listed: dict[str, Any]) -> Table:
+    """Tabulate the topologies in `listed`, the result of `overview`."""
+    caption = (
+        "Neighbours, bytes and time are those of the busiest worker, for"
+        f" {listed['parameters']:,} parameters (--parameters) on links of"
+        f" {listed['latency_ms']:g} ms and {listed['bandwidth_gbps']:g} Gbit/s"
     )
+    if listed["period"] is not None:
+        caption += f", with a global average every {listed['period']} steps"
+    caption += (
+        ". The spectral gap is the share of the workers' disagreement that a gossip step removes"
+        " in the worst case. If graphs take turns, it is a mean over their cycle, and 1 means an"
+        " exact average after each cycle."
+    )
+    if listed["unavailable"]:
+        caption += f" Not available with default options: {', '.join(listed['unavailable'])}."
+    table = Table(
+        title=f"topologies for {listed['n']} workers", caption=caption, caption_justify="left"
+    )
+    table.add_column("topology")
     for column in (
-        "method",
-        "seconds\nper step",
-        "steps,\nsimilar\ndata",
-        "steps,\ndifferent\ndata",
-        "seconds,\nsimilar\ndata",
-        "seconds,\ndifferent\ndata",
+        "neighbours",
+        "graphs\nin turn",
+        "spectral\ngap",
+        "sent\nper step",
+        "time\nper step",
     ):
-        table.add_column(column, justify="left" if column == "method" else "right")
-    for method, cost in facts["step_cost_s"].items():
-        row = [method, f"{cost:.3g}"]
-        for metric in ("transient_steps", "transient_s"):
-            stage = (facts[metric] or {}).get(method)
-            row += [_order(stage[data]) if stage else "-" for data in ("iid", "non_iid")]
-        table.add_row(*row)
+        table.add_column(column, justify="right")
+    for row in listed["topologies"]:
+        graphs = str(row["graphs"]) if row["graphs"] > 1 else ""
+        gap = "-" if row["spectral_gap"] is None else f"{row['spectral_gap']:.2g}"
+        table.add_row(row["name"], str(row["neighbours"]), graphs, gap, *_cost_cells(row))
+    table.add_section()
+    table.add_row("all-reduce, as DDP", "", "", "1", *_cost_cells(listed["all_reduce"]))
     return table
 
 
-def _order(value: float | None) -> str:
-    """Format a number of steps or seconds with two significant digits, and None as `never`."""
-    return "never" if value is None else f"{value:.2g}"
+def _cost_cells(row: dict[str, Any]) -> list[str]:
+    return [written(row["step_bytes"], "bytes", 3), written(row["step_s"], "seconds", 3)]
+
+
+def methods_table(facts: dict[str, Any]) -> Table:
+    """Tabulate each method's communication time per step, and compare their worst-case bounds.
+
+    `facts` is the result of `topology.describe`.
+    """
+    table = Table(
+        title="communication of a step, and relative worst-case bounds",
+        caption=f"For a model of {facts['parameters']:,} numbers (--parameters), if every link were"
+        f" the slowest one: {facts['latency_ms']:g} ms and {facts['bandwidth_gbps']:g} Gbit/s."
+        f" Theory bounds the steps and the communication time until {facts['n']} workers learn"
+        f" {facts['n']} times as fast as one, for similar and for different data. Each column shows"
+        " multiples of its smallest bound. These are no predictions, and real differences are"
+        " usually far smaller. To measure them, use `decentral compare`.",
+        caption_justify="left",
+    )
+    table.add_column("method")
+    table.add_column("seconds\nper step", justify="right")
+    columns = []
+    for metric, quantity in (("transient_steps", "steps"), ("transient_s", "time")):
+        for key, data in (("iid", "similar"), ("non_iid", "different")):
+            table.add_column(f"bound on\n{quantity},\n{data}\ndata", justify="right")
+            bounds = {method: both[key] for method, both in (facts[metric] or {}).items()}
+            columns.append(_relative_bounds(bounds))
+    for method, cost in facts["step_cost_s"].items():
+        table.add_row(method, f"{cost:.3g}", *(column.get(method, "-") for column in columns))
+    return table
+
+
+def _relative_bounds(bounds: dict[str, float | None]) -> dict[str, str]:
+    """Format the methods' `bounds` as multiples of the smallest positive one. None is infinite."""
+    smallest = min(filter(None, bounds.values()), default=1.0)
+    cells = {}
+    for method, bound in bounds.items():
+        if bound is None:
+            cells[method] = "unbounded"
+        else:
+            multiple = float(f"{bound / smallest:.2g}")
+            cells[method] = f"{multiple:,.10g} x"
+    return cells
 
 
 def _text(value: Any) -> str:

@@ -51,12 +51,13 @@ def describe(
           sequence. `c_beta`, `d_beta` and `transient_steps` then use the better of two rates:
           beta^graphs per period, which suits a designed sequence, or beta_random per step in
           expectation, which suits a long random sequence.
-        - `transient_steps`: the steps before linear speed-up, up to a constant.
+        - `transient_steps`: a worst-case bound on the steps before linear speed-up, without its
+          constant factor. It compares methods, and is no prediction.
         - `step_cost_s`: the communication time per step at the maximum degree, if all links have
           the highest latency and the lowest bandwidth.
         - `transient_s`: the product of `transient_steps` and `step_cost_s`.
     """
-    degrees = np.concatenate([np.diff(W.indptr) - 1 for W in topology.matrices])
+    degrees = degrees_of(topology)
     links = {
         (u, v) if graph.is_directed() else (min(u, v), max(u, v))
         for graph in topology.graphs
@@ -86,7 +87,7 @@ def describe(
     latency_ms = max((e.get("latency_ms", latency_ms) for e in edges), default=latency_ms)
     rates = (e.get("bandwidth_gbps", bandwidth_gbps) for e in edges)
     bandwidth_gbps = min(rates, default=bandwidth_gbps)
-    theta = SCALAR_BITS / (bandwidth_gbps * 1e9)
+    theta = seconds_per_scalar(bandwidth_gbps)
     cost = step_cost_s(parameters, int(degrees.max()), topology.n, theta, latency_ms * 1e-3, period)
     metrics |= {
         "parameters": parameters,
@@ -109,6 +110,16 @@ def describe(
         "transient_steps": {method: _scaled(order, 1) for method, order in steps.items()},
         "transient_s": {method: _scaled(order, cost[method]) for method, order in steps.items()},
     }
+
+
+def degrees_of(topology: Topology) -> np.ndarray:
+    """Return the number of messages that each worker receives in each step of the sequence."""
+    return np.concatenate([np.diff(W.indptr) - 1 for W in topology.matrices])
+
+
+def seconds_per_scalar(bandwidth_gbps: float) -> float:
+    """Return the time in which a link sends one float32 parameter."""
+    return SCALAR_BITS / (bandwidth_gbps * 1e9)
 
 
 def warn_of_unknown_columns(topology: Topology) -> None:

@@ -31,6 +31,7 @@ from decentral.reports import write
 from decentral.reports.figure import figure
 from decentral.tools.connectivity import connectivity
 from decentral.tools.plan.options import PlanOptions
+from decentral.topology import GENERATORS
 from tests.helpers.command_line import ROOT, call
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.runs import command
@@ -404,13 +405,53 @@ def test_topology_says_what_each_method_costs_and_how_long_its_transient_stage_i
     asked = ["topology", "ring", "-n", "16", "--period", "8", "--parameters", "1000000"]
     asked += ["--latency-ms", "1", "--bandwidth-gbps", "3.2"]
     rows = [[cell.strip() for cell in line.split("│")] for line in call(capsys, *asked).split("\n")]
-    (shown,) = [row[2:7] for row in rows if row[1:2] == ["gossip_pga"]]
+    shown = {row[1]: row[2:7] for row in rows if len(row) == 8}
     # 10 ns a scalar: gossip 2 * 0.01 + 0.001, every eighth step 30 * (0.01 / 16 + 0.001)
     cost = 7 / 8 * 0.021 + 0.04875 / 8
     beta = 1 / 3 + 2 / 3 * math.cos(math.pi / 8)
     iid = 16**3 * beta**4 * ((1 - beta**8) / (1 - beta)) ** 2
-    expected = [f"{x:.2g}" for x in (iid, iid * 64, iid * cost, iid * 64 * cost)]
-    assert shown == [f"{cost:.3g}", *expected]
+    facts = json.loads(call(capsys, *asked, "--json"))
+    assert facts["transient_steps"]["gossip_pga"] == pytest.approx(
+        {"iid": iid, "non_iid": 64 * iid}
+    )
+    assert facts["transient_s"]["gossip_pga"]["iid"] == pytest.approx(iid * cost)
+    assert shown["gossip_pga"][:3] == [f"{cost:.3g}", "1 x", "1 x"]
+    assert shown["local_sgd"][1] == f"{16**3 * 8**2 / iid:.2g} x"
+
+
+def test_a_worst_case_bound_is_not_shown_as_a_number_of_steps(capsys, place):
+    said = call(capsys, "topology", "ring", "-n", "32")
+    assert "e+0" not in said
+    assert "worst-case" in said
+
+
+def test_topology_without_a_name_lists_the_graphs_with_their_cost(capsys, place):
+    asked = ["topology", "-n", "12", "--parameters", "1000000"]
+    asked += ["--latency-ms", "1", "--bandwidth-gbps", "3.2"]
+    listed = json.loads(call(capsys, *asked, "--json"))
+    rows = {row.pop("name"): row for row in listed["topologies"]}
+    assert {*rows, *listed["unavailable"]} == {*GENERATORS}
+    assert "hypercube" in listed["unavailable"]
+    gap = 2 / 3 - 2 / 3 * math.cos(math.pi / 6)
+    ring = {"graphs": 1, "neighbours": 2, "spectral_gap": gap, "step_bytes": 8e6, "step_s": 0.021}
+    assert rows["ring"] == pytest.approx(ring)
+    assert listed["all_reduce"]["step_bytes"] == pytest.approx(2 * 11 / 12 * 4e6)
+    with_period = json.loads(call(capsys, *asked, "--period", "4", "--json"))["topologies"]
+    (ring,) = [row for row in with_period if row["name"] == "ring"]
+    assert ring["step_bytes"] == pytest.approx(3 / 4 * 8e6 + 2 * 11 / 12 * 1e6)
+    lines = call(capsys, *asked).splitlines()
+    cells = [[cell.strip() for cell in line.split("│")[1:-1]] for line in lines]
+    assert ["ring", "2", "", "0.089", "8 MB", "21 ms"] in cells
+
+
+@pytest.mark.parametrize(
+    ("words", "error"),
+    [([], "write -n 16"), (["-n", "4", "--plot", "a.png"], "name it"), (["-n", "0"], "n is 0")],
+)
+def test_the_list_of_topologies_refuses_what_it_cannot_use(words, error, place):
+    code, said = command("topology", *words)
+    assert code == 2
+    assert error in said
 
 
 def test_topology_warns_of_columns_that_it_does_not_know(capsys, place):
