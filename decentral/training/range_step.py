@@ -8,7 +8,6 @@ from typing import Any, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
-
 # A first step creates the state of at most this share of x at a time, which is then copied.
 FIRST_STEP_SHARE = 1 / 64
 ALIGNMENT = 2**14  # numbers; kernels may round the unaligned end of a range differently

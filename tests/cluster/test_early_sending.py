@@ -7,10 +7,13 @@ from unittest import mock
 import numpy as np
 import pandas
 import pytest
+import torch
 
 import decentral
+from decentral.algorithms import Algorithm, Averaging
 from decentral.algorithms.early_sending import why_not_early
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
+from decentral.algorithms.schedules import Every
 from decentral.config.reading import load
 from decentral.experiment import build
 from decentral.network import gossip
@@ -18,10 +21,11 @@ from decentral.network.tcp import groups
 from decentral.runs.coordinator import Coordinator
 from decentral.training import gradient_buckets
 from decentral.training.module_gradient import ModuleGradient
+from decentral.training.segment import Segment
 from tests.helpers.bucketed_task import CONFIG, assert_same_weights
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.random_configs import draw
-from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
+from tests.helpers.rendezvous import OneProcess, alone, hosting, joined_worker
 from tests.helpers.runs import assert_same_records
 
 pytestmark = pytest.mark.slow
@@ -172,3 +176,52 @@ def test_a_kill_during_the_backward_pass_ends_as_with_whole_messages(
     )
     assert [(each["step"], each["lost"]) for each in early.summary["failures"]] == [(at, [1])]
     assert_same_weights(early, plain)
+
+
+class Watching(AdaptThenCombine):
+    def step(self, replica):
+        super().step(replica)
+        replica.state["gradient"] = replica.x.grad.clone()
+
+
+def last_gradient(rank, config, port):
+    worker = joined_worker(config, port, rank)
+    x = worker._trained.x.clone()
+    worker.run([Segment(0, 1, Averaging.NEIGHBOURS, False, record=False)])
+    worker._trained.x.copy_(x)
+    return torch.equal(worker._trained.state["gradient"], worker._trained.gradient())
+
+
+def test_no_average_overwrites_the_gradient_of_a_subclass_with_its_own_step():
+    config = load(CONFIG, {"algorithm": {"name": f"{__name__}:watching"}})
+    with hosting(3) as (port,):
+        assert all(run_on_ranks(3, last_gradient, config, port))
+
+
+def watching():
+    return Algorithm(Watching(), Averaging.NEIGHBOURS, Every(4))
+
+
+def memory_after_a_failure(rank, config, port):
+    """Return whether worker 0 takes new memory for its gradient after its neighbour has left."""
+    worker = joined_worker(config, port, rank)
+    memory = worker._gradient.memory
+    if rank == 0:
+        worker._trained.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+        assert worker._joined.failure is not None
+    worker.close()
+    return worker._gradient.memory is not memory
+
+
+def test_abandoned_messages_cannot_write_into_the_next_gradient():
+    config = load(CONFIG, {"workers": 2, "ray.timeout_s": 5})
+    with hosting(2) as (port,):
+        assert run_on_ranks(2, memory_after_a_failure, config, port) == [True, False]
+
+
+def test_timing_a_step_leaves_the_model_as_it_was():
+    with alone(load(CONFIG, {"task.feature": "clamps"})) as worker:
+        before = worker._trained.x.clone()
+        assert worker.step_seconds() > 0
+        assert torch.equal(worker._trained.x, before)
+        assert not worker._trained.optimizer.state

@@ -9,7 +9,7 @@ from decentral import UserError
 from decentral.config.schema import OptimizerConfig
 from decentral.optim.optimizers import OPTIMIZERS, optimizer
 from decentral.optim.parameter_groups import for_model
-from decentral.training import gradient_buckets
+from decentral.training import gradient_buckets, range_step
 from decentral.training.gradient_buckets import GradientBuckets, split_buckets
 from decentral.training.range_step import RangeStep
 
@@ -114,7 +114,9 @@ def test_a_gradient_that_comes_after_its_bucket_has_left_is_an_error(backward):
 @pytest.mark.parametrize(
     "name", sorted({*OPTIMIZERS} - {"muon", "adafactor", "lamb", "lbfgs", "sparseadam"})
 )
-def test_steps_in_ranges_give_the_parameters_and_the_state_of_whole_steps(name, groups):
+def test_steps_in_ranges_give_the_parameters_and_the_state_of_whole_steps(
+    name, groups, monkeypatch
+):
     options = {"lr": 0.1} | ({"momentum": 0.9, "dampening": 0.5} if name == "sgd" else {})
     chosen = OptimizerConfig(name=name, param_groups=groups, **options)
     model = nn.Sequential(nn.Linear(4, 3), nn.Linear(3, 2))
@@ -122,10 +124,11 @@ def test_steps_in_ranges_give_the_parameters_and_the_state_of_whole_steps(name, 
     x, *gradients = torch.randn(8, 23, generator=torch.Generator().manual_seed(0)).double()
     x, y = x.clone(), x.clone()
     whole, in_ranges = make([x]), make([y])
-    for gradient in gradients:
+    monkeypatch.setattr(range_step, "ALIGNMENT", 4)
+    for number, gradient in enumerate(gradients):
         x.grad = gradient.clone()
         whole.step()
-        step = RangeStep(in_ranges, y, gradient)
+        step = RangeStep(in_ranges, y, gradient, is_first=number == 0)
         for place in slice(14, 23), slice(5, 14), slice(0, 5):
             step(place)
         step.finish()
