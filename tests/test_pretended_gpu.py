@@ -546,7 +546,8 @@ def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_paramet
     simulated = decentral.run(CONFIG, steps=4).model
     x = nn.utils.parameters_to_vector(simulated.parameters()).detach()
     sizes = 34042, 1087
-    gossip = [(name, size) for size in sizes for name in ("recv", "recv", "send", "send")]
+    pieces = 17021, 17021, 1087  # with two neighbours, gossip cuts the first bucket
+    gossip = [(name, size) for size in pieces for name in ("recv", "recv", "send", "send")]
     for launches, actual in seen:
         assert launches == 3 * gossip + [("allreduce", size) for size in (*sizes, 2)]
         np.testing.assert_allclose(actual, x, 1e-9, 1e-12)

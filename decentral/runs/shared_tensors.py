@@ -70,6 +70,7 @@ def read_state(storage: Storage, folder: str, name: str, files: Mapping[str, Wri
     if not isinstance(state, dict) or "shared_files" not in state:
         return state
     uses = Counter[str]()
+    first_uses: dict[str, Tensor] = {}  # by digest
 
     def is_shared(node: Any) -> bool:
         return isinstance(node, dict) and node.keys() == {"shared", "shape"}
@@ -77,13 +78,17 @@ def read_state(storage: Storage, folder: str, name: str, files: Mapping[str, Wri
     def joined(node: Any) -> Any:
         if not is_shared(node):
             return node
-        uses[node["shared"]] += 1
-        if uses[node["shared"]] > MAX_SHARING:  # a forged file could exhaust the memory
+        digest = node["shared"]
+        uses[digest] += 1
+        if uses[digest] > MAX_SHARING:  # a forged file could exhaust the memory
             raise ValueError
-        return torch.cat([part[node["shared"]] for part in parts]).view(node["shape"])
+        if digest in first_uses:
+            return first_uses[digest].view(node["shape"]).clone()
+        first_uses[digest] = torch.cat([part.pop(digest) for part in parts])  # frees the pieces
+        return first_uses[digest].view(node["shape"])
 
     try:
         parts = [storage.load(folder, n, files) for n in dict.fromkeys(state.pop("shared_files"))]
         return tree_map(joined, state, is_leaf=is_shared)
-    except (LookupError, TypeError, ValueError, RuntimeError) as error:
+    except (AttributeError, LookupError, TypeError, ValueError, RuntimeError) as error:
         raise StorageError(f"{name} does not match the shared tensors") from error
