@@ -172,7 +172,8 @@ def figure(
         str | None,
         Option(
             help="A config KEY: draw one panel per value. Runs without the key appear in all"
-            " panels."
+            " panels. By default, each condition gets a panel, unless --x or --group is a"
+            " condition."
         ),
     ] = None,
     only: Annotated[

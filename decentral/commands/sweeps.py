@@ -1,7 +1,9 @@
 """The command compare, which runs a sweep, and watch, which follows runs and sweeps."""
 
+import shlex
+from itertools import count
 from pathlib import Path
-from typing import Annotated
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 from typer import Argument, Option
@@ -20,6 +22,9 @@ from decentral.imports import without_garbage_collection
 from decentral.messages import receiver, sent_to
 from decentral.records.progress import print_line, print_message
 from decentral.records.signals import ignoring_closed_output
+
+if TYPE_CHECKING:
+    from decentral.sweeps.spec import Sweep
 
 app = typer.Typer()
 
@@ -63,6 +68,7 @@ def compare(
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
     with without_garbage_collection():
         from decentral.sweeps import driver, show_sweep
+        from decentral.sweeps.places import OtherSweepError
         from decentral.sweeps.show_results import failures_table, result_lines
         from decentral.sweeps.spec import read_sweep
         from decentral.sweeps.winners import conclusion
@@ -74,6 +80,12 @@ def compare(
     try:
         with sent_to(receiver().say, receiver().warn) as received:
             comparison = driver.conduct(sweep, show_sweep.Terminal(console))
+    except OtherSweepError as error:
+        arguments = [*(words or [])] if resume is None else [config, *(words or [])]
+        arguments += [] if ray is None else ["--ray", ray]
+        arguments += [] if figures else ["--no-figures"]
+        remedies = _remedies(sweep, arguments, is_resumed=resume is not None)
+        raise UserError(f"{error.message}.\n{remedies}") from None
     except KeyboardInterrupt:
         print_line(console, "stopped; the same command continues, and keeps the finished runs")
         raise typer.Exit(130) from None
@@ -93,6 +105,22 @@ def compare(
         print_line(console, f"report in {page}")
     if len(comparison.failed):
         raise typer.Exit(1)
+
+
+def _remedies(sweep: "Sweep", arguments: list[str], is_resumed: bool) -> str:
+    """Return the commands that work if the directory of `sweep` holds another sweep.
+
+    `arguments` are those of the refused command, with a config and without a directory.
+    """
+    from decentral.sweeps.follow_up import beside, resume_command
+
+    lines = []
+    if not is_resumed and (sweep.directory / "compare.yaml").is_file():
+        lines += ["To continue the stored sweep:", f"  {resume_command(sweep)}"]
+    candidates = (beside(sweep.directory, str(number)) for number in count(2))
+    out = next(path for path in candidates if not path.exists())
+    command = shlex.join(["decentral", "compare", *arguments, "--out", str(out)])
+    return "\n".join([*lines, "To run these settings in a new directory:", f"  {command}"])
 
 
 @app.command(epilog="Example: decentral watch runs/quickstart")

@@ -42,7 +42,8 @@ METRIC_FORMATS = {
     "eval_accuracy": "accuracy {}",
     "eval_accuracy_workers": "(workers' own {})",
 }
-COMMAND = re.compile(r"(decentral (run|launch|compare)|wandb sync) [^,;]*$")  # advice to copy
+# Advice to copy: an indented command on its own line, or a command at the end of a sentence.
+COMMAND = re.compile(r"^  decentral .*|(decentral (run|launch|compare)|wandb sync) [^,;]*$")
 # The columns that `launch` itself records.
 LAUNCH_COLUMNS = ("step", "period", "lr", "bytes_sent", "time_s", "workers")
 LAUNCH_COLUMNS += ("workers_lost", "workers_waiting")

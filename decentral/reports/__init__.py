@@ -118,6 +118,7 @@ def write(
     panels = _drawn_panels(results.panels, note) if figures else []
     grid_tables = grids.method_grid(results)
     stages = tables.transient_stages(results)
+    verdicts = answer.for_files(results)
     crossed = [*grid_tables, *tables.one_machine(results)]
     texts = {
         "table.md": tables.markdown(
@@ -125,11 +126,11 @@ def write(
                 tables.finals(results),
                 *crossed,
                 tables.differences(results, results.main),
-                *answer.standings(results),
+                *verdicts,
                 *stages,
             ]
         ),
-        "table.tex": tables.latex([*for_papers, *grid_tables, *stages]),
+        "table.tex": tables.latex([*for_papers, *grid_tables, *stages, *verdicts]),
         "table.csv": tables.comma_separated(results),
         PAGE: page.html(
             results, on_page, axes, visible, topologies, x, notes, filters, crossed, warnings

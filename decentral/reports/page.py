@@ -95,7 +95,9 @@ def html(
         ],
         finals=for_page(results),
         methods=by_method(groups),
-        differences=[differences(results, column) for column in (results.main, *others)],
+        differences=[
+            differences(results, c, ["p", "seeds needed"]) for c in (results.main, *others)
+        ],
         networks=networks,
         default_conditions=DEFAULT_CONDITIONS,
         frame=FRAME,

@@ -19,11 +19,12 @@ from decentral.results.final_results import Cell, Results
 from decentral.results.groups import Group, short, value_of
 from decentral.results.runs import Run, listed_methods
 from decentral.results.scores import Column
-from decentral.results.statistics import MAX_SEEDS
+from decentral.results.statistics import LEVEL, Comparison
 from decentral.units import Precision, scale, written_with_spread
 
 MAX_HEADER_CHARS = 16  # per line of a column title in LaTeX
 DEFAULT_CONDITIONS = "default conditions"  # the heading of groups without the varied keys
+P_HOLM = "p (Holm)"
 MAX_ROWS = 500  # in the attendance table of sites
 
 
@@ -228,7 +229,7 @@ def for_page(results: Results) -> list[Table]:
         if columns:
             caption = " ".join([about, *_moments(columns, results)])
             tables.append(
-                replace(_drop_columns(finals(results, columns), repeated), caption=caption)
+                replace(drop_columns(finals(results, columns), repeated), caption=caption)
             )
     return tables
 
@@ -252,8 +253,11 @@ def format_cell(column: Column, values: Sequence[float], like: Precision | None 
     return written_with_spread(values, column.unit, like) if values else "–"
 
 
-def differences(results: Results, column: Column) -> Table:
-    """Tabulate each group's difference from the baseline in `column`, with significance tests."""
+def differences(results: Results, column: Column, omitted: Collection[str] = ()) -> Table:
+    """Tabulate each group's difference from the baseline in `column`, with significance tests.
+
+    `omitted` has the titles of the columns to leave out.
+    """
     cells = results.cells[results.columns.index(column)]
     sections: dict[str, list[list[str]]] = defaultdict(list)
     listed = set()  # one machine may be in several panels
@@ -269,26 +273,41 @@ def differences(results: Results, column: Column) -> Table:
             row = [results.variants[number], *_difference_texts(cells[number], other, column)]
             sections[f"{name or DEFAULT_CONDITIONS}: {against}"].append(row)
     title = f"{column.title[0].upper()}{column.title[1:]}"
-    return Table(
-        f"{title}: difference from {results.baseline_name}.",
-        ["", "difference", "95% interval", "p", "p (Holm)", "test", "seeds needed"],
+    caption = f"{title}: difference from {results.baseline_name}."
+    caption += " The intervals and p (Holm) are corrected for multiple comparisons"
+    table = Table(
+        f"{caption}." if "p" in omitted else f"{caption}, and p is not.",
+        ["", "difference", "95% interval", "p", P_HOLM, "test", "seeds needed"],
         [row for rows in sections.values() for row in rows],
         headings=headings_of([*sections.items()]) if len(results.panels) > 1 else {},
     )
+    return drop_columns(table, omitted)
+
+
+def p_text(p: float) -> str:
+    """Format a p-value. Rounding never moves it across the level of significance."""
+    if p < 0.001:
+        return "< 0.001"
+    return f"{min(p, LEVEL - 0.001) if p < LEVEL else p:.3f}"
+
+
+def _seeds_needed(comparison: Comparison) -> str:
+    """Return the number of seeds that have shown the difference, or `>N` if N seeds have not."""
+    return str(comparison.seeds) if comparison.is_significant else f">{comparison.seeds}"
 
 
 def _difference_texts(cell: Cell, baseline: Cell, column: Column) -> list[str]:
     """Format the cells of a row of `differences`."""
     comparison = cell.comparison
     row = ["–"] * 6
-    if comparison is not None and cell.holm is not None:
-        factor, unit = scale(max(abs(comparison.low), abs(comparison.high)), column.unit)
-        numbers = (comparison.difference, comparison.low, comparison.high)
+    if comparison is not None:
+        factor, unit = scale(max(map(abs, comparison.interval)), column.unit)
+        numbers = (comparison.difference, *comparison.interval)
         difference, low, high = (f"{number / factor:+.3g}" for number in numbers)
         row = [f"{difference} {unit}".strip(), f"{low} to {high} {unit}".strip()]
-        row += ["< 0.001" if p < 0.001 else f"{p:.3f}" for p in (comparison.p, cell.holm)]
+        row += [p_text(comparison.p), p_text(comparison.p_holm)]
         row.append("paired" if comparison.paired else "Welch")
-        row.append(f"> {MAX_SEEDS}" if comparison.needed is None else str(comparison.needed))
+        row.append(_seeds_needed(comparison))
     elif cell.difference is not None:
         factor, unit = scale(abs(cell.difference), column.unit)
         row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"
@@ -331,17 +350,18 @@ def for_papers(results: Results, wanted: Sequence[str]) -> list[Table]:
     statuses = {group.status for group in results.groups}
     if len(statuses) == 1 and all(group.finished == group.runs for group in results.groups):
         caption = final_table.caption.replace("over seeds", f"over {statuses.pop()}")
-        final_table = replace(_drop_columns(final_table, ["runs"]), caption=caption)
-    differing = _drop_columns(differences(results, results.main), ["p", "test", "seeds needed"])
+        final_table = replace(drop_columns(final_table, ["runs"]), caption=caption)
+    differing = differences(results, results.main, ["p", "test", "seeds needed"])
     return [final_table, differing] if differing.rows else [final_table]
 
 
-def _drop_columns(table: Table, titles: Collection[str]) -> Table:
+def drop_columns(table: Table, titles: Collection[str]) -> Table:
     """Return `table` without the columns that have these titles."""
     kept = [place for place, title in enumerate(table.head) if title not in titles]
     head, *rows = ([row[place] for place in kept] for row in (table.head, *table.rows))
     best = frozenset((row, kept.index(place)) for row, place in table.best if place in kept)
-    return replace(table, head=head, rows=rows, best=best)
+    words = tuple(kept.index(place) for place in table.words if place in kept)
+    return replace(table, head=head, rows=rows, best=best, words=words)
 
 
 def markdown(tables: Sequence[Table]) -> str:
@@ -410,7 +430,8 @@ def latex(tables: Sequence[Table]) -> str:
             rows.insert(place, rf"\multicolumn{{{len(table.head)}}}{{l}}{{{text}}} \\")
         lines += [r"\begin{table}", r"\centering", rf"\caption{{{_escape_latex(table.caption)}}}"]
         lines += [r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"]
-        lines += [rf"\begin{{tabular}}{{l{'r' * (len(table.head) - 1)}}}", r"\toprule"]
+        alignment = "".join("l" if at in table.words else "r" for at in range(len(table.head)))
+        lines += [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
         lines += [" & ".join(map(_latex_head, table.head)) + r" \\"]
         lines += [r"\midrule", *rows, r"\bottomrule", r"\end{tabular}}", r"\end{table}", ""]
     return "\n".join(lines)
@@ -447,13 +468,26 @@ def comma_separated(results: Results) -> str:
             }
             if (comparison := cell.comparison) is not None:
                 row |= {name: getattr(comparison, name) for name in ("low", "high", "p")}
-                row |= {"p_holm": cell.holm, "test": "paired" if comparison.paired else "welch"}
-                row["seeds_needed"] = comparison.needed or f">{MAX_SEEDS}"
+                row["test"] = "paired" if comparison.paired else "welch"
+                if column in results.columns:  # the others are outside of the correction
+                    row["p_holm"] = comparison.p_holm
+                    row["low_holm"], row["high_holm"] = comparison.interval
+                row["seeds_needed"] = _seeds_needed(comparison)
             rows.append(row)
     for number, stage in results.stages.items():
         row = {"group": results.groups[number].label, "figure": transient.NAME, "runs": stage.seeds}
         steps = stage.steps if stage.is_resolved else None
         rows.append(row | {"mean": steps, "low": stage.low, "high": stage.high})
     head = ["group", "figure", "runs", "finite", "mean", "sd", "baseline"]
-    head += ["difference", "low", "high", "p", "p_holm", "test", "seeds_needed"]
+    head += [
+        "difference",
+        "low",
+        "high",
+        "p",
+        "p_holm",
+        "test",
+        "seeds_needed",
+        "low_holm",
+        "high_holm",
+    ]
     return pd.DataFrame(rows, columns=head, dtype=object).to_csv(index=False)

@@ -8,7 +8,7 @@ from itertools import zip_longest
 from decentral.reports.tables import Table
 
 NO_BREAK = "\N{NO-BREAK SPACE}"
-MIN_WORDS_WIDTH = 16  # columns of words shrink to this width before any number wraps
+MIN_WORDS_WIDTH = 12  # columns of words shrink to this width before any number wraps
 
 
 def text_lines(table: Table, width: int) -> list[str]:

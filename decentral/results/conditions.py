@@ -46,10 +46,15 @@ def panels(groups: Sequence[Group], picked: Collection[str]) -> list[Contest]:
     return found
 
 
+def panel_keys(groups: Sequence[Group], picked: Collection[str]) -> set[str]:
+    """Return the keys that a group's label omits, because they follow from its panel."""
+    return {*_varied(groups, picked), "steps"}
+
+
 def variants(groups: Sequence[Group], picked: Collection[str]) -> list[str]:
     """Return each group's label without the conditions of its panel."""
     shown = panels(groups, picked)
-    omitted = {*_varied(groups, picked), "steps"}
+    omitted = panel_keys(groups, picked)
     settings = [
         (g.method, {k: v for k, v in without(g.config, picked).items() if k not in omitted})
         for g in groups

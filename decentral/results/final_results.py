@@ -9,8 +9,8 @@ from decentral.results import conditions, phases, ranking, transient
 from decentral.results.groups import Group
 from decentral.results.runs import BEST, Run
 from decentral.results.scores import Column, cost, final_column
-from decentral.results.statistics import Comparison, comparable_means, compare, holm
-from decentral.results.verdicts import Answer, answer_of
+from decentral.results.statistics import Comparison, comparable_means, corrected
+from decentral.results.verdicts import Answer, answer_of, t_test
 from decentral.results.worth import Worths, worths_of
 
 MAIN_WEIGHT = 0.8  # the main column's weight in the Holm correction; the others share the rest
@@ -23,7 +23,6 @@ class Cell:
     Attributes:
         values: The values of the finished runs, by seed.
         comparison: The t-test against the baseline, if one is possible.
-        holm: The p-value, corrected for all comparisons in the report.
         difference: The difference of the means on the shared seeds, even without a test. None if it
             is not finite.
         is_equal: Whether the group equals the baseline in each seed, up to rounding.
@@ -31,7 +30,6 @@ class Cell:
 
     values: dict[int, float]
     comparison: Comparison | None = None
-    holm: float | None = None
     difference: float | None = None
     is_equal: bool = False
 
@@ -148,6 +146,9 @@ def final_results(
     others = [final_column(column, groups) for column in hidden if column not in measured]
     criterion_name = ranking.criterion(groups, main.name)
     criterion = next(column for column in columns if column.name == criterion_name)
+    answers = [answer_of(groups, contest, criterion, main) for contest in contests]
+    place = columns.index(main)
+    cells[place] = _with_tests_of(answers, cells[place], baselines)
     panels = conditions.panels(groups, picked)
     if len(panels) > 1:  # one machine may have another place under each condition
         panels = [
@@ -166,7 +167,7 @@ def final_results(
         panels=panels,
         variants=conditions.variants(groups, picked),
         stages=transient.stages(groups, contests),
-        answers=[answer_of(groups, contest, criterion, main) for contest in contests],
+        answers=answers,
         worths=worths_of(groups, all_runs),
         references=references,
         all_methods={run.method for run in all_runs},
@@ -188,7 +189,7 @@ def _compared(
             cells.append(Cell(own))
             continue
         is_equal = ranking.are_equal(group, groups[row], column)
-        test = None if is_equal else compare(own, other)
+        test = t_test(group, groups[row], column)
         own_mean, other_mean = comparable_means([own, other])
         cells.append(Cell(own, test, difference=own_mean - other_mean, is_equal=is_equal))
     return cells
@@ -197,20 +198,36 @@ def _compared(
 def _corrected(
     cells: list[list[Cell]], columns: Sequence[Column], main: Column
 ) -> list[list[Cell]]:
-    """Return `cells`, indexed [column][group], with Holm-corrected p-values added.
+    """Return `cells`, indexed [column][group], with corrected tests.
 
     All p-values are corrected together, and the `main` column gets 80% of the weight. If the groups
     are truly equal, 95% of reports then show no corrected p-value below 0.05.
     """
     counts = [sum(cell.comparison is not None for cell in row) for row in cells]
     others = sum(counts) - counts[columns.index(main)]
-    p, weights = [], []
+    tests, weights = [], []
     for column, count, row in zip(columns, counts, cells, strict=True):
-        p += [cell.comparison.p for cell in row if cell.comparison is not None]
+        tests += [cell.comparison for cell in row if cell.comparison is not None]
         share, number = (MAIN_WEIGHT, count) if column is main else (1 - MAIN_WEIGHT, others)
         weights += [share / number for _ in range(count)]
-    corrected = iter(holm(p, weights))
+    family = iter(corrected(tests, weights))
     return [
-        [cell if cell.comparison is None else replace(cell, holm=next(corrected)) for cell in row]
+        [replace(cell, comparison=next(family)) if cell.comparison else cell for cell in row]
         for row in cells
     ]
+
+
+def _with_tests_of(
+    answers: Sequence[Answer], cells: Sequence[Cell], baselines: Sequence[int | None]
+) -> list[Cell]:
+    """Return the `cells` of the main result, with the verdict's test for each pair that has one.
+
+    A second test with another correction could contradict the verdict.
+    """
+    cells = [*cells]
+    for answer in answers:
+        for row in answer.ranked:
+            baseline = baselines[row]
+            if baseline is not None and (test := answer.test_of(row, baseline)) is not None:
+                cells[row] = replace(cells[row], comparison=test)
+    return cells

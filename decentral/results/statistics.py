@@ -1,39 +1,71 @@
 """Test whether two groups differ significantly, with two-sided t-tests over seeds."""
 
 import math
-from bisect import bisect_left
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
-from functools import lru_cache
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
 
 LEVEL = 0.05  # two-sided
-POWER = 0.8
-MAX_SEEDS = 10_000
 
 
 @dataclass(frozen=True)
 class Comparison:
-    """The difference between the mean of a group and the mean of the baseline.
+    """A t-test of the difference between the means of two groups.
+
+    `is_significant`, `p_holm` and `interval` always agree. `p`, `low` and `high` are the values
+    before the correction for multiple comparisons.
 
     Attributes:
-        difference: The group's mean minus the baseline's mean.
-        low: Lower end of the confidence interval of `difference`.
-        high: Upper end of that interval.
-        p: The p-value, not corrected for multiple comparisons.
+        difference: The group's mean minus the other group's mean.
+        error: The standard error of `difference`.
+        freedom: The degrees of freedom.
+        p: The p-value before the correction.
         paired: True for a test paired by seed, False for Welch's test.
-        needed: Number of seeds per group needed to detect this difference with 80% power, or None
-            if that exceeds MAX_SEEDS.
+        seeds: The number of seeds in the test; for Welch's test, those of the smaller group.
+        p_holm: The p-value after the correction. See `corrected`.
+        level: The level to which the correction has lowered LEVEL for this test.
     """
 
     difference: float
-    low: float
-    high: float
+    error: float
+    freedom: float
     p: float
     paired: bool
-    needed: int | None
+    seeds: int
+    p_holm: float
+    level: float = LEVEL
+
+    @property
+    def is_significant(self) -> bool:
+        """Whether the seeds show a difference, after the correction."""
+        return self.p_holm < LEVEL
+
+    @property
+    def interval(self) -> tuple[float, float]:
+        """The corrected confidence interval. It excludes zero if the test is significant."""
+        margin = self._margin(self.level)
+        return self.difference - margin, self.difference + margin
+
+    @property
+    def low(self) -> float:
+        """The lower end of the 95% interval before the correction."""
+        return self.difference - self._margin(LEVEL)
+
+    @property
+    def high(self) -> float:
+        """The upper end of the 95% interval before the correction."""
+        return self.difference + self._margin(LEVEL)
+
+    def reversed(self) -> "Comparison":
+        """Return the same test with the two groups swapped."""
+        return replace(self, difference=-self.difference)
+
+    def _margin(self, level: float) -> float:
+        from scipy import stats
+
+        return self.error * float(stats.t.isf(level / 2, self.freedom))
 
 
 def comparable(groups: Sequence[Mapping[int, float]]) -> list[Mapping[int, float]]:
@@ -55,13 +87,11 @@ def comparable_means(groups: Sequence[Mapping[int, float]]) -> list[float]:
     return [float(np.mean([*values.values()] or [math.nan])) for values in comparable(groups)]
 
 
-def compare(
-    values: Mapping[int, float], baseline: Mapping[int, float], level: float = LEVEL
-) -> Comparison | None:
+def compare(values: Mapping[int, float], baseline: Mapping[int, float]) -> Comparison | None:
     """Run a t-test of a group's values against the baseline's. Both map seeds to values.
 
     The test is paired on the seeds that both share, because runs with the same seed see the same
-    data. See `comparable`. The interval and the seeds needed refer to the two-sided `level`.
+    data. See `comparable`.
 
     Returns:
         The comparison, or None if there are fewer than two values, a value is not finite, or the
@@ -81,15 +111,46 @@ def compare(
         return None
     if paired:
         test: Any = stats.ttest_rel(a, b)
-        needed = seeds_needed(difference / (a - b).std(ddof=1), 1, level)
+        variance = (a - b).var(ddof=1) / len(a)
     else:
         test = stats.ttest_ind(a, b, equal_var=False)
-        u, v = a.var(ddof=1), b.var(ddof=1)
-        needed = seeds_needed(difference / math.sqrt(u + v), (u + v) ** 2 / (u**2 + v**2), level)
-    low, high = test.confidence_interval(1 - level)
+        variance = a.var(ddof=1) / len(a) + b.var(ddof=1) / len(b)
     return Comparison(
-        float(difference), float(low), float(high), float(test.pvalue), paired, needed
+        difference=float(difference),
+        error=math.sqrt(variance),
+        freedom=float(test.df),
+        p=float(test.pvalue),
+        paired=paired,
+        seeds=min(len(a), len(b)),
+        p_holm=float(test.pvalue),
     )
+
+
+def corrected(
+    tests: Sequence[Comparison | None], weights: Sequence[float] | None = None
+) -> list[Comparison | None]:
+    """Correct the p-values and the intervals of a family of tests with Holm's method.
+
+    The method takes the tests from the smallest p-value on, and divides LEVEL among those that
+    remain. It stops at the first test that is not significant. Each interval gets the level at
+    which its test was decided, so it cannot contradict the corrected p-value.
+
+    Args:
+        tests: The tests. None is a pair without a test, which still counts as a comparison.
+        weights: See `holm`.
+    """
+    shares = [1.0] * len(tests) if weights is None else weights
+    p = [1.0 if test is None else test.p for test in tests]
+    p_holm = holm(p, shares)
+    remaining = sum(shares)
+    results = [*tests]
+    for place in sorted(range(len(tests)), key=lambda place: p[place] / shares[place]):
+        if (test := tests[place]) is not None:
+            level = LEVEL * shares[place] / remaining
+            results[place] = replace(test, p_holm=p_holm[place], level=level)
+        if p_holm[place] < LEVEL:
+            remaining -= shares[place]
+    return results
 
 
 def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[float]:
@@ -106,28 +167,3 @@ def holm(p: Sequence[float], weights: Sequence[float] | None = None) -> list[flo
     scaled = remaining * np.array(p)[order] / shares[order]
     corrected[order] = np.maximum.accumulate(scaled).clip(max=1)
     return corrected.tolist()
-
-
-@lru_cache(maxsize=4096)  # a sweep and its report ask for the same values
-def seeds_needed(effect: float, freedom: float, level: float = LEVEL) -> int | None:
-    """Return the minimum number of seeds n at which a two-sided t-test has 80% power.
-
-    Args:
-        effect: The difference of the means divided by its standard deviation for one seed.
-        freedom: The degrees of freedom per additional seed; the test has `(n - 1) * freedom`.
-        level: The two-sided level of the test.
-
-    Returns:
-        n, or None if it exceeds MAX_SEEDS.
-    """
-    from scipy import stats
-
-    def is_enough(n: int) -> bool:
-        degrees = (n - 1) * freedom
-        centre = abs(effect) * math.sqrt(n)
-        critical = stats.t.ppf(1 - level / 2, degrees)
-        # scipy's distribution fails for a large noncentrality, where the power is 1 anyway.
-        return bool(centre > 30 + critical or stats.nct.sf(critical, degrees, centre) >= POWER)
-
-    n = 2 + bisect_left(range(2, MAX_SEEDS + 1), True, key=is_enough)
-    return n if n <= MAX_SEEDS else None

@@ -1,6 +1,6 @@
 """The keys of a config's `compare` section. Their docstrings appear in docs/compare.md."""
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
@@ -10,6 +10,7 @@ from decentral.records.run_directory import GAP, TRAIN_LOSS
 
 MAX_POINTS = 10_000
 VALIDATION = "validation_"
+UNDECIDED: Final = "undecided"  # a value of `compare.finalists.best`
 
 
 def _first_seeds(seeds: object) -> object:
@@ -49,8 +50,9 @@ class FinalistsConfig(Keys):
 
     seeds: Seeds
     """The total number of seeds of each finalist, or a list of additional seeds."""
-    best: Annotated[int, Field(ge=2)] | None = None
-    """The number of finalists; by default, every config that `pick` has chosen."""
+    best: Annotated[int, Field(ge=2)] | Literal["undecided"] | None = None
+    """The number of finalists, or `undecided` for the best row and its undecided rivals; by
+    default, every config that `pick` has chosen."""
 
 
 class CompareConfig(Keys):

@@ -47,7 +47,7 @@ from decentral.runs.coordinator import Coordinator
 from decentral.runs.preflight import prepare, with_evaluation
 from decentral.simulator.engine import Simulator
 from decentral.sweeps.comparison import Comparison
-from decentral.sweeps.finalists import with_finalists
+from decentral.sweeps.finalists import deciding_runs, with_finalists
 from decentral.sweeps.job import ERROR, Job, run_jobs
 from decentral.sweeps.observer import Observer, Recording
 from decentral.sweeps.pick import pick
@@ -159,7 +159,7 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
         _run_unfinished(current, run_dirs, observer, tasks)
         if sweep.compare.finalists is not None:
             with muted():  # the final results repeat these warnings
-                so_far = _collect(current, run_dirs)
+                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs)
             current = with_finalists(sweep, so_far, run_dirs)
             _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
         for job in outdated:

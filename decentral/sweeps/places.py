@@ -46,6 +46,10 @@ from decentral.sweeps.spec import (
 from decentral.training.gradient_buckets import MIN_BUCKET_BYTES
 
 
+class OtherSweepError(UserError):
+    """The directory of a sweep holds runs that are not part of that sweep."""
+
+
 def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], list[Job]]:
     """Assign a directory to each run of a sweep, reusing the existing ones in `directory`.
 
@@ -86,7 +90,7 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
         matched |= {job.point.identity: job.directory} if is_kept else {}
     for path in unmatched.values():
         changes = differences(path, sweep.points)
-        raise UserError(
+        raise OtherSweepError(
             f"{directory} holds {len(unmatched)} runs that are not part of this sweep, such as"
             f" {'; '.join([path.name, *changes[:3]])}. A sweep may grow, but a different sweep"
             " needs another directory",

@@ -10,6 +10,7 @@ from rich.table import Table
 
 from decentral.records.run_directory import GAP
 from decentral.reports import tables
+from decentral.reports.answer import COSTS, cost_text
 from decentral.reports.tables import headings_of, value_text
 from decentral.reports.text import text_lines
 from decentral.results.columns import title
@@ -23,7 +24,6 @@ if TYPE_CHECKING:
     from decentral.sweeps.comparison import Comparison
 
 METRICS = ("eval_loss", "eval_accuracy", GAP)
-COSTS = {"bytes_sent": "sent", "sim_time_s": "time"}  # with their titles
 MAX_ROWS = 60
 
 
@@ -77,7 +77,7 @@ def _columns(
         columns.append(("worth", lambda group: str(results.worths.of(group))))
     for name, heading in COSTS.items():
         if compare.budget is None or name != compare.budget.column:
-            columns.append((heading, partial(_cost, known[name])))
+            columns.append((heading, partial(cost_text, results, name)))
     return columns
 
 
@@ -92,12 +92,6 @@ def _spread(column: Column, group: Group) -> str:
     if column.name == GAP or abs(mean) >= 1e6:
         return f"{mean:.1e} ±{spread:.0e}" if len(values) > 1 else f"{mean:.1e}"
     return f"{mean:.3f} ±{spread:.3f}" if len(values) > 1 else f"{mean:.4f}"
-
-
-def _cost(column: Column, group: Group) -> str:
-    """Format the mean bytes or seconds of `group`."""
-    values = [*column.by_seed(group.runs).values()]
-    return written(float(np.mean(values)), column.unit, 3) if values else "–"
 
 
 def _remarks(comparison: "Comparison", omitted: int) -> list[str]:

@@ -28,9 +28,11 @@ from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.messages import muted
 from decentral.optim.lr_schedules import AUTO, STEP_OPTIONS, has_own_length
 from decentral.records import clipping_rule, data_files
 from decentral.records.budget import Budget, applies_to_one_machine
+from decentral.results.stored_sweep import read_stored_sweep
 from decentral.results.sweep_config import MAX_POINTS, VALIDATION, CompareConfig
 from decentral.sweeps import one_machine
 from decentral.sweeps.length import counted_in_steps, forget_samples, length_keys, with_steps
@@ -184,18 +186,47 @@ def read_sweep(
     name = str(raw.get("name", "compare"))
     directory = Path("runs", name) if out is None else expand_home(out)
     raw = _with_evaluations(raw, directory)
+    asked_seeds = compare.all_seeds
+    compare = _with_stored_seeds(compare, directory)
     shared = SharedOptions(raw)
     old_clipping = cache(lambda: _began_with_old_clipping(directory))
     points = _expand(raw, compare, shared, old_clipping)
     shared.check()
     _check_points(points, compare)
     notes = [*shared.messages()]
+    if kept := [str(seed) for seed in compare.all_seeds if seed not in asked_seeds]:
+        notes.append(f"{directory} also has runs with the seeds {', '.join(kept)}, which it keeps")
     if keeps := any(clipping_rule.KEY in point.keys for point in points) and old_clipping():
         notes.append(
             f"this sweep began with the rule {clipping_rule.KEY}=true, and keeps it; to clip the"
             " mean gradient as DDP does, run the sweep in a new directory"
         )
     return Sweep(name, raw, compare, points, directory, notes, keeps)
+
+
+def _with_stored_seeds(compare: CompareConfig, directory: Path) -> CompareConfig:
+    """Return `compare` with the further seeds that the sweep in `directory` has already run.
+
+    Each of these seeds keeps its role: it is for all configs, or only for the finalists.
+    """
+    if not (directory / "compare.yaml").is_file():
+        return compare
+    with muted():  # a damaged file is replaced
+        stored = read_stored_sweep(directory).compare
+    further = {*stored.all_seeds} - {*compare.all_seeds}
+    started = set()
+    for path in directory.glob("points/*/config.yaml") if further else ():
+        with suppress(UserError):
+            started.add(configs.read(path).get("seed", 0))
+    further &= started
+    seeds = [*compare.seeds, *(seed for seed in stored.seeds if seed in further)]
+    finalists = compare.finalists
+    if stored.finalists is not None and not further.issubset(seeds):
+        additional = [*compare.all_seeds, *sorted(further)]
+        finalists = stored.finalists.model_copy(update={"seeds": additional})
+    elif finalists is not None and {*finalists.seeds}.issubset(seeds):
+        finalists = None  # all configs have these seeds
+    return compare.model_copy(update={"seeds": seeds, "finalists": finalists})
 
 
 def _began_with_old_clipping(directory: Path) -> bool:

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from decentral.config.reading import override, to_yaml
 from decentral.records.run_directory import write_atomically
-from decentral.reports.answer import paragraph, standings
+from decentral.reports.answer import held_equal, paragraph, standings
 from decentral.reports.tables import transient_stages
 from decentral.reports.text import text_lines
 from decentral.results import conditions
@@ -17,13 +17,12 @@ from decentral.results.final_results import Results
 from decentral.results.groups import Group, by_method
 from decentral.results.ranking import leaders, rank
 from decentral.results.verdicts import Answer, Verdict
+from decentral.sweeps.follow_up import race_advice, seed_advice
 
 if TYPE_CHECKING:
     from decentral.sweeps.comparison import Comparison
 
 WINNER = "winner.yaml"
-DEFAULT_ADVISED_SEEDS = 5  # if one seed gives no estimate
-MAX_ADVISED_SEEDS = 50
 
 
 def write_winners(comparison: "Comparison") -> None:
@@ -42,6 +41,9 @@ def write_winners(comparison: "Comparison") -> None:
     for name, ranked in files.items():
         if len(leaders(results.groups, ranked, results.criterion)) > 1:
             comments[name] = "# Not a winner: other configs tie with this one.\n"
+        elif any(each.needs_race and ranked[0] in each.ranked for each in results.answers):
+            best = f"the best {held_equal(results.answers)}"
+            comments[name] = f"# Not a winner: {best}, but the times differ widely.\n"
     if files and WINNER not in files and len(by_method(results.groups)) == 1:
         firsts = [ranked[0] for ranked in files.values()]
         files[WINNER] = rank(results.groups, firsts, results.criterion)
@@ -61,7 +63,7 @@ def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
     yield ""
     if headline := paragraph(results):
         yield from [*textwrap.wrap(headline, width, break_on_hyphens=False), ""]
-    tables = standings(results)
+    tables = standings(results, is_narrow=True)
     if not tables and len(results.answers) > 1:
         yield "No two configs have a result under the same conditions, so there is no winner."
         return
@@ -75,41 +77,12 @@ def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
         yield from [*text_lines(table, width), ""]
     for row in [row for row in winners if row in file_of][:1]:
         yield from _training_lines(comparison.directory / file_of[row], results.groups[row])
-    yield from _seed_advice(comparison, results)
+    yield from race_advice(comparison.sweep, results)
+    yield from seed_advice(comparison.sweep, results)
 
 
 def _has_winner(answer: Answer) -> bool:
-    return bool(answer.ranked) and not answer.rows_with(Verdict.EQUAL)
-
-
-def _seed_advice(comparison: "Comparison", results: Results) -> Iterator[str]:
-    """Yield the command that adds seeds for the best method and its undecided rivals."""
-    undecided = [
-        (answer.ranked.index(each.row) + 1, each.needed or DEFAULT_ADVISED_SEEDS)
-        for answer in results.answers
-        for each in answer.standings
-        if each.verdict is Verdict.UNDECIDED
-    ]
-    affordable = [(place, needed) for place, needed in undecided if needed <= MAX_ADVISED_SEEDS]
-    if not affordable:
-        if undecided:
-            yield f"The undecided rows need over {MAX_ADVISED_SEEDS} seeds; consider their costs."
-        return
-    settings = comparison.sweep.compare
-    finalists = settings.finalists
-    command = f"  decentral compare --resume {shlex.quote(str(comparison.directory))}"
-    best = max(place for place, _ in affordable)
-    if finalists is None or best > (finalists.best or best):
-        command += f" compare.finalists.best={best}"
-    seeds = settings.all_seeds
-    total = max(len(seeds), *(needed for _, needed in affordable))
-    value = str(total)
-    if max(seeds) >= total:  # a number means the seeds from 0 on, so list the additional ones
-        unused = [seed for seed in range(total) if seed not in seeds]
-        listed = [seed for seed in [*seeds, *unused][:total] if seed not in settings.seeds]
-        value = shlex.quote(str(listed).replace(" ", ""))
-    yield f"Run more seeds to decide {len(affordable)} of {len(undecided)} undecided rows:"
-    yield f"{command} compare.finalists.seeds={value}"
+    return bool(answer.ranked) and not answer.rows_with(Verdict.EQUAL) and not answer.needs_race
 
 
 def _files(results: Results) -> dict[str, list[int]]:

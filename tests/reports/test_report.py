@@ -16,7 +16,7 @@ from decentral.results import curves, groups, runs
 from decentral.results.final_results import Cell, _corrected, final_results
 from decentral.results.ranking import ordered
 from decentral.results.scores import Column, first_at
-from decentral.results.statistics import Comparison, compare, holm, seeds_needed
+from decentral.results.statistics import Comparison, compare, holm
 from decentral.units import Precision, written, written_with_spread
 from tests.helpers.fake_runs import record, write_run
 
@@ -73,15 +73,6 @@ def test_there_is_no_test_without_spread_or_values():
     assert compare({0: 1.0, 1: 1.0}, {2: 2.0, 3: 2.0}) is None
 
 
-def test_the_seeds_needed_are_those_of_the_tables():
-    """Cohen's d = 0.5, power 0.8, two-sided 5%: 34 pairs, or 64 in each of two groups (G*Power)."""
-    assert seeds_needed(0.5, 1) == 34
-    assert seeds_needed(-0.5 / math.sqrt(2), 2) == 64
-    assert seeds_needed(0.2, 1) == 199
-    assert seeds_needed(1e6, 1) == 2
-    assert seeds_needed(1e-9, 2) is None
-
-
 def test_holm_corrects_for_many_comparisons():
     assert holm([0.01, 0.04, 0.03]) == pytest.approx([0.03, 0.06, 0.06])
     assert holm([0.6, 0.9]) == pytest.approx([1, 1])
@@ -101,11 +92,11 @@ def test_one_of_twenty_reports_on_equal_groups_finds_a_difference():
     found = 0
     for chances in np.random.default_rng(0).uniform(size=(1000, 4, 11)):
         cells = [
-            [Cell({}, Comparison(0, 0, 0, p, True, None)) for p in of_column]
+            [Cell({}, Comparison(0, 1, 2, p, True, 3, p)) for p in of_column]
             for of_column in chances
         ]
         corrected = _corrected(cells, columns, columns[0])
-        found += min(cell.holm or 1 for row in corrected for cell in row) < 0.05
+        found += any(cell.comparison.is_significant for row in corrected for cell in row)
     assert found == pytest.approx(50, abs=21)  # three standard deviations
 
 
@@ -306,13 +297,13 @@ def test_tables_hold_what_the_tests_found(fake, tmp_path):
     baseline = groups.choose_baseline(made, None)
     figures = final_results(ordered(made, baseline, ()), baseline, {})
     table = tables.differences(figures, figures.main)
-    expected = ["gossip_sgd", "+2", "-0.484 to +4.48", "0.074", "0.074", "paired", "5"]
+    expected = ["gossip_sgd", "+2", "-0.484 to +4.48", "0.074", "0.074", "paired", ">3"]
     assert table.rows == [expected]
     rows = list(csv.DictReader(io.StringIO(tables.comma_separated(figures))))
     (row,) = [r for r in rows if r["group"] == "gossip_sgd" and r["figure"] == "loss"]
     assert float(row["p"]) == pytest.approx(0.0741799)
     assert float(row["mean"]) == pytest.approx(22)
-    assert row["seeds_needed"] == "5"
+    assert row["seeds_needed"] == ">3"
     finals = tables.finals(figures)
     assert finals.rows[0][:3] == ["parallel_sgd", "3 seeds", "20 ± 10"]
     assert "| **20 ± 10** |" in tables.markdown([finals])

@@ -84,7 +84,9 @@ class TestWinners:
         add({"eval_loss": [2, 2.101], "validation_loss": [3, 3]}, algorithm=GOSSIP)
         (table,) = answer.standings(results())
         assert "ranked by validation loss" in table.caption
-        assert [(row[0], row[3]) for row in table.rows] == [
+        assert table.head[1:3] == ["validation loss", "test loss"]
+        assert [float(row[1].split()[0]) for row in table.rows] == [3, 4]
+        assert [(row[0], row[-1]) for row in table.rows] == [
             ("gossip_sgd", "best so far"),
             ("parallel_sgd", "undecided, better test result"),
         ]
@@ -92,13 +94,13 @@ class TestWinners:
     def test_a_known_optimum_ranks_by_the_gap(self, add):
         add({"eval_accuracy": [0.5], "optimality_gap": [0.1]}, algorithm=PARALLEL)
         add({"eval_accuracy": [0.6], "optimality_gap": [0.2]}, algorithm=GOSSIP)
-        assert answer.paragraph(results()).startswith("Best optimality gap: parallel")
+        assert answer.paragraph(results()).startswith("Best optimality gap in equal steps: par")
 
     def test_a_tie_has_no_winner_but_keeps_its_file(self, quick):
         methods = {"a": {"algorithm.period": 50}, "b": {"algorithm.period": 60}}
         comparison = decentral.compare(quick, steps=2, compare={"methods": methods})
         text = "\n".join(conclusion(comparison))
-        assert "Tied for the best test accuracy: a; b. There is no winner." in text
+        assert "Tied for the best test accuracy in equal steps: a; b. There is no winner." in text
         assert "winner.yaml" not in text
         assert (comparison.directory / "winner.yaml").read_text().startswith("# Not a winner")
 
@@ -116,7 +118,7 @@ class TestWinners:
             add({"eval_loss": [1.1, 1.8, 3]}, workers=workers, algorithm=GOSSIP)
             add({"eval_loss": [5, 6.1, 7]}, workers=workers)
         (table,) = answer.standings(results())
-        assert [(row[0], row[3].partition(",")[0]) for row in table.rows] == 2 * [
+        assert [(row[0], row[-1].partition(",")[0]) for row in table.rows] == 2 * [
             ("gossip_sgd", "best so far"),
             ("parallel_sgd", "undecided"),
             ("gossip_pga", "behind"),
@@ -142,15 +144,30 @@ def test_each_condition_has_its_rows_and_curves_in_numerical_order(add):
     for each in table, tables.finals(found):
         assert each.headings == {2 * place: f"workers {n}" for place, n in enumerate(sizes)}
     assert [row[0] for row in tables.finals(found).rows] == methods * 5
-    assert [row[3] for row in table.rows] == ["best so far", "undecided, only one seed"] * 5
-    assert "\n| *workers 8* |  |  |  |\n| gossip" in tables.markdown([table])
-    assert r"\multicolumn{4}{l}{\emph{workers 8}}" in tables.latex([table])
+    assert [row[-1] for row in table.rows] == ["best so far", "undecided, only one seed"] * 5
+    assert "\n| *workers 8* |  |  |  |  |  |  |\n| gossip" in tables.markdown([table])
+    assert r"\multicolumn{7}{l}{\emph{workers 8}}" in tables.latex([table])
     assert all(group["shown"] for group in page_data()["groups"])
     chart = curves.charts(found.groups, "eval_loss")[0]
     figure = figure_files._chart(chart, AXES[0], figure_files._layout(found, found.panels))
     assert [area.get_title() for area in figure.axes] == [f"workers {n}" for n in sizes]
     assert [text.get_text() for text in figure.legends[0].get_texts()] == methods
     assert [each.lines[0].get_ydata()[0] for each in figure.axes[1].containers] == [2 / 8, 1 / 8]
+
+
+def test_a_figure_has_a_panel_for_each_condition_and_a_colour_for_each_method(add):
+    for workers in 16, 4:
+        for gbps in 0.01, 1:
+            keys = {"workers": workers, "network__bandwidth_gbps": gbps}
+            add({"eval_loss": [workers + gbps]}, algorithm=GOSSIP, **keys)
+            add({"eval_loss": [2 * workers]}, algorithm=PARALLEL, **keys)
+    figure = decentral.figure("points")
+    assert [area.get_title() for area in figure.axes] == [name for name, _ in results().panels]
+    lines = [[each.lines[0] for each in area.containers] for area in figure.axes]
+    assert [gossip.get_ydata()[0] for gossip, _ in lines] == [4.01, 5, 16.01, 17]
+    (colours,) = {tuple(line.get_color() for line in panel) for panel in lines}
+    assert len({*colours}) == len(figure.legends[0].get_texts()) == 2
+    assert len(decentral.figure("points", x="workers").axes) == 1
 
 
 @pytest.mark.parametrize(

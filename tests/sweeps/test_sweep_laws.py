@@ -6,6 +6,7 @@ import shlex
 from collections import Counter, defaultdict
 from dataclasses import replace
 from functools import cache
+from itertools import product
 from pathlib import Path
 
 import numpy as np
@@ -68,7 +69,7 @@ def results_of(metric="eval_loss", **values):
 
 
 def verdicts(results):
-    return {row[0]: row[3] for row in standings(results)[0].rows}
+    return {row[0]: row[-1] for row in standings(results)[0].rows}
 
 
 def loss_of(point, draw):
@@ -105,7 +106,7 @@ def test_all_outputs_agree_on_the_best_group_of_each_condition(drawn, monkeypatc
         monkeypatch.setattr("decentral.results.runs.read_all", lambda _, c=comparison: c.runs)
         grid = figure_table([], {}, x="algorithm.period", say=len)
         final = tables.finals(results, [results.main])
-        lines = [*conclusion(comparison, 80)]
+        lines = [*conclusion(comparison, 120)]
         for place, workers in enumerate([4, 8]):
             sums = Counter()
             for point in comparison.sweep.points:
@@ -136,7 +137,7 @@ def test_all_outputs_agree_on_the_best_group_of_each_condition(drawn, monkeypatc
             assert results.groups[row].label == f"local H=2, workers {own.config['workers']}"
         heading = tables.differences(results, results.main).headings[0]
         assert re.fullmatch(r"workers 4: from local H=2, lr 0\.[12]", heading)
-        lines += result_lines(comparison, 80)
+        lines = [*conclusion(comparison, 80), *result_lines(comparison, 80)]
         assert max(len(line) for line in lines if "decentral" not in line) <= 80
 
 
@@ -221,16 +222,68 @@ def wide(workers, seed, width: int = 1, noise: int = 0):
 
 
 class TestAnswer:
-    def test_intervals_and_seeds_are_those_of_paired_tests_at_the_corrected_level(self):
-        a, b, c = [1.0, 2.0, 3.0], [1.1, 2.2, 3.3], [5.0, 6.1, 7.0]
-        results = results_of(a=a, b=b, c=c)
-        close = results.answers[0].standings[1]
-        assert close.interval == pytest.approx(stats.ttest_rel(b, a).confidence_interval(0.975))
-        power = [stats.nct.sf(stats.t.isf(0.0125, n - 1), n - 1, 2 * n**0.5) for n in (5, 6)]
-        assert power[0] < 0.8 < power[1]
+    def test_intervals_are_those_of_paired_tests_at_the_level_of_their_step_in_holms_method(self):
+        a, b, c, d = [1.0, 2.0, 3.0], [1.1, 2.2, 3.3], [1.1, 2.6, 3.2], [5.0, 6.1, 7.0]
+        results = results_of(a=a, b=b, c=c, d=d)
+        _, *rivals = results.answers[0].standings
+        # d is decided among three tests. The method then stops at b, with two tests left.
+        for standing, values, tests in zip(rivals, (b, c, d), (2, 2, 3), strict=True):
+            expected = stats.ttest_rel(values, a).confidence_interval(1 - 0.05 / tests)
+            assert standing.test.interval == pytest.approx(expected)
+        p = [stats.ttest_rel(values, a).pvalue for values in (b, c, d)]
+        assert [each.test.p_holm for each in rivals] == pytest.approx([2 * p[0], p[1], 3 * p[2]])
         assert standings(results)[0].rows[1][2] == "+0.20 [-0.16, 0.56]"
-        expected = {"a": "best so far", "b": "undecided, about 6 seeds needed", "c": "behind"}
-        assert verdicts(results) == expected
+        assert [*verdicts(results).values()] == ["best so far", "undecided", "undecided", "behind"]
+
+    def test_the_verdict_the_p_value_and_the_interval_of_a_pair_agree_in_all_tables(self):
+        rng = np.random.default_rng(0)
+        seen = Counter()
+        for draw in range(60):
+            runs, losses = [], {}
+            for method, period in product("abc", (2, 4)):
+                first_seed = rng.choice([0, 0, 0, 10])  # other seeds give Welch's test
+                mean = rng.uniform(1, 2)
+                by_seed = {first_seed + n: rng.normal(mean, 0.1) for n in range(rng.integers(3, 5))}
+                losses[f"{method} H={period}"] = by_seed
+                for seed, loss in by_seed.items():
+                    metrics = {"validation_loss": loss + rng.normal(0, 0.1)} if draw % 2 else {}
+                    rows = [record(40, rng.random(), eval_loss=loss, **metrics)]
+                    runs.append(run_of(rows, int(seed), method, {"algorithm.period": period}))
+            results = contents_of(runs, baseline=rng.choice([*losses])).results
+            baseline = results.baseline.label
+            tested = {}  # by pair: the printed p-value
+            for label, _, interval, p, p_holm, kind, _ in tables.differences(
+                results, results.main
+            ).rows:
+                low, high = map(float, interval.split(" to "))
+                assert (low * high > 0) == (float(p_holm.strip("< ")) < 0.05)
+                a, b = losses[label], losses[baseline]
+                if kind == "paired":
+                    expected = stats.ttest_rel(
+                        *zip(*((a[n], b[n]) for n in a if n in b), strict=True)
+                    )
+                else:
+                    expected = stats.ttest_ind([*a.values()], [*b.values()], equal_var=False)
+                assert p == tables.p_text(expected.pvalue)
+                test = results.cells_of("eval_loss")[results.variants.index(label)].comparison
+                assert (test.low, test.high) == pytest.approx(expected.confidence_interval())
+                assert test.difference == pytest.approx(np.mean(expected.confidence_interval()))
+                tested[frozenset([label, baseline])] = p_holm
+            (best, *_), *rivals = standings(results)[0].rows
+            for label, *_, difference, p_holm, _, _, verdict in rivals:
+                low, high = map(float, difference.partition("[")[2].rstrip("]").split(","))
+                assert (float(p_holm.strip("< ")) < 0.05) == (verdict != "undecided")
+                assert (low > 0) == (verdict == "behind")
+                assert (high < 0) == (verdict == "undecided, better test result")
+                if (pair := frozenset([label, best])) in tested:
+                    assert tested[pair] == p_holm
+                    seen[verdict, best == baseline] += 1
+        assert {*product(["behind", "undecided"], [False, True])} <= seen.keys()
+
+    def test_rounding_does_not_hide_that_a_close_case_is_significant(self):
+        shift = 1.001 * stats.t.isf(0.025, 2) / 3**0.5
+        (table,) = standings(results_of(a=[0, 0, 0], b=[shift - 1, shift, shift + 1]))
+        assert table.rows[1][2:4] + table.rows[1][-1:] == ["+2.5 [0.002, 5.0]", "0.049", "behind"]
 
     @pytest.mark.parametrize(("other", "verdict"), [(0.9, "equal"), (0.8, "behind")])
     def test_accuracies_that_repeat_by_chance_need_six_seeds(self, other, verdict):
@@ -278,12 +331,11 @@ class TestAnswer:
 
         return collected(sweep, record_of, monkeypatch)
 
-    def test_the_advised_seeds_go_to_the_best_settings_of_the_undecided_methods(self, close):
+    def test_the_advised_seeds_go_only_to_the_best_settings_of_the_undecided_methods(self, close):
         changes = parse_overrides(shlex.split([*conclusion(close)][-1])[4:])
         sweep = read_sweep(yaml.safe_load(close.sweep.dump()), changes, close.directory)
         points = with_finalists(sweep, close, defaultdict(Path)).points
-        needed = close.results.answers[0].standings[1].needed
-        assert [*Counter(point.setting for point in points).values()] == [needed] * 3 + [3]
+        assert [*Counter(point.setting for point in points).values()] == [6, 3, 6, 3]
 
     def test_it_precedes_the_report_which_repeats_no_warning(self, close, monkeypatch, capsys):
         def conduct(*_):

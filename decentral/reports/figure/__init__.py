@@ -130,7 +130,7 @@ def figure(
         group: `method`, or config keys. Runs with the same values form one curve. By default, runs
             form one curve if they differ only in their seed.
         panels: A config key. Each of its values gets a panel. Runs without the key appear in all
-            panels.
+            panels. By default, each condition gets a panel, unless `x` or `group` is a condition.
         only: Name patterns of the runs to include, such as `ours*`. They also order the curves.
         where: Filters on the config as `KEY=VALUE`, such as `topology.name=ring`. They also order
             the panels or curves.
@@ -191,7 +191,14 @@ def figure(
     compared = f"{y}_worst" if x == WORKER or spread == "workers" else shown
     if noise := worker_noise.explanation(run_groups, [compared]):
         receiver.warn(noise)
-    arranged = parts.arrange(run_groups, by, panels, x if x in keys else None, selection.picked)
+    x_key = x if x in keys else None
+    if panels is None and (arranged := parts.by_condition(run_groups, by, x_key, selection.picked)):
+        titles = {part.panel: part.panel for part in arranged}
+    else:
+        arranged = parts.arrange(run_groups, by, panels, x_key, selection.picked)
+        values = parts.ordered([part.panel for part in arranged], wanted[panels or ""])
+        titles = parts.texts(panels or "", values)
+    panel_values = [*titles] or [None]
 
     listed = listed_methods(every_run)
 
@@ -232,7 +239,6 @@ def figure(
         kind = "steps" if y_axis.column in columns.SETTINGS else "line"
         points = partial(_points_over_records, x=known[x].column, messages=messages)
 
-    panel_values = parts.ordered([part.panel for part in arranged], wanted[panels or ""]) or [None]
     drawn: list[list[Curve]] = []
     for panel in panel_values:
         candidates = [part for part in arranged if part.panel in (None, panel)]
@@ -263,7 +269,6 @@ def figure(
 
     if isinstance(labels, Mapping):
         labels = [f"{text}={new}" for text, new in labels.items()]
-    titles = parts.texts(panels or "", panel_values)
     paths = {title: panel for panel, title in titles.items() if isinstance(panel, str)}
     legends = {name: parts.legend(name, arranged, panel_values, selection.picked) for name in names}
     aliases = {legend: name for name, legend in legends.items()}

@@ -6,13 +6,14 @@ A "key" here is a config key, a config section such as `topology` (short for `to
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from fnmatch import fnmatchcase
 from typing import Any
 
 from decentral.errors import UserError
 from decentral.reports.grids import METHOD, value
-from decentral.results import groups
+from decentral.reports.tables import DEFAULT_CONDITIONS
+from decentral.results import conditions, groups
 from decentral.results.groups import Group
 from decentral.units import without_folders
 
@@ -97,6 +98,32 @@ def arrange(
             group, curve, *(None if key is None else value(group, key) for key in (panels, x))
         )
         for group, curve in zip(run_groups, curves, strict=True)
+    ]
+
+
+def by_condition(
+    run_groups: Sequence[Group], by: Sequence[str], x: str | None, picked: Collection[str]
+) -> list[CurvePart]:
+    """Arrange the groups in one panel for each condition, in the order of a report.
+
+    The arguments are those of `arrange`. Return [] if there is only one condition, or if the user
+    compares conditions within a panel, by `by` or `x`.
+    """
+    if any(key.partition(".")[0] in conditions.SECTIONS for key in [*by, x or ""]):
+        return []
+    panels = conditions.panels(run_groups, picked)
+    if len(panels) == 1:
+        return []
+    omitted = conditions.panel_keys(run_groups, picked)
+    variants = [
+        replace(group, config={k: v for k, v in group.config.items() if k not in omitted})
+        for group in run_groups
+    ]
+    arranged = arrange(variants, by, None, x, picked)
+    return [
+        replace(arranged[row], group=run_groups[row], panel=name or DEFAULT_CONDITIONS)
+        for name, rows in panels
+        for row in rows
     ]
 
 
