@@ -35,6 +35,8 @@ POINT_OFFSET = 0.07  # offset between points of one category, as a fraction of t
 MAX_LEGEND_BLOCK = 6  # curves of one method that a legend keeps in one column
 MAX_LEGEND_SHARE = 1 / 3  # of the height of a figure whose size the user has not chosen
 MAX_TITLE_CHARS = 42  # per line of the vertical axis
+TITLE_CHARS_PER_INCH = 16  # in the title of a panel
+TITLE_LINE_INCHES = 0.15
 MARKERS = "osD^vP"  # one for each dash pattern
 MARKED_HANDLE = 5.0  # length of a legend's line, in font sizes, that shows dashes beside a marker
 LINK = "#9aa3b2"
@@ -149,8 +151,9 @@ def draw(
         if y_title.startswith(y.axis.title):  # the user has not replaced it
             y_title = textwrap.fill(y_title, MAX_TITLE_CHARS, break_long_words=False)
         areas = figure.subplots(num_rows, num_columns, sharex=True, sharey=True, squeeze=False).flat
+        titles = _panel_titles(titles, text, width / num_columns)
         for title, curves, area in zip(titles, panels, areas, strict=False):
-            area.set_title(text(title) if title else "")
+            area.set_title(title)
             for number, curve in enumerate(curves):
                 along = curve.x[x.axis.name] / x_factor
                 if kind == "names":  # side by side
@@ -194,8 +197,20 @@ def draw(
                 " a larger height, or fewer curves with --only or --where",
                 "--size",
             )
-        figure.set_size_inches(width, height or panel_inches + legend)
+        title_inches = num_rows * TITLE_LINE_INCHES * max(title.count("\n") for title in titles)
+        figure.set_size_inches(width, height or panel_inches + title_inches + legend)
     return figure
+
+
+def _panel_titles(titles: Sequence[str], text: Callable[[str], str], inches: float) -> list[str]:
+    """Convert `titles` with `text`. If one is wider than `inches`, each setting gets a line."""
+    is_wide = max(map(len, titles)) > TITLE_CHARS_PER_INCH * inches
+    converted = []
+    for title in titles:
+        shown = text(title) if title else ""
+        is_replaced = shown != plain(title)  # by the user
+        converted.append(shown.replace(", ", ",\n") if is_wide and not is_replaced else shown)
+    return converted
 
 
 def mark_level(area: Axes, level: float, limit: float, label: str) -> None:

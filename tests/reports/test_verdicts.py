@@ -162,7 +162,8 @@ def test_a_figure_has_a_panel_for_each_condition_and_a_colour_for_each_method(ad
             add({"eval_loss": [workers + gbps]}, algorithm=GOSSIP, **keys)
             add({"eval_loss": [2 * workers]}, algorithm=PARALLEL, **keys)
     figure = decentral.figure("points")
-    assert [area.get_title() for area in figure.axes] == [name for name, _ in results().panels]
+    titles = [name.replace(", ", ",\n") for name, _ in results().panels]  # one line would overlap
+    assert [area.get_title() for area in figure.axes] == titles
     lines = [[each.lines[0] for each in area.containers] for area in figure.axes]
     assert [gossip.get_ydata()[0] for gossip, _ in lines] == [4.01, 5, 16.01, 17]
     (colours,) = {tuple(line.get_color() for line in panel) for panel in lines}

@@ -399,7 +399,7 @@ class TestReport:
         rows = race.best[race.best.method != "One-machine-x0.25"]
         best = rows.groupby("method").validation_loss.mean().idxmin()
         line = next(filter(None, conclusion(race)))
-        assert line.startswith(f"Best validation loss: {best}, lr 0.375.")
+        assert line.startswith(f"Best validation loss in equal time: {best}, lr 0.375.")
 
     def test_the_config_of_the_winner_has_the_steps_that_fit_into_the_budget(self, race):
         rows = race.best[race.best.method != "One-machine-x0.25"]
@@ -439,7 +439,9 @@ class TestReport:
         keys = sweep_of({"task": task}, methods=methods, grid=grid, pick=pick)
         comparison = decentral.compare(keys, out=tmp_path)
         assert "eval_accuracy" in comparison.table
-        assert next(filter(None, conclusion(comparison))).startswith("Best optimality gap: ")
+        assert next(filter(None, conclusion(comparison))).startswith(
+            "Best optimality gap in equal "
+        )
         report = comparison.report(figures=False).parent
         assert "| runs | picked lr | optimality gap |" in (report / "table.md").read_text()
         for name in ("table.md", "table.tex"):

@@ -210,7 +210,7 @@ class TestWinner:
         printed = call(capsys, "compare", "base.yaml", *grid, "--no-figures")
         table = pandas.read_csv("runs/quick/table.csv")
         best = table.loc[table.eval_accuracy.idxmax()]
-        assert f"\nBest test accuracy: {best.method}, lr 0.1." in printed
+        assert f"\nBest test accuracy in equal epochs: {best.method}, lr 0.1." in printed
         stored = pandas.read_csv("runs/quick/table.csv", dtype=str)
         assert {*stored.period.dropna()} == {"4"}  # not 4.0
         (command,) = re.findall(r"decentral (run .* engine=ray)\n", printed)
@@ -249,7 +249,10 @@ class TestFinalists:
                 write_run(Path(f"points/{lr}-{seed}"), quick, rows, seed=seed, optimizer__lr=lr)
         for section in "{finalists: {seeds: 2}}", "{}":
             Path("compare.yaml").write_text(f"compare: {section}")
-            assert "Best test loss: lr 0.1." in write(["."], "report", figures=False).read_text()
+            assert (
+                "Best test loss in equal steps: lr 0.1."
+                in write(["."], "report", figures=False).read_text()
+            )
 
     @pytest.mark.parametrize(
         ("changes", "key"),

@@ -75,6 +75,12 @@ class TestRace:
         assert "Train the winner" in race
         assert "as a race" not in race
 
+    def test_a_sweep_in_epochs_with_one_machine_becomes_a_race(self, compare):
+        changes = ["task={name: digits, batch_size: 64}", "epochs=1", "compare.seeds=1"]
+        text = compare(*ORIGINAL, *changes, "compare.one_machine=[0.5,1]")
+        assert "in equal epochs" in text
+        assert "in equal time:" in compare(*commands(text)[0])
+
     def test_similar_times_give_a_winner(self, compare):
         text = compare(*ORIGINAL, "network.compute_ms=1000")
         assert "Train the winner" in text
