@@ -136,7 +136,7 @@ class TestSeeds:
         monkeypatch.setattr(driver, "conduct", lambda *_: comparison)
         monkeypatch.setattr(driver.Comparison, "report", lambda *_, **__: None)
         comparison.table["status"] = "done"
-        compare(*commands("\n".join(conclusion(comparison)))[0])
+        compare(*commands("\n".join(conclusion(comparison)))[-1])
 
 
 class TestRefusals:
