@@ -225,7 +225,10 @@ def squared_distance(x: Tensor, other: Tensor) -> Tensor:
     dtype = accumulation_dtype(x.dtype)
     if x.dim() == 1:
         pairs = zip(*(v.split(MAX_TEMPORARY_SIZE) for v in (x, other.expand_as(x))), strict=True)
-        return torch.stack([_squared_length(a.to(dtype) - b.to(dtype)) for a, b in pairs]).sum()
+        # With new memory for each block, the small results would fragment the heap.
+        buffer = x.new_empty(min(len(x), MAX_TEMPORARY_SIZE), dtype=dtype)
+        differences = (buffer[: len(a)].copy_(a).sub_(b.to(dtype)) for a, b in pairs)
+        return torch.stack([*map(_squared_length, differences)]).sum()
     # A few rows at a time, so that their differences stay in the processor's cache.
     rows = max(1, BLOCK_BYTES[x.device.type] // max(1, x.shape[1] * dtype.itemsize))
     others = other.expand_as(x)
