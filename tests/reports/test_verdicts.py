@@ -171,6 +171,16 @@ def test_a_figure_has_a_panel_for_each_condition_and_a_colour_for_each_method(ad
     assert len(decentral.figure("points", x="workers").axes) == 1
 
 
+def test_a_label_for_a_method_under_one_condition_keeps_the_curves_in_one_panel(add):
+    for workers in 4, 16:
+        add({"eval_loss": [workers]}, algorithm=GOSSIP, workers=workers)
+        add({"eval_loss": [2 * workers]}, algorithm=PARALLEL, workers=workers)
+    assert len(decentral.figure("points", labels={"gossip_sgd": "ours"}).axes) == 2
+    figure = decentral.figure("points", labels={"gossip_sgd, workers 4": "ours"})
+    assert len(figure.axes) == 1
+    assert "ours" in [text.get_text() for text in figure.legends[0].get_texts()]
+
+
 @pytest.mark.parametrize(
     ("key", "alphas", "curves"),
     [("", [0.1, 1.0], 1), (".kind", [0.1], 1), (".kind", [0.1, 1.0], 3)],

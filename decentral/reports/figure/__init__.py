@@ -192,7 +192,12 @@ def figure(
     if noise := worker_noise.explanation(run_groups, [compared]):
         receiver.warn(noise)
     x_key = x if x in keys else None
-    if panels is None and (arranged := parts.by_condition(run_groups, by, x_key, selection.picked)):
+    if isinstance(labels, Mapping):
+        labels = [f"{text}={new}" for text, new in labels.items()]
+    arranged = []
+    if panels is None:
+        arranged = parts.by_condition(run_groups, by, x_key, selection.picked, labels)
+    if arranged:
         titles = {part.panel: part.panel for part in arranged}
     else:
         arranged = parts.arrange(run_groups, by, panels, x_key, selection.picked)
@@ -267,8 +272,6 @@ def figure(
             x in keys or y_axis not in columns.AXES
         )
 
-    if isinstance(labels, Mapping):
-        labels = [f"{text}={new}" for text, new in labels.items()]
     paths = {title: panel for panel, title in titles.items() if isinstance(panel, str)}
     legends = {name: parts.legend(name, arranged, panel_values, selection.picked) for name in names}
     aliases = {legend: name for name, legend in legends.items()}

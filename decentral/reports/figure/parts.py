@@ -102,12 +102,16 @@ def arrange(
 
 
 def by_condition(
-    run_groups: Sequence[Group], by: Sequence[str], x: str | None, picked: Collection[str]
+    run_groups: Sequence[Group],
+    by: Sequence[str],
+    x: str | None,
+    picked: Collection[str],
+    labels: Sequence[str],
 ) -> list[CurvePart]:
     """Arrange the groups in one panel for each condition, in the order of a report.
 
-    The arguments are those of `arrange`. Return [] if there is only one condition, or if the user
-    compares conditions within a panel, by `by` or `x`.
+    The first arguments are those of `arrange`. Return [] if there is only one condition, or if the
+    user compares conditions within a panel: by `by` or `x`, or by `labels` for such curves.
     """
     if any(key.partition(".")[0] in conditions.SECTIONS for key in [*by, x or ""]):
         return []
@@ -120,6 +124,12 @@ def by_condition(
         for group in run_groups
     ]
     arranged = arrange(variants, by, None, x, picked)
+    if labels:
+        in_one_panel = arrange(run_groups, by, None, x, picked)
+        for curve in {part.curve for part in in_one_panel} - {part.curve for part in arranged}:
+            names = curve, legend(curve, in_one_panel, [None], picked)
+            if any(label.startswith(f"{name}=") for label in labels for name in names):
+                return []
     return [
         replace(arranged[row], group=run_groups[row], panel=name or DEFAULT_CONDITIONS)
         for name, rows in panels
