@@ -169,14 +169,17 @@ def _nodes(config: Config, cluster: nx.Graph | None) -> Nodes | None:
 
 
 def _warn_of_unused_numbers(graph: nx.Graph, file: str, ignored: Collection[str] = ()) -> None:
-    """Warn if a file's links have numbers other than `ignored`, but none that the clock uses."""
+    """Warn of numbers on a file's links that may be meant for the clock, except `ignored`."""
     items = [item for *_, data in graph.edges(data=True) for item in data.items()]
     # Some formats give every link an id, or the weight 1.
     numbers = [item for item in items if isinstance(item[1], int | float) and item != ("weight", 1)]
     names = {str(name) for name, _ in numbers} - {"id", "key", *ignored}
-    if names and names.isdisjoint(EDGE_ATTRIBUTES):
+    unused = {*graph.graph.get("similar_columns", ())}
+    if names.isdisjoint(EDGE_ATTRIBUTES):
+        unused |= names
+    if unused:
         warn_once(
-            f"the links of {file} have {', '.join(sorted(names))}, but the simulated clock uses"
+            f"the links of {file} have {', '.join(sorted(unused))}, but the simulated clock uses"
             " only latency_ms and bandwidth_gbps"
         )
 

@@ -10,7 +10,7 @@ import networkx as nx
 import numpy as np
 
 from decentral.config.decoding import NUMBER, check_commas
-from decentral.topology.link_units import UNITS, column_name
+from decentral.topology.link_units import UNITS, column_name, is_amount
 from decentral.topology.own import from_matrix
 
 ENDPOINT_COLUMNS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
@@ -38,8 +38,8 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     Returns:
         The graph. Its nodes are in numerical order if all names are integers, and otherwise in
         order of appearance. If decentral knows none of the additional columns, the graph attribute
-        `unknown_columns` lists them. Without a header, a third column becomes the links' `weight`,
-        and the graph attribute `unnamed_column` is set.
+        `unknown_columns` lists those with numbers. Without a header, a third column becomes the
+        links' `weight`, and the graph attribute `unnamed_column` is set.
 
     Raises:
         ValueError: if a line does not describe a link.
@@ -65,7 +65,9 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
         data = {name: _value(value) for name, value in link.items() if value}
         links.append((u, v, data | attributes))
     numbers = {name: whole_number(name) for u, v, _ in links for name in (u, v)}
-    others = [name for name in columns if name not in ("source", "target", "")]
+    others = [
+        name for name in columns if name and any(is_amount(data.get(name)) for *_, data in links)
+    ]
     graph = nx.MultiGraph()
     if others and KNOWN_COLUMNS.isdisjoint({*others}.union(*(data for *_, data in links))):
         graph.graph["unknown_columns"] = others

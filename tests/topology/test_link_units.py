@@ -30,11 +30,35 @@ def test_other_units_are_converted(tmp_path, suffix):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", ["latency", "bandwidth_MBps"])
+@pytest.mark.parametrize(
+    ("name", "value"), [("latency", 5), ("bandwidth_MBps", 5), ("bandwidth", "10 Gbit/s")]
+)
 @pytest.mark.parametrize("suffix", WRITERS)
-def test_a_network_without_a_known_unit_is_refused(quick, tmp_path, suffix, name):
+def test_a_network_without_a_known_unit_is_refused(quick, tmp_path, suffix, name, value):
     with pytest.raises(decentral.UserError, match=f"in these units, but have {name[:7]}"):
-        decentral.run(quick, **{"network.file": ring(tmp_path, suffix, **{name: 5})})
+        decentral.run(quick, **{"network.file": ring(tmp_path, suffix, **{name: value})})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("suffix", "known", "other", "warns"),
+    [
+        *((suffix, {"latency_ms": 20}, {"bandwidth_class": "fibre"}, False) for suffix in WRITERS),
+        ("csv", {}, {"kind": "fibre"}, False),
+        ("graphml", {"bandwidth_gbps": 2}, {"latency_sensitive": True}, False),
+        ("gml", {"latency_ms": 20}, {"bandwidth": "high"}, False),
+        ("gml", {"latency_ms": 20}, {"bandwidth_class": 2}, True),
+        ("gml", {"bandwidth_gbps": 2}, {"latency_std": 0.5}, True),
+    ],
+)
+def test_other_attributes_do_not_change_the_time(quick, tmp_path, suffix, known, other, warns):
+    def summary_with(attributes):
+        network = {"file": ring(tmp_path, suffix, **attributes), "compute_ms": 1}
+        return decentral.run(quick, steps=2, network=network).summary
+
+    summary = summary_with(known | other)
+    assert summary["final"]["sim_time_s"] == summary_with(known)["final"]["sim_time_s"]
+    assert any(name in str(summary.get("warnings")) for name in other) == warns
 
 
 @pytest.mark.slow
