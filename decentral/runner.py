@@ -421,6 +421,8 @@ def _summary(
         summary["data"] = experiment.task.description
     if (test := experiment.task.test) is not None and experiment.worker_test_size < length(test):
         summary["test_samples"] = {"worker": experiment.worker_test_size, "total": length(test)}
+    if experiment.evaluation.has_doubtful_accuracy:
+        summary[run_directory.DOUBTFUL_ACCURACY] = True
     if status == "done" and not coordinator.is_last_step:
         summary["stopped_early"] = True
     if output.best.info is not None:

@@ -41,7 +41,6 @@ from decentral.evaluation.scoring import (
 )
 from decentral.evaluation.single_process import checking_collectives, single_process
 from decentral.experiment import Experiment
-from decentral.records.directions import metric_of
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.collation import Batch, Collated, require_target, size_of, target_of
 from decentral.tasks.data import is_collated, is_integer
@@ -248,6 +247,7 @@ class _MetricTrial:
         self._is_sequence = False  # whether the output has scores for each of a sample's targets
         self._head = 0
         self._scores_positions = False
+        self._has_doubtful_accuracy = False
         self._warnings: list[str] = []
 
     def plan(self, batch_size: int) -> EvaluationPlan:
@@ -266,6 +266,7 @@ class _MetricTrial:
             alignment=self._alignment,
             head=self._head,
             scores_positions=self._scores_positions,
+            has_doubtful_accuracy=self._has_doubtful_accuracy,
         )
 
     def warnings(self) -> Iterator[str]:
@@ -322,20 +323,18 @@ class _MetricTrial:
         is_known = self._alignment is not None or len(self._compared) == 1 or self._has_heads
         return is_known and self._target.ndim > 1
 
-    def _keeps_accuracy(self) -> bool:
-        """Return whether to record the default accuracy, and warn unless the loss confirms it."""
+    def _check_accuracy(self) -> None:
+        """Mark the default accuracy as doubtful, and warn, unless the loss confirms it."""
         if self._uses_compared_scores or are_class_scores(
             self._task, self._module, self.batch, self._output, self._compared
         ):
-            return True
-        criterion = self._experiment.config.record.metric_for_best_model or ""
-        is_requested = metric_of(criterion) == "accuracy"
-        outcome = "the accuracy is probably wrong" if is_requested else "no accuracy is recorded"
+            return
+        self._has_doubtful_accuracy = True
         self._warnings.append(
-            f"{outcome}, because the loss does not treat the model's outputs as scores of the"
-            " target classes; pass your own `accuracy` to the Task"
+            "the accuracy may be wrong, because the loss does not show that the largest output is"
+            " the predicted class. Comparisons rank by the loss instead; to confirm or correct the"
+            " accuracy, pass your own `accuracy` to the Task"
         )
-        return is_requested
 
     def _main_head(self) -> int:
         """Return the plan's `head`: the last cross entropy with the largest weight in the loss."""
@@ -454,8 +453,7 @@ class _MetricTrial:
                 self._evaluate(["loss", name])
             except NoAccuracy:
                 return
-            if not self._keeps_accuracy():
-                return
+            self._check_accuracy()
             self._scores_positions = self._target.ndim > 1
         elif name in task.take_model:
             self._checked(

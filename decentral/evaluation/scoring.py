@@ -67,6 +67,7 @@ class EvaluationPlan:
         head: Which of the loss's cross entropies gives the default accuracy, counted from the
             last. It applies to several targets per sample, if there is no `alignment`.
         scores_positions: Whether the default accuracy counts several targets per sample.
+        has_doubtful_accuracy: Whether the loss does not confirm the default accuracy.
         warnings: Messages about results that may not be what the user expects.
     """
 
@@ -86,6 +87,7 @@ class EvaluationPlan:
     alignment: Alignment | None = None
     head: int = 0
     scores_positions: bool = False
+    has_doubtful_accuracy: bool = False
     warnings: tuple[str, ...] = ()
 
     def expanded(self, metrics: Iterable[str]) -> list[str]:
@@ -108,6 +110,7 @@ class Scores(NamedTuple):
         values: The averaged values and their weights, float64 [batches, 2, averaged, m].
         predictions: The outputs for the gathered metrics. This requires m = 1.
         states: The updated metric objects by name, without those that failed. This requires m = 1.
+        errors: Why metrics have failed, by the name of the metric.
     """
 
     names: Sequence[str]
@@ -116,6 +119,17 @@ class Scores(NamedTuple):
     values: Tensor
     predictions: list[Prediction]
     states: dict[str, Any]
+    errors: dict[str, str]
+
+
+class FailedValue(float):
+    """The NaN of a metric that has raised an error, as opposed to a NaN that a metric returns."""
+
+    def __new__(cls, reason: str) -> "FailedValue":
+        return super().__new__(cls, math.nan)
+
+    def __init__(self, reason: str):
+        self.reason = reason
 
 
 class Scoring:
@@ -175,6 +189,12 @@ class Scoring:
         """Run the models `x` [m, D] and `buffers` [m, B] on some `batches` of `samples`."""
         states = {name: fresh(self._task.all_metrics[name], model.device) for name in self._objects}
         predictions: list[Prediction] = []
+        errors: dict[str, str] = {}
+
+        def skip_metric(name: str, error: Exception) -> None:
+            if name in self._task.take_model and model.has_collective_passes:
+                raise error  # the worker's other processes may be waiting in the model's pass
+            _note_failure(errors, name, error)
 
         def collect(output: Any, target: Any, weight: Tensor) -> None:
             with torch.no_grad():
@@ -182,7 +202,7 @@ class Scoring:
                     try:
                         update(states[name], output, target, self._plan.alignment)
                     except Exception as error:
-                        _warn_of_failure(name, error)
+                        _note_failure(errors, name, error)
                         del states[name]
             if self._gathered:
                 kept, is_loss = self._plan.kept, self._task.loss is model_loss
@@ -219,12 +239,12 @@ class Scoring:
                     seed_generators(number, model.device)  # a loss may draw random numbers
                     models = x[rows], buffers[rows]
                     values[place, ..., rows] = self._pass(
-                        model, partial(evaluate, size=count), *models, batch, is_shared
+                        model, partial(evaluate, size=count), *models, batch, is_shared, skip_metric
                     )
         finally:
             model.module.train()
         states = {name: to_cpu(state) for name, state in states.items()}
-        return Scores(names, averaged, self._gathered, values.cpu(), predictions, states)
+        return Scores(names, averaged, self._gathered, values.cpu(), predictions, states, errors)
 
     def _pass(
         self,
@@ -234,17 +254,14 @@ class Scoring:
         buffers: Tensor,
         batch: tuple[Tensor, ...],
         is_shared: bool,
+        skip_metric: Callable[[str, Exception], None],
     ) -> Tensor:
         """Return `evaluate(module, batch)` for m models, [2, names, m].
 
         If `is_shared`, all models use the same batch. Otherwise `batch` stacks one batch per model.
+        `skip_metric` gets the name and the error of each metric that fails.
         """
         needs_grad = self._plan.needs_grad
-
-        def skip_metric(name: str, error: Exception) -> None:
-            if name in self._task.take_model and model.has_collective_passes:
-                raise error  # the worker's other processes may be waiting in the model's pass
-            _warn_of_failure(name, error)
 
         def evaluate_one(
             x: Tensor,
@@ -279,7 +296,10 @@ class Scoring:
 @torch.no_grad()
 @single_process()
 def total(task: Task, parts: Sequence[Scores]) -> Tensor:
-    """Combine the scores of all batches of a set, given in order, to float64 [names, m]."""
+    """Combine the scores of all batches of a set, given in order, to float64 [names, m].
+
+    The errors of metrics that fail only now are added to the first part.
+    """
     first = parts[0]
     values, weights = torch.cat([part.values for part in parts]).unbind(1)
     means = torch.where(weights > 0, values * weights, 0).sum(0) / weights.sum(0)
@@ -296,22 +316,32 @@ def total(task: Task, parts: Sequence[Scores]) -> Tensor:
                     first.states[name].merge_state(part.states[name])
                 numbers |= numbers_of(name, first.states[name].compute())
         except Exception as error:
-            _warn_of_failure(name, error)
+            _note_failure(first.errors, name, error)
     for name in first.names - results.keys():
         results[name] = means.new_tensor([numbers.get(name, math.nan)])
     return torch.stack([results[name] for name in first.names])
 
 
-def _warn_of_failure(name: str, error: Exception) -> None:
-    """Warn of the first failure of the metric `name`."""
+def _note_failure(errors: dict[str, str], name: str, error: Exception) -> None:
+    """Add the failure of the metric `name` to `errors`, and warn if it is the metric's first."""
+    reason = errors.setdefault(name, error_with_line(error))
     subject = f"the metric {name} is NaN wherever it fails"
     if not any(subject in warning for warning in receiver().warnings):
-        warn_once(f"{subject}: {error_with_line(error)}")
+        warn_once(f"{subject}: {reason}")
 
 
 def named_total(task: Task, parts: Sequence[Scores]) -> dict[str, float]:
-    """Return the `total` of a single model by name."""
-    return dict(zip(parts[0].names, total(task, parts)[:, 0].tolist(), strict=True))
+    """Return the `total` of a single model by name, with a `FailedValue` for a failed metric."""
+    values = dict(zip(parts[0].names, total(task, parts)[:, 0].tolist(), strict=True))
+    reasons = [
+        f"the metric {name} has raised {reason}"
+        for part in parts
+        for name, reason in part.errors.items()
+    ]
+    if not reasons:
+        return values
+    failed = FailedValue("; ".join(dict.fromkeys(reasons)))
+    return {name: failed if math.isnan(value) else value for name, value in values.items()}
 
 
 def fresh(metric: Any, device: str = "cpu") -> Any:

@@ -59,6 +59,7 @@ TRAIN_LOSS, GAP, DISTANCE = "train_loss_of_mean", "optimality_gap", "distance_to
 OF_TRAINING = (TRAIN_LOSS, GAP, DISTANCE)
 ROUNDS = "communication_rounds"
 PASSES = "passes"  # over the training data
+DOUBTFUL_ACCURACY = "doubtful_accuracy"  # in the summary, if the loss does not confirm the accuracy
 # The suffix of measurements that do not depend on where a record falls in the period.
 BEFORE_AVERAGE = "_before_average"
 CONSENSUS = "consensus_before_average"

@@ -37,7 +37,8 @@ def main_column(groups: Sequence[Group]) -> str | None:
     if any("eval_accuracy" not in run.columns for run in evaluated):
         known -= {"eval_accuracy", "validation_accuracy"}
     is_race = any(run.budget for run in runs)  # races compare losses
-    preferred = [name for name in MAIN if not (is_race and name == "eval_accuracy")]
+    skips_accuracy = is_race or any(run.has_doubtful_accuracy for run in runs)
+    preferred = [name for name in MAIN if not (skips_accuracy and name == "eval_accuracy")]
     if any(sweep.compare.one_machine for sweep in sweeps_of(runs)):
         preferred.insert(0, loss_column(runs))
     if metric := _pick_metric(runs):

@@ -67,6 +67,7 @@ class Run:
         planned: With a budget, the config before `steps` was fitted to the budget.
         directions: The stored directions of the run's metrics.
         worker_test: The test samples of each worker and of the whole test set, if these differ.
+        has_doubtful_accuracy: Whether the loss has not confirmed the default accuracy.
         sweep: The sweep that the run belongs to, if any.
     """
 
@@ -87,6 +88,7 @@ class Run:
     planned: Config | None = None
     directions: Directions = field(default_factory=dict)
     worker_test: tuple[int, int] | None = None
+    has_doubtful_accuracy: bool = False
     sweep: StoredSweep | None = None
 
     @property
@@ -245,6 +247,7 @@ def read(path: Path) -> Run:
         planned=fitted.planned_config(config) if fitted else None,
         directions=directions,
         worker_test=_worker_test(summary),
+        has_doubtful_accuracy=summary.get(records.DOUBTFUL_ACCURACY) is True,
     )
     steps = config.steps
     if config.epochs is not None and isinstance(summary.get("final"), dict):

@@ -22,6 +22,7 @@ from decentral.errors import EvaluationInterrupted, RunError, WorkerError
 from decentral.evaluation import own_models
 from decentral.evaluation.directions import directions_of
 from decentral.evaluation.optimality import optimality_of
+from decentral.evaluation.scoring import FailedValue
 from decentral.experiment import Experiment
 from decentral.messages import say, warn
 from decentral.network.wall_clock import REAL_TIME
@@ -34,6 +35,7 @@ from decentral.records.run_directory import (
     TRAIN_LOSS,
     Record,
 )
+from decentral.records.summary import has_diverged
 from decentral.records.time_split import Phase, TimeSplit
 from decentral.records.writer import bytes_of_absent
 from decentral.runs.before_average import BeforeAverage
@@ -366,6 +368,7 @@ class Coordinator:
         """Evaluate the workers' models, and add the results to the record of this step.
 
         If that fails while there is a trained model to keep, warn and set `evaluation_error`.
+        A metric that fails is NaN. It sets `evaluation_error` only for the final averaged model.
         """
         try:
             with self.evaluation():
@@ -381,6 +384,11 @@ class Coordinator:
             warn(f"the evaluation at step {self.step} has failed: {reason}")
             return
         self.evaluation_error = None
+        failed = {name: each for name, each in columns.items() if isinstance(each, FailedValue)}
+        columns |= dict.fromkeys(failed, math.nan)
+        # Many metrics reject the outputs of a diverged model, and would do so in a resume too.
+        if failed and self.is_last_step and not has_diverged(columns):
+            self.evaluation_error = next(iter(failed.values())).reason
         last = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
         per_worker |= self._before_average.metrics_for(per_worker) | per_worker
         with_losses = self._experiment.evaluation.scores_positions

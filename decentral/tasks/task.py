@@ -110,8 +110,8 @@ class Task:
             partition splits the data.
         accuracy: a function like `loss` that returns the fraction of correct predictions. If the
             loss takes an output and the targets are integers, the default is top-1 accuracy, which
-            skips negative targets and targets that the loss's cross entropy ignores. Otherwise,
-            or if the loss does not treat the output as class scores, no accuracy is reported.
+            skips negative targets and targets that the loss's cross entropy ignores. It comes
+            with a warning unless the loss treats the output as class scores.
         optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
             given, a run records its distance from them, unless it holds out validation samples.
         metrics: further functions like `loss`, or torchmetrics objects, by name. They are computed

@@ -12,6 +12,9 @@ from torch.utils.data import default_collate
 import decentral
 from decentral import Task
 from decentral.config.reading import load
+from decentral.results.groups import group
+from decentral.results.ranking import main_column
+from decentral.results.runs import read_all
 from decentral.runs.preflight import prepare
 
 pytestmark = pytest.mark.slow
@@ -133,6 +136,73 @@ def test_a_metric_that_fails_loses_only_its_own_value(metric, size, tmp_path):
     assert str(result.summary["warnings"]).count("the metric auc is NaN") == 1
 
 
+class FrailMetric:
+    """A metric of each form, which fails while `is_broken`."""
+
+    is_broken = False
+
+    @classmethod
+    def score(cls, output=None, target=None):
+        if cls.is_broken:
+            raise OSError("the file server is down")
+        return torch.tensor(7.0)
+
+    def reset(self):
+        pass
+
+    def update(self, output, target):
+        pass
+
+    def compute(self):
+        return self.score()
+
+
+class FrailUpdate(FrailMetric):
+    def update(self, output, target):
+        self.score()
+
+
+@pytest.mark.parametrize(
+    ("metric", "size"),
+    [
+        (lambda output, target: FrailMetric.score(), 41),
+        (lambda output, target: FrailMetric.score(), 8),
+        (lambda output, target: {"frail": FrailMetric.score()}, 8),
+        (FrailMetric(), 8),
+        (FrailUpdate(), 8),
+    ],
+)
+def test_a_resume_repeats_a_last_evaluation_whose_metric_has_failed(
+    metric, size, tmp_path, monkeypatch
+):
+    task = Task(nn.Linear(5, 5), F.cross_entropy, (X, Y), (X, Y), metrics={"frail": metric})
+    config = config_of(task, batch_size=size, evaluate_every=1, every=1) | {"steps": 3}
+    callbacks = [lambda progress: monkeypatch.setattr(FrailMetric, "is_broken", True)]
+    with pytest.raises(decentral.RunError, match=r"--resume repeats.*frail.*server is down"):
+        decentral.run(config, out=tmp_path, callbacks=callbacks)
+    monkeypatch.undo()
+    metrics = decentral.resume(tmp_path, **{"task.name": task}).metrics
+    values = metrics.filter(regex="^eval.*frail$").squeeze()
+    assert [*values] == pytest.approx([7, math.nan, 7], nan_ok=True)
+    summary = decentral.run(config, callbacks=callbacks).summary  # without a directory
+    assert "server is down" in summary["evaluation_error"]
+    assert summary["final"]["eval_loss"] == metrics.eval_loss.iloc[-1]
+
+
+def test_a_metric_that_returns_nan_has_not_failed():
+    metrics = {"undefined": lambda output, target: torch.tensor(math.nan)}
+    task = Task(nn.Linear(5, 5), F.cross_entropy, (X, Y), (X, Y), metrics=metrics)
+    assert "evaluation_error" not in decentral.run(config_of(task)).summary
+
+
+def test_a_metric_that_rejects_a_diverged_model_does_not_fail_the_run(tmp_path):
+    task = Task(nn.Linear(5, 5), mean_square, (X, Y), (X, Y), metrics={"auc": auc})
+    keys = {"steps": 9, "optimizer.lr": 1e200, "on_not_finite": "warn"}
+    summary = decentral.run(config_of(task), out=tmp_path, **keys).summary
+    assert "the metric auc is NaN" in str(summary["warnings"])
+    assert "evaluation_error" not in summary
+
+
 def contrastive(embeddings, labels):
     distances = (embeddings[:, None] - embeddings).square().sum(-1)
     return torch.where(labels[:, None] == labels, distances, (4 - distances).relu()).mean()
@@ -169,21 +239,30 @@ OTHERS = {
 
 @pytest.mark.parametrize("is_in_model", [False, True])
 @pytest.mark.parametrize("name", CLASSIFIERS | OTHERS)
-def test_only_class_scores_get_the_default_accuracy(name, is_in_model):
+def test_the_default_accuracy_is_doubtful_unless_the_loss_confirms_it(name, is_in_model):
     model = WithOwnLoss(5, 5) if is_in_model else nn.Linear(5, 5)
     model.loss = (CLASSIFIERS | OTHERS)[name]
     task = Task(model, None if is_in_model else model.loss, (X, Y), (X, Y))
     plan = prepare(load(config_of(task))).evaluation
-    assert ("accuracy" in plan.metrics) == (name in CLASSIFIERS)
-    assert ("no accuracy is recorded" in str(plan.warnings)) == (name in OTHERS)
+    assert "accuracy" in plan.metrics
+    assert plan.has_doubtful_accuracy == (name in OTHERS)
+    assert ("the accuracy may be wrong" in str(plan.warnings)) == (name in OTHERS)
 
 
-def test_an_unconfirmed_accuracy_that_the_config_names_is_kept_with_a_warning():
-    task = Task(nn.Linear(5, 5), contrastive, (X, Y), (X, Y))
-    plan = prepare(
-        load(config_of(task, metric_for_best_model="accuracy", evaluate_every=1))
-    ).evaluation
-    assert "the accuracy is probably wrong" in str(plan.warnings)
+def weighted_kappa(output, target):
+    costs = (torch.arange(5)[:, None] - torch.arange(5)).square().to(output)
+    chance = torch.outer(torch.eye(5).to(output)[target].mean(0), output.softmax(1).sum(0))
+    return (costs[target] * output.softmax(1)).sum() / (costs * chance).sum()
+
+
+@pytest.mark.parametrize(
+    ("loss", "main"), [(weighted_kappa, "eval_loss"), (F.cross_entropy, "eval_accuracy")]
+)
+def test_a_doubtful_accuracy_is_recorded_but_decides_no_winner(loss, main, tmp_path):
+    result = decentral.run(config_of(Task(nn.Linear(5, 5), loss, (X, Y), (X, Y))), out=tmp_path)
+    right = (result.model(X).argmax(1) == Y).double().mean().item()
+    assert result.summary["final"]["eval_accuracy"] == pytest.approx(right)
+    assert main_column(group(read_all([tmp_path]))) == main
 
 
 def test_equal_workers_have_similar_results_if_the_classes_alternate():
