@@ -24,7 +24,7 @@ from decentral.algorithms.selection import (
 from decentral.algorithms.through_bucket import through_bucket
 from decentral.clock.options import clock_options
 from decentral.config.epochs import lacks_epoch, with_samples
-from decentral.config.scaling import rescale_of
+from decentral.config.scaling import rescale_of, scaled_for
 from decentral.config.schema import Config
 from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
@@ -108,7 +108,7 @@ class Experiment:
 
     Attributes:
         matchings: The pairs of workers that meet in an asynchronous method.
-        shards: Each worker's samples, as indices into `task.train`.
+        shards: Each worker's samples while all are present, as indices into `task.train`.
         validation: The indices of the samples that are held out of the shards.
         clock: The keyword arguments of the run's `Clock`. Empty on workers.
         unread_data: The state of the data sets before any trial read. Training starts from it.
@@ -116,6 +116,8 @@ class Experiment:
         has_common_data: Whether an index names the same sample here and in the driver.
         fingerprints: Returns summaries of the task's `model` and `data`. The first call computes
             them, and must precede training.
+        initial_workers: The number of workers with which the run begins, or has begun if it is
+            resumed. An elastic run is planned like a fixed run of this size.
         trial: The result of trying the task, or None before that.
         keeps_shards: Whether the run was begun by a release in which workers always kept their
             shards. Such a run has no `DataOrder`.
@@ -136,6 +138,7 @@ class Experiment:
     was_compiled: bool
     has_common_data: bool
     fingerprints: Callable[[], dict[str, Fingerprint]]
+    initial_workers: int
     trial: Trial | None = None
     keeps_shards: bool = False
 
@@ -149,6 +152,25 @@ class Experiment:
     def topology_of(self) -> Callable[[Sequence[int]], Topology | None]:
         """A function that returns the topology for a subset of the workers."""
         return topology_of_members(self.config, self.topology, self.algorithm)
+
+    @cached_property
+    def initial_shards(self) -> list[Tensor]:
+        """The shards of the initial workers of an elastic run, and otherwise `shards`.
+
+        A task's own shards cannot be split again, so `shards_of` divides them among the members.
+        """
+        config = self.config
+        begins_small = config.min_workers is not None and self.initial_workers < config.workers
+        task = self.task
+        has_own_split = task.shards is not None or isinstance(task.train, Stream)
+        if not begins_small or has_own_split:
+            return self.shards
+        return split_data(task, config.task, self.initial_workers, config.seed)[0]
+
+    @property
+    def scaled_config(self) -> Config:
+        """The config with the options that the optimizer has for the `initial_workers`."""
+        return scaled_for(self.config, self.initial_workers)
 
     @property
     def dtype(self) -> torch.dtype:
@@ -227,7 +249,7 @@ class Experiment:
         """Return `record.train_samples` and `record.worker_test_samples`, or their defaults."""
         record, test = self.config.record, self.task.test
         size = None if test is None else length(test)
-        train, own = extra_samples(self.config.workers, size, is_large)
+        train, own = extra_samples(len(self.initial_shards), size, is_large)
         return record.train_samples or train, record.worker_test_samples or own
 
     @property
@@ -248,18 +270,33 @@ class Experiment:
         """The number of test samples on which each worker's local model is evaluated."""
         return self.extra_samples(self.is_large)[1]
 
+    def split_of(self, members: Sequence[int] | None) -> list[Tensor]:
+        """Return `initial_shards` if `members` are the initial workers, and otherwise `shards`."""
+        are_initial = members is not None and [*members] == [*range(len(self.initial_shards))]
+        return self.initial_shards if are_initial else self.shards
+
     @cached_property
     def own_test(self) -> Sequence[Tensor] | None:
         """The indices of each worker's test samples.
 
         None if the workers' data is identically distributed, or if the classes are unknown.
         """
+        return self._own_test_for(self.shards)
+
+    def own_test_of(self, members: Sequence[int] | None) -> Sequence[Tensor] | None:
+        """Return `own_test` for the split that the present `members` read."""
+        shards = self.split_of(members)
+        return self.own_test if shards is self.shards else self._own_test_for(shards)
+
+    def _own_test_for(self, shards: Sequence[Tensor]) -> Sequence[Tensor] | None:
         task = self.task
         if task.test_shards is not None:
             return task.test_shards
         if task.test is None or self._has_default_split:
             return None
-        labels, counts = self._labels_of(task.test), self.label_counts
+        labels = self._labels_of(task.test)
+        classes = self._labels_of(task.train)
+        counts = None if classes is None else label_counts(classes, shards)
         if labels is None or counts is None:
             return None
         return select_worker_test_samples(
@@ -292,7 +329,8 @@ class Experiment:
 
         These are all samples of the workers, or a fixed random subset. Empty for a stream.
         """
-        samples, max_samples = torch.cat(self.shards), self.extra_samples(self.is_large)[0]
+        samples = torch.cat(self.initial_shards)
+        max_samples = self.extra_samples(self.is_large)[0]
         if len(samples) > max_samples and not self.knows_optimum:
             rng = np.random.default_rng([self.config.seed, _TRAIN_SAMPLES])
             samples = samples[rng.choice(len(samples), max_samples, replace=False)]
@@ -352,7 +390,7 @@ class Experiment:
                 self.make_optimizer,
                 self.make_scheduler,
                 scaling=scaling,
-                rescale=rescale_of(self.config),
+                rescale=rescale_of(self.scaled_config),
             ),
             comm,
             Keys.from_seed(self.config.seed, workers),
@@ -399,8 +437,9 @@ class Experiment:
         The shards of absent workers are added to those of the members, round-robin. With
         `shares_samples`, all members read equal parts of the data instead, so none is added.
         """
-        if members is None or len(members) == len(self.shards):
-            return dict(enumerate(self.shards))
+        split = self.split_of(members)
+        if members is None or len(members) == len(split):
+            return dict(enumerate(split))
         if self.shares_samples:
             return {worker: self.shards[worker] for worker in members}
         assigned = {worker: [self.shards[worker]] for worker in members}
@@ -500,7 +539,12 @@ def _scheduler_of(config: Config) -> MakeScheduler | None:
 
 
 def build(
-    config: Config, topology: Topology | None = None, *, check: bool = True, resumes: bool = False
+    config: Config,
+    topology: Topology | None = None,
+    *,
+    check: bool = True,
+    resumes: bool = False,
+    count_workers: Callable[[Config], int] | None = None,
 ) -> Experiment:
     """Build the components of the run that `config` describes.
 
@@ -510,6 +554,7 @@ def build(
         check: Whether to verify that the components are compatible. Ray workers skip this, because
             the driver has done it.
         resumes: Whether the run continues from a checkpoint.
+        count_workers: Returns the run's `initial_workers`. By default, all workers begin.
 
     Raises:
         UserError: If a component is invalid, or components are incompatible. It names the key.
@@ -524,11 +569,16 @@ def build(
     topology = topology or choose_topology(config, algorithm)
     faults = Faults(config.faults, config.seed, config.workers)
     optimizers = factories(config.optimizer)
+    initial_workers = config.workers if count_workers is None else count_workers(config)
     split = None  # it may take long, so all checks that can come first do
     if lacks_epoch(config):
         split = split_task(config)
-        config = with_fitted_schedule(with_samples(config, sum(map(len, split[1]))))
-    make_scheduler = _scheduler_of(config)
+        config = with_samples(config, sum(map(len, split[1])), initial_workers)
+        config = with_fitted_schedule(config, initial_workers)
+    scaled = scaled_for(config, initial_workers)
+    if scaled.optimizer != config.optimizer:
+        optimizers = factories(scaled.optimizer)
+    make_scheduler = _scheduler_of(scaled)
     # A user's schedule may depend on the parameter groups, and so on the model.
     has_own_schedule = config.lr_schedule is not None and ":" in config.lr_schedule.name
     clock = {}
@@ -544,7 +594,7 @@ def build(
     task = _task_to_train(task, shards[0], config)
     if check:
         refuse(task_errors(config, task))
-    make_optimizer = for_model(optimizers, config.optimizer, task.model)
+    make_optimizer = for_model(optimizers, scaled.optimizer, task.model)
     if check:
         if make_scheduler is not None and has_own_schedule:
             check_learning_rates(make_scheduler, make_optimizer, config.steps, algorithm)
@@ -579,4 +629,5 @@ def build(
         was_compiled,
         has_common_data=task.check_data is not False,
         fingerprints=fingerprints,
+        initial_workers=initial_workers,
     )

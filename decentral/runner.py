@@ -250,7 +250,8 @@ def execute(
                 raise
             refusal = str(error)
         with exclusive_generators(), muted():
-            build(config)  # invalid input must be refused before the old records are removed
+            # Invalid input must be refused before the old records are removed.
+            build(config, count_workers=_count_initial_workers)
         finished = cleared(out, config)
         warn(f"starting from step 0, because the automatic checkpoint is of no use: {refusal}")
         return start(finished)
@@ -279,8 +280,9 @@ def _execute(
     """Validate the run, start its engine, train, and write the results to `out`, if given."""
     times = TimeSplit(REAL_TIME.now)
     check_callbacks(callbacks)
+    count_workers = _count_initial_workers if resumed is None else resumed.count_workers
     with exclusive_generators():
-        experiment = build(config, resumes=resumed is not None)
+        experiment = build(config, resumes=resumed is not None, count_workers=count_workers)
     if resumed is not None:
         experiment = resumed.adopt(experiment)
         if (result := _stored_result(experiment, resumed)) is not None:
@@ -296,7 +298,7 @@ def _execute(
         closing(output),
         quiet_fallbacks(),
         forked_generators(config.sim.device),
-        closing(_engine(experiment, watcher)) as engine,
+        closing(_engine(experiment, watcher, resumes=resumed is not None)) as engine,
     ):
         experiment = engine.experiment
         for warning in (*experiment.evaluation.warnings, *direction_warnings(experiment)):
@@ -387,7 +389,17 @@ def _result(
     )
 
 
-def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
+def _count_initial_workers(config: Config) -> int:
+    """Return the number of workers with which a new run begins."""
+    if config.engine == "sim" or config.min_workers in (None, config.workers):
+        return config.workers
+    with without_garbage_collection():
+        from decentral.cluster.initial_workers import count_initial_workers  # importing ray is slow
+
+    return count_initial_workers(config)
+
+
+def _engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
         experiment = tried(experiment)
@@ -398,7 +410,7 @@ def _engine(experiment: Experiment, watcher: Watcher) -> Engine:
         with without_garbage_collection():
             from decentral.cluster.engine import RayEngine  # importing ray is slow
 
-        return RayEngine(experiment)
+        return RayEngine(experiment, max_workers=None if resumes else experiment.initial_workers)
 
 
 def _summary(

@@ -6,7 +6,9 @@ from collections import namedtuple
 from pathlib import Path
 
 import pytest
+import ray
 import torch
+from released.elastic import make as elastic
 from released.machines import make as machines
 from released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
 from released.programs import make as programs
@@ -179,6 +181,25 @@ def test_workers_of_several_processes_keep_the_fragments_of_their_release(cluste
     run = decentral.run(config, out=tmp_path / name, steps=machines.STEPS, auto_resume=True)
     right = json.loads((tmp_path / "expected.json").read_text())[name]
     assert [*run.metrics.loss] == pytest.approx(right, rel=1e-9)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", elastic.RUNS)
+@pytest.mark.parametrize("release", ["789bbda", "f8347cf"])
+def test_runs_with_absent_workers_keep_the_plan_of_their_release(request, tmp_path, release, name):
+    """The second resume reads a checkpoint of this version, with the config of the first script."""
+    unpack(Path(elastic.__file__).with_name(f"{release}.tar.xz"), tmp_path)
+    config, keys = elastic.COMMON | elastic.RUNS[name], {}
+    if config["engine"] == "ray":
+        request.getfixturevalue("cluster")
+        keys["ray.cpus_per_worker"] = ray.cluster_resources()["CPU"] // 2
+    decentral.resume(tmp_path / name, callbacks=[elastic.stop_after(elastic.SAVED + 2)], **keys)
+    metrics = decentral.run(config, out=tmp_path / name, auto_resume=True, **keys).metrics
+    right = json.loads((tmp_path / "expected.json").read_text())[name]
+    for column in elastic.COLUMNS:
+        first = elastic.SAVED + 2 if column == "eval_loss" else 0  # a stop adds an evaluation
+        expected = pytest.approx(right[column][first:], rel=1e-9, nan_ok=True)
+        assert [*metrics[column][first:]] == expected, column
 
 
 @pytest.mark.slow

@@ -88,10 +88,13 @@ class RayEngine(Engine):
         experiment: The experiment to run. Unless it has a `trial`, the task is tried while the
             workers load or wait for resources. If they have GPUs, the first worker tries it.
         clock: Measures the timeouts after which a worker counts as hanging.
+        max_workers: The maximum number of workers at the start. Others join when they can.
     """
 
     @converting_ray_errors()
-    def __init__(self, experiment: Experiment, clock: WallClock = REAL_TIME):
+    def __init__(
+        self, experiment: Experiment, clock: WallClock = REAL_TIME, max_workers: int | None = None
+    ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
         self.experiment = experiment
@@ -112,7 +115,7 @@ class RayEngine(Engine):
         model_bytes = experiment.parameters * experiment.dtype.itemsize
         self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
         try:
-            workers = workers_to_start(config)
+            workers = min(workers_to_start(config), max_workers or config.workers)
             report_unused_gpus(config.ray, "ray.gpus_per_worker=1")
             # The type is Any, because Ray replaces a reference by its value in a call.
             self._parts: Any = ray.put(Shipped(parts_of(experiment)))

@@ -130,6 +130,17 @@ class RayProcesses:
         remove_placement_group(place)
         return False
 
+    def count_free(self, limit: int) -> int:
+        """Return for how many of the first `limit` workers resources are free. Reserve nothing."""
+        try:
+            for worker in range(limit):
+                if not self.try_to_reserve(worker):
+                    return worker
+            return limit
+        finally:
+            while self._places:
+                remove_placement_group(self._places.popitem()[1])
+
     def move(self, worker: int, avoided: Collection[str]) -> bool:
         """Move the reservation of `worker` to a node outside `avoided`. Return True on success."""
         nodes = live_addresses() - {*avoided}

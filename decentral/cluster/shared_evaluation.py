@@ -178,6 +178,7 @@ class SharedEvaluation:
             skipped=skipped,
             suspects=self.suspects.samples,
             grace_s=grace_s,
+            members=[*self._members()],
         )
         machines = self._members()
         try:

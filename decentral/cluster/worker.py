@@ -322,7 +322,7 @@ class ClusterWorker:
         if not self._answers:
             return None
         assert self._diagnostics is not None, "called only if diagnostics are configured"
-        return self._diagnostics.measure(step, *self._evaluation.averaged())
+        return self._diagnostics.measure(step, *self._evaluation.averaged(), self._members)
 
     def model_for_driver(self, known: Checksums | None) -> Piece | None:
         """Return a piece of the averaged model. See `WorkerEvaluation.next_piece`."""

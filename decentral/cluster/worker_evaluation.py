@@ -41,6 +41,7 @@ class Request(NamedTuple):
         skipped: The sets on which the averaged model is not evaluated.
         suspects: The samples that may have killed a worker, by set.
         grace_s: The time after which a request to stop the run interrupts the evaluation.
+        members: The present workers. Defaults to all.
     """
 
     number: int
@@ -50,6 +51,7 @@ class Request(NamedTuple):
     skipped: Collection[str]
     suspects: Mapping[str, set[int]]
     grace_s: float
+    members: Sequence[int] | None = None
 
 
 class Share(NamedTuple):
@@ -179,7 +181,13 @@ class WorkerEvaluation:
             x, buffers = (tensor.unsqueeze(0) for tensor in model)
             with reporter.reading(TEST):
                 own = own_metrics(
-                    self._model, self._experiment, x, buffers, [self._number], before_batch
+                    self._model,
+                    self._experiment,
+                    x,
+                    buffers,
+                    [self._number],
+                    before_batch,
+                    request.members,
                 )
         scores = {}
         if self._number in request.evaluators and (is_claiming or uses_fsdp):

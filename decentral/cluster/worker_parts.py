@@ -63,7 +63,8 @@ def with_optimizer_for(experiment: Experiment, model: FlatModel) -> Experiment:
     """Return `experiment` with the optimizer for this process's shard of a replicated `model`."""
     if not isinstance(model, ReplicatedModel):
         return experiment
-    chosen, module = experiment.config.optimizer, experiment.task.model
+    chosen = experiment.scaled_config.optimizer
+    module = experiment.task.model
     if needs_whole_parameters(chosen):
         make = stepping_whole_model(experiment.make_optimizer, model)
     else:

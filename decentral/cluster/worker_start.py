@@ -50,6 +50,7 @@ class Parts(NamedTuple):
     topology: Topology | None
     fingerprints: dict[str, Fingerprint]
     code: dict[str, str]
+    initial_workers: int
     keeps_shards: bool = False
 
 
@@ -61,7 +62,12 @@ def parts_of(experiment: Experiment) -> Parts:
     config = config.model_copy(update={"network": network})
     code = own_code.read(own_code.functions(config), as_imported=True)
     parts = Parts(
-        config, experiment.topology, experiment.fingerprints(), code, experiment.keeps_shards
+        config,
+        experiment.topology,
+        experiment.fingerprints(),
+        code,
+        experiment.initial_workers,
+        experiment.keeps_shards,
     )
     experiment.unread_data.restore()  # the config may hold the Task itself
     if config.ray.readers:
@@ -207,7 +213,9 @@ def on_worker(
 def build_again(parts: Parts) -> Loaded:
     """Build the driver's experiment. Raise NodeError if that fails or gives another task."""
     try:
-        experiment = build(parts.config, parts.topology, check=False)
+        experiment = build(
+            parts.config, parts.topology, check=False, count_workers=lambda _: parts.initial_workers
+        )
     except UserError as error:
         if missing_module(error) is not None:
             raise

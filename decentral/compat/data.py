@@ -201,7 +201,12 @@ def coordinator_state(content: State, latest: int) -> State:
         if isinstance(content.get("order"), dict):
             content = content | {"order": content["order"] | {"has_sorted_queue": True}}
         progress = {"epoch": {"data_size": 0, "steps": 0, "samples": 0}, "evaluations": []}
-        content = content | {"format": latest, "progress": progress}
+        content = content | {"format": 11, "progress": progress}
+    if content["format"] == 11:  # f8347cf, where any interval of an epoch's steps meant an epoch
+        if isinstance(content.get("progress"), dict):
+            intervals = {"evaluates_epochs": True, "saves_epochs": True}
+            content = content | {"progress": content["progress"] | intervals}
+        content = content | {"format": latest}
     return content
 
 

@@ -4,8 +4,10 @@ import math
 from typing import Any
 
 from decentral.config.schema import Config
-from decentral.config.types import EPOCH
+from decentral.config.types import EPOCH, OneEpoch
 from decentral.errors import UserError
+
+INTERVALS = ("record", "evaluate_every"), ("checkpoint", "every")  # the keys that may be `epoch`
 
 
 def lacks_epoch(config: Config) -> bool:
@@ -27,19 +29,19 @@ def schedule_length(config: Config) -> int:
     return -(-config.steps // unit)
 
 
-def steps_for_samples(config: Config, samples: int) -> int | None:
-    """Return the steps in which all workers take `samples`, or None if that varies."""
+def steps_for_samples(config: Config, samples: int, workers: int | None = None) -> int | None:
+    """Return the steps in which `workers` (default: all) take `samples`, or None if that varies."""
     if not samples or config.norm_test or config.participation < 1 or config.pace != "equal":
         return None
     if config.task.sampling == "full":
         return 1
     batch = config.task.batch_size * config.gradient.accumulate
-    return -(-samples // (config.workers * batch))
+    return -(-samples // ((workers or config.workers) * batch))
 
 
-def with_samples(config: Config, samples: int) -> Config:
-    """Return `config` in steps, for that number of training `samples`. A stream has 0."""
-    if (steps := steps_for_samples(config, samples)) is None:
+def with_samples(config: Config, samples: int, workers: int | None = None) -> Config:
+    """Return `config` in steps, for that many training `samples` and `workers`. A stream has 0."""
+    if (steps := steps_for_samples(config, samples, workers)) is None:
         raise UserError(
             "the length of an epoch is unknown with a stream, norm_test, participation or pace; set"
             " it, or count steps instead of epochs",
@@ -48,8 +50,10 @@ def with_samples(config: Config, samples: int) -> Config:
     return in_steps(config.model_copy(update={"steps_per_epoch": steps}))
 
 
-def in_steps(config: Config) -> Config:
-    """Return `config` with `steps` set, and a number in place of each `epoch`, if possible.
+def in_steps(config: Config, source: Config | None = None) -> Config:
+    """Return `config` with `steps` set, and a `OneEpoch` in place of each `epoch`, if possible.
+
+    If `config` was loaded from another config `source`, an unchanged `OneEpoch` of that is kept.
 
     Raises:
         UserError: If `steps` and `epochs` contradict each other.
@@ -59,7 +63,11 @@ def in_steps(config: Config) -> Config:
         changes["steps"] = max(1, math.ceil(round(config.epochs * length, 6)))
     if config.epochs is not None and config.steps not in (0, changes.get("steps")):
         raise UserError(f"cannot be combined with steps={config.steps}; remove one", "epochs")
-    for name, key in (("record", "evaluate_every"), ("checkpoint", "every")) if length else ():
-        if getattr(section := getattr(config, name), key) == EPOCH:
-            changes[name] = section.model_copy(update={key: length})
+    for name, key in INTERVALS:
+        section = getattr(config, name)
+        every = getattr(section, key)
+        earlier = None if source is None else getattr(getattr(source, name), key)
+        is_kept = isinstance(earlier, OneEpoch) and earlier == every == length
+        if length is not None and (every == EPOCH or is_kept):
+            changes[name] = section.model_copy(update={key: OneEpoch(length)})
     return config.model_copy(update=changes) if changes else config

@@ -71,7 +71,7 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
         raise UserError("makes this a sweep; run it with decentral compare", "compare")
     find_files(raw, folder)
     _make_checkpoint_path_absolute(raw)
-    config = in_steps(Config(**raw))
+    config = in_steps(Config(**raw), source if isinstance(source, Config) else None)
     return config if config.scale_lr is None else scale_learning_rate(config)
 
 

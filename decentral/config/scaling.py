@@ -96,6 +96,17 @@ def scale_learning_rate(config: Config) -> Config:
     return config.model_copy(update={"optimizer": optimizer, "scale_lr": kept})
 
 
+def scaled_for(config: Config, workers: int) -> Config:
+    """Return `config` with the optimizer's options that `scale_lr` gives a run of `workers`."""
+    scale = config.scale_lr
+    batch = workers * config.task.batch_size * config.gradient.accumulate
+    if scale is None or scale.reference_batch == batch:
+        return config
+    optimizer = scale_learning_rate(config.model_copy(update={"workers": workers})).optimizer
+    scale = scale.model_copy(update={"reference_batch": batch})
+    return config.model_copy(update={"optimizer": optimizer, "scale_lr": scale})
+
+
 def rescale_of(config: Config) -> Rescale | None:
     """Return the function that applies `scale_lr` for the present workers, or None without it."""
     scale = config.scale_lr

@@ -28,11 +28,21 @@ Chance = Annotated[float, Field(ge=1e-4, le=1)]  # the probability of an event t
 # A name, or a Python object that replaces it.
 Name = Annotated[str, WrapValidator(validate_name), PlainSerializer(str, return_type=str)]
 EPOCH = "epoch"
+
+
+class OneEpoch(int):
+    """The steps of an interval that the user has given as EPOCH."""
+
+
+def _stored_interval(value: Any) -> Any:
+    return int(value) if isinstance(value, OneEpoch) else value
+
+
 # A number of steps. It may be given as EPOCH, which epochs.py replaces before a run starts.
 Interval = Annotated[
     PositiveInt,
     WrapValidator(lambda value, validate: value if value == EPOCH else validate(value)),
-    PlainSerializer(lambda value: value),
+    PlainSerializer(_stored_interval),
 ]
 NEVER = "never"
 _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(s|m|min|h)")
@@ -63,7 +73,7 @@ else:
     CheckpointInterval = Annotated[
         PositiveInt,
         WrapValidator(_validate_checkpoint_interval),
-        PlainSerializer(lambda value: value),
+        PlainSerializer(_stored_interval),
     ]
 
 Held = TypeVar("Held")

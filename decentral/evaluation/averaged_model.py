@@ -120,7 +120,7 @@ def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: 
     """
     if experiment.config.buffers != "recalibrate":
         return mean
-    batches = recalibration_batches(experiment.shards, experiment.config.seed)
+    batches = recalibration_batches(experiment.initial_shards, experiment.config.seed)
     plan = experiment.evaluation
     size = max(plan.batch_size, experiment.config.task.batch_size)
     if plan.limits_memory and size < batches.shape[1]:

@@ -5,7 +5,7 @@ only on (seed, step), and the computation uses a copy of the model, in float32 o
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -45,26 +45,35 @@ class Diagnostics:
         dtype = accumulation_dtype(experiment.dtype)
         self._model = FlatModel(copy_module(experiment.task.model), dtype, device)
         self._model.module.eval()
+        self._experiment = experiment
+        self._use_shards(experiment.shards)
+
+    def _use_shards(self, shards: list[Tensor]) -> None:
+        """Prepare the batches and the fixed sample of the workers with these `shards`."""
+        config = self._experiment.config
         # Batches have the same size and sampling as in a training step.
         batch = config.task.batch_size * config.gradient.accumulate
-        self._shards = experiment.shards
+        self._shards = shards
         self._sampler = None
         if config.task.sampling != "full":
             seed = int(hash64(_BATCHES, config.seed))
-            workers = range(config.workers)
-            self._sampler = Sampler(self._shards, batch, seed, config.task.sampling, workers)
+            workers = range(len(shards))
+            self._sampler = Sampler(shards, batch, seed, config.task.sampling, workers)
         # Batches this far apart are in different epochs, so they are independent.
-        self._stride = max(len(shard) for shard in experiment.shards) // batch + 2
-        shards = experiment.shards
+        self._stride = max(len(shard) for shard in shards) // batch + 2
         max_samples = self._config.samples_per_worker
         self._weights = [*map(len, shards)] if config.weighting == "samples" else None
         self._sample = fixed_sample(shards, max_samples, config.seed, self._weights)
 
-    def measure(self, step: int, x: Tensor, buffers: Tensor) -> dict[str, float]:
+    def measure(
+        self, step: int, x: Tensor, buffers: Tensor, members: Sequence[int] | None = None
+    ) -> dict[str, float]:
         """Return the configured diagnostics, by name, for parameters `x` [D] and `buffers` [B].
 
-        `step` seeds the random batches and vectors.
+        `step` seeds the random batches and vectors. `members` lists the present workers.
         """
+        if (shards := self._experiment.split_of(members)) is not self._shards:
+            self._use_shards(shards)
         device = self._model.device
         config = self._config
         metrics: dict[str, float] = {}

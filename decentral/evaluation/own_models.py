@@ -29,10 +29,12 @@ def own_metrics(
     buffers: Tensor,
     workers: Sequence[int],
     before_batch: BeforeBatch | None = None,
+    members: Sequence[int] | None = None,
 ) -> dict[str, list[float]]:
     """Evaluate the local models of `workers`, with parameters `x` [m, D] and `buffers` [m, B].
 
     Each worker uses only a part of a large test set: see `record.worker_test_samples`.
+    `members` lists all present workers, and defaults to all workers.
 
     Returns:
         Lists with one value per worker: `workers`, `eval_loss` and `eval_<metric>` on the shared
@@ -48,8 +50,8 @@ def own_metrics(
     values = evaluate_workers(model, task, plan, x, buffers, workers, count, before_batch)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
-    if experiment.own_test is not None:
-        parts = [experiment.own_test[worker] for worker in workers]
+    if (own_test := experiment.own_test_of(members)) is not None:
+        parts = [own_test[worker] for worker in workers]
         values = _evaluate_on_local_tests(model, task, plan, parts, x, buffers, before_batch)
         metrics |= {f"own_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     return metrics

@@ -1,7 +1,7 @@
 """Shortens a learning-rate schedule whose warm-up is too long for an elastic run with `epochs`.
 
-The schedule of such a run counts the steps of `workers.max`. In version 0.9, it counted the steps
-of the workers that started, so a config for that version may assume more steps.
+Such a run takes fewer steps if more workers begin it. A config that works on a small cluster should
+not be refused on a larger one.
 """
 
 import math
@@ -15,31 +15,24 @@ from decentral.optim.lr_schedules import length_option, lr_schedule, stretch_opt
 from decentral.optim.own_schedule import without_own_warmup
 
 
-def counts_steps_of_maximum(config: Config) -> bool:
-    """Return whether the run has a schedule whose steps refer to `workers.max`."""
-    is_elastic = config.min_workers is not None and config.min_workers < config.workers
-    counts_steps = config.lr_schedule is not None and not schedules_epochs(config)
-    return is_elastic and config.epochs is not None and counts_steps
-
-
-def shortened_options(config: Config) -> dict[str, Any]:
+def shortened_options(config: Config, workers: int) -> dict[str, Any]:
     """Return the schedule options to override so that the warm-up ends before the run does.
 
-    The result is empty unless the warm-up is too long for a run with `workers.max`, but not for a
-    run with `workers.min`. The whole schedule is rescaled, so it keeps its shape. Its original
-    length is taken from an option such as `T_max`, or else from the run with `workers.min`.
+    The result is empty unless the warm-up is too long for a run that begins with `workers`, but not
+    for a run with `workers.min`. The whole schedule is rescaled, so it keeps its shape. Its
+    original length is taken from an option such as `T_max`, or else from the longest run.
 
     Raises:
         UserError: If the schedule needs shortening, and has an invalid option.
     """
-    if not counts_steps_of_maximum(config):
+    if config.min_workers is None or config.epochs is None:
         return {}
-    assert config.lr_schedule is not None
-    assert config.min_workers is not None
+    if config.lr_schedule is None or schedules_epochs(config):
+        return {}
     name = config.lr_schedule.name
     options = config.lr_schedule.options
     warmup = without_own_warmup(name, options).get("warmup")
-    longest_run = math.ceil(config.steps * config.workers / config.min_workers)
+    longest_run = math.ceil(config.steps * workers / config.min_workers)
     if not isinstance(warmup, int) or not config.steps <= warmup < longest_run:
         return {}
     lr_schedule(name, options, longest_run)  # validates the options
@@ -48,15 +41,15 @@ def shortened_options(config: Config) -> dict[str, Any]:
     return stretch_options(name, options, original, config.steps)
 
 
-def with_fitted_schedule(config: Config) -> Config:
+def with_fitted_schedule(config: Config, workers: int) -> Config:
     """Return `config` with its `shortened_options`, and warn if there are any."""
-    options = shortened_options(config)
+    options = shortened_options(config, workers)
     if not options:
         return config
     listed = ", ".join(f"{name}={value}" for name, value in options.items())
     warn(
-        "lr_schedule counts the steps of workers.max, and its warm-up does not end within these"
-        f" {config.steps:,} steps. The schedule was shortened to {listed}; use warmup_ratio to"
-        " choose the share of the warm-up"
+        f"the warm-up of lr_schedule does not end within the {config.steps:,} steps that {workers}"
+        f" workers take. The schedule was shortened to {listed}; use warmup_ratio to choose the"
+        " share of the warm-up"
     )
     return load(config, {f"lr_schedule.{name}": value for name, value in options.items()})

@@ -9,13 +9,11 @@ from decentral.config.epochs import schedules_epochs
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.messages import say, warn
-from decentral.optim.elastic_schedule import counts_steps_of_maximum
 from decentral.optim.lr_schedules import (
     MakeScheduler,
     Timing,
     check_schedule,
     early_end,
-    length_option,
     timing_of,
 )
 from decentral.optim.optimizers import MakeOptimizer
@@ -123,12 +121,6 @@ def _mistakes(config: Config, rates: np.ndarray, timing: Timing) -> Iterator[str
         yield f"the learning rate never drops at {missed}: that takes whole numbers below {length}"
     if isinstance(period := options.get("T_max"), int) and period < length - 1:
         yield f"the learning rate rises again after T_max={period}"
-    decay = length_option(config.lr_schedule.name, options)
-    if decay is not None and options[decay] > length and counts_steps_of_maximum(config):
-        yield (
-            f"{decay}={options[decay]} does not end within the {length} steps of workers.max, even"
-            f" if fewer workers are present; set {decay}=auto"
-        )
     for fraction, share in VANISHED:
         tail = int((rates[::-1] >= fraction * rates.max()).argmax())
         if tail > max(1, share * len(rates)):

@@ -54,8 +54,12 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
         )
     if config.steps_per_epoch is not None:
         line = f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}"
-        say(line if config.min_workers is None else f"with all workers, {line}")
-        needed = steps_for_samples(config, sum(map(len, experiment.shards)))
+        samples = sum(map(len, experiment.shards))
+        workers = experiment.initial_workers
+        if config.steps_per_epoch != steps_for_samples(config, samples, workers):
+            workers = config.workers
+        say(line if config.min_workers is None else f"with {workers} workers, {line}")
+        needed = steps_for_samples(config, samples, workers)
         # A resumed run keeps its epoch. progress.py warns if that cannot follow the workers.
         is_tracked = resumes and not experiment.keeps_shards
         if needed not in (None, config.steps_per_epoch) and not is_tracked:
@@ -64,7 +68,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
                 f" takes {needed} steps"
             )
     if experiment.make_scheduler is not None:
-        preview(config, experiment.make_scheduler, experiment.make_optimizer)
+        preview(experiment.scaled_config, experiment.make_scheduler, experiment.make_optimizer)
 
 
 def _about_method(experiment: Experiment, resumes: bool) -> None:

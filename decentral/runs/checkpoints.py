@@ -42,7 +42,7 @@ CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # compat/data.py convert the checkpoints of releases.
-FORMAT = 11
+FORMAT = 12
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 NO_STATE = f"{COORDINATOR} is not a valid state for this run"
@@ -309,6 +309,7 @@ def _has_valid_progress(state: dict[str, Any]) -> bool:
     """Return whether the parts of `state` that decide the length of a resumed run are valid."""
     progress = state.get("progress", {})
     template = {"epoch": {"data_size": 0, "steps": 0, "samples": 0}, "evaluations": []}
+    template |= {"evaluates_epochs": True, "saves_epochs": True}
     if not _same_structure(progress, template) or type(state.get("drawn")) is not int:
         return False
     epoch = progress["epoch"]

@@ -317,7 +317,9 @@ class Coordinator:
         if self._rounds != UNKNOWN_ROUNDS:
             record[ROUNDS] = self._rounds
         order = self._membership.order
-        if order is not None and order.has_changed and (passes := self.passes) is not None:
+        has_all_workers = len(self._engine.members) == self.config.workers
+        is_fixed = order is None or (has_all_workers and not order.has_changed)
+        if not is_fixed and (passes := self.passes) is not None:
             record[PASSES] = passes
         record |= self._monitors.columns(report, record)
         if self._queue is not None:

@@ -32,9 +32,11 @@ class Membership:
         self.stop_reason: str | None = None
         self._away: set[int] = set()  # workers that stay absent until config.faults adds them again
         self._members = engine.members  # the members that the clock was last updated with
-        workers = experiment.config.workers
+        workers = min(experiment.initial_workers, experiment.config.workers)
         self.order = None if experiment.keeps_shards else DataOrder((*range(workers),), workers)
-        self._update_order(0)  # an elastic run may start with fewer workers
+        self._update_order(0)  # another job may have taken resources since they were counted
+        if len(self._members) < experiment.config.workers:
+            self._sync_clock()
 
     def update(self, step: int, batch: int) -> None:
         """Apply the faults scripted for `step`, and admit replacement workers that are ready.

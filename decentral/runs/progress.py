@@ -1,8 +1,8 @@
 """Measures how far a run has come, and so decides when it evaluates, saves and ends.
 
-The config describes a run whose workers never change, in *planned steps*. Once workers have left or
-joined, the samples that they have read give the position in that plan: with half of the workers, a
-step advances it by half a planned step. Whatever counts epochs follows this position.
+The config describes a run whose initial workers never change, in *planned steps*. Once workers have
+left or joined, the samples that they have read give the position in that plan: with half of the
+workers, a step advances it by half a planned step. Whatever counts epochs follows this position.
 """
 
 from collections.abc import Callable, Mapping
@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from decentral.config.epochs import schedules_epochs, steps_for_samples
 from decentral.config.schema import Config
+from decentral.config.types import OneEpoch
 from decentral.messages import warn_once
 from decentral.tasks.data_order import DataOrder
 from decentral.training.segment import Plan
@@ -30,13 +31,16 @@ class Epoch(NamedTuple):
     samples: int
 
     @classmethod
-    def of(cls, config: Config, data_size: int) -> "Epoch":
-        """Return the epoch of a run with all workers of `config`."""
+    def of(cls, config: Config, data_size: int, order: DataOrder | None) -> "Epoch":
+        """Return the epoch of `config`, which may be a pass of the initial or of all workers."""
         steps = config.steps_per_epoch or 0
-        if config.task.sampling == "full" or steps != steps_for_samples(config, data_size):
-            return cls(data_size, steps, 0)
-        batch = config.workers * config.task.batch_size * config.gradient.accumulate
-        return cls(data_size, steps, steps * batch)
+        batch = config.task.batch_size * config.gradient.accumulate
+        initial_workers = config.workers if order is None else order.split
+        for workers in initial_workers, config.workers:
+            is_one_pass = steps == steps_for_samples(config, data_size, workers)
+            if is_one_pass and config.task.sampling != "full":
+                return cls(data_size, steps, steps * workers * batch)
+        return cls(data_size, steps, 0)
 
 
 class RunProgress:
@@ -54,10 +58,14 @@ class RunProgress:
         self._config = config
         self._data_size = data_size
         self._order = order
-        self._epoch = Epoch.of(config, data_size)
-        if self._epoch.samples and self._has_changed:
+        self._epoch = Epoch.of(config, data_size, order())
+        if self._counted_order() is not None:
             # Rounding up to whole steps of workers that have not started could add many samples.
             self._epoch = self._epoch._replace(samples=data_size)
+        # Whether an interval with the steps of an epoch means an epoch, rather than these steps.
+        has_epochs = config.epochs is not None
+        self._evaluates_epochs = has_epochs or isinstance(config.record.evaluate_every, OneEpoch)
+        self._saves_epochs = has_epochs or isinstance(config.checkpoint.every, OneEpoch)
         self._position = 0  # in planned steps, at the last `advance`
         # The steps at which the position has completed an interval.
         self._evaluations: set[int] = set()
@@ -133,17 +141,24 @@ class RunProgress:
                 self._evaluations.add(step)
             if completes(config.checkpoint.every_steps):
                 self._checkpoint = step
-        if self._has_changed or workers != config.workers:
+        order = self._order()
+        initial_workers = config.workers if order is None else order.split
+        if self._has_changed or workers != initial_workers:
             self._warn_of_fixed_steps()
 
     def state(self) -> dict[str, Any]:
         """Return a JSON-serializable state for `restore`."""
-        return {"epoch": self._epoch._asdict(), "evaluations": sorted(self._evaluations)}
+        return {
+            "epoch": self._epoch._asdict(),
+            "evaluations": sorted(self._evaluations),
+            "evaluates_epochs": self._evaluates_epochs,
+            "saves_epochs": self._saves_epochs,
+        }
 
     def restore(self, state: Mapping[str, Any], step: int) -> None:
         """Continue at `step` from the result of `state`. The order must be restored first."""
         stored = Epoch(**state["epoch"])
-        current = Epoch.of(self._config, self._data_size)
+        current = Epoch.of(self._config, self._data_size, self._order())
         if stored.data_size != current.data_size:  # the samples so far are no share of this data
             self._epoch = Epoch(stored.data_size, current.steps, 0)
         elif stored.steps == current.steps:
@@ -151,6 +166,9 @@ class RunProgress:
         else:
             self._epoch = current
         self._evaluations = set(state["evaluations"])
+        # A stored config has a number in place of `epoch`.
+        self._evaluates_epochs |= state["evaluates_epochs"]
+        self._saves_epochs |= state["saves_epochs"]
         self._position = self._planned_steps(step)
 
     @property
@@ -166,7 +184,11 @@ class RunProgress:
 
     def _counted_order(self) -> DataOrder | None:
         """Return the order whose samples give the position, or None if the steps give it."""
-        return self._order() if self._epoch.samples and self._has_changed else None
+        order = self._order()
+        if order is None or not self._epoch.samples:
+            return None
+        batches = len(order.members) * self._config.gradient.accumulate
+        return order if order.has_changed or batches != self._plan.batches else None
 
     def _is_after_change(self, step: int) -> bool:
         order = self._counted_order()
@@ -185,11 +207,11 @@ class RunProgress:
         every = self._config.record.evaluate_every
         if every is None:  # `record.evaluations` divides the whole run
             return self._config.epochs is not None
-        return every == self._epoch.steps
+        return self._evaluates_epochs and every == self._epoch.steps
 
     @property
     def _saves_by_samples(self) -> bool:
-        return self._config.checkpoint.every_steps == self._epoch.steps
+        return self._saves_epochs and self._config.checkpoint.every_steps == self._epoch.steps
 
     def _next(self, step: int, every: int | None, by_samples: bool) -> int:
         """Return the end of the interval of `every` steps after `step`, or else the last step."""

@@ -62,14 +62,17 @@ class Resumed(NamedTuple):
     before: Config
     config: Config
 
+    def count_workers(self, config: Config) -> int:
+        """Return the number of workers with which the run has begun."""
+        return _initial_workers(self.checkpoint, config)
+
     def adopt(self, experiment: Experiment) -> Experiment:
         """Verify the rebuilt `experiment`, and return it with the rules that the run began with."""
         if isinstance(experiment.task.model, WithLoss) and data.is_before_0_6(
             self.checkpoint.format
         ):
-            experiment = build(
-                load(self.config, {"optimizer.train_loss_module": False}), resumes=True
-            )
+            config = load(self.config, {"optimizer.train_loss_module": False})
+            experiment = build(config, resumes=True, count_workers=self.count_workers)
         self._check_workers(experiment)
         with _as_not_resumable():
             task_file.check_unchanged(self.directory, experiment)
@@ -213,7 +216,7 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     scale = _stored_scale(stored)
     config = _with_stored_optimizer(before, config, scale)
     config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
-    config = _with_stored_keys(before, config)
+    config = _with_stored_keys(before, config, _initial_workers(newest, before))
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
@@ -227,6 +230,12 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
         raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
     _check_length(newest, before, config)
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
+
+
+def _initial_workers(checkpoint: Checkpoint, config: Config) -> int:
+    """Return the number of workers with which a run has begun, or else that of `config`."""
+    order = checkpoint.state.get("order")
+    return config.workers if order is None else DataOrder.from_state(order).split
 
 
 def _stored_progress(checkpoint: Checkpoint, config: Config) -> RunProgress:
@@ -334,7 +343,8 @@ def cleared(directory: Path, config: Config) -> Resumed | None:
     could_not_save = "checkpoint_error" in summary
     if could_not_save and summary.get("status") == "done":
         missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})
-        resumed = Resumed(directory, missing, before, _with_stored_keys(before, config))
+        completed = _with_stored_keys(before, config, before.workers)
+        resumed = Resumed(directory, missing, before, completed)
         if resumed.finished_summary() is not None:
             return resumed
     elif could_not_save and before.checkpoint.path == config.checkpoint.path:
@@ -350,7 +360,7 @@ def cleared(directory: Path, config: Config) -> Resumed | None:
     return None
 
 
-def _with_stored_keys(before: Config, config: Config) -> Config:
+def _with_stored_keys(before: Config, config: Config, initial_workers: int) -> Config:
     """Add the keys that decentral has set in `before`, which a restarted script does not have."""
     stored: dict[str, Any] = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
     stored |= clipping_rule.inherited(config, before.gradient.clip_before_average)
@@ -363,11 +373,13 @@ def _with_stored_keys(before: Config, config: Config) -> Config:
     if config.task.name == "table" and "reading" not in config.task.options:
         stored["task.reading"] = before.task.options.get("reading")
     if config.lr_schedule != before.lr_schedule:
-        options = shortened_options(before.model_copy(update={"lr_schedule": config.lr_schedule}))
+        unshortened = before.model_copy(update={"lr_schedule": config.lr_schedule})
+        options = shortened_options(unshortened, initial_workers)
         stored |= {f"lr_schedule.{name}": value for name, value in options.items()}
     config = load(config, stored)
     if lacks_epoch(config):
-        config = with_samples(config, sum(map(len, split_task(config)[1])))
+        workers = config.workers if config.min_workers is None else initial_workers
+        config = with_samples(config, sum(map(len, split_task(config)[1])), workers)
     return config
 
 

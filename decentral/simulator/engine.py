@@ -235,7 +235,8 @@ class Simulator(Engine):
                 model = self._gradient.model_of(row)
                 rows = slice(row, row + chunk)
                 local = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
-                for name, values in own_metrics(model, self.experiment, *local, check_stop).items():
+                found = own_metrics(model, self.experiment, *local, check_stop, self.members)
+                for name, values in found.items():
                     metrics[name] += values
         return dict(metrics)
 
@@ -243,7 +244,7 @@ class Simulator(Engine):
         """Return the configured diagnostics of the averaged model after `step` steps."""
         assert self._diagnostics is not None, "the config enables diagnostics"
         with self._using_threads():
-            return self._diagnostics.measure(step, *self._mean())
+            return self._diagnostics.measure(step, *self._mean(), self.members)
 
     def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
         """Return the state_dict of the averaged model, always with new tensors on the CPU."""

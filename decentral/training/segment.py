@@ -111,7 +111,7 @@ class Segment:
 
     def schedule_position(self, step: int) -> int:
         """Return the position of the learning-rate schedule after `step` steps."""
-        if self.plan is None or self.order is None or not self.order.has_changed:
+        if self.plan is None or self.order is None:
             return step
         return min(self.plan.position(self.order, step), self.plan.steps)
 

@@ -178,7 +178,7 @@ def test_a_resume_repeats_a_last_evaluation_whose_metric_has_failed(
     task = Task(nn.Linear(5, 5), F.cross_entropy, (X, Y), (X, Y), metrics={"frail": metric})
     config = config_of(task, batch_size=size, evaluate_every=1, every=1) | {"steps": 3}
     callbacks = [lambda progress: monkeypatch.setattr(FrailMetric, "is_broken", True)]
-    with pytest.raises(decentral.RunError, match=r"--resume repeats.*frail.*server is down"):
+    with pytest.raises(decentral.RunError, match=r"repeats the evaluation.*frail.*server is down"):
         decentral.run(config, out=tmp_path, callbacks=callbacks)
     monkeypatch.undo()
     metrics = decentral.resume(tmp_path, **{"task.name": task}).metrics

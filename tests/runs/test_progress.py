@@ -4,12 +4,14 @@ import math
 import random
 
 import numpy as np
+import pandas
 import pytest
 import ray
 import torch
 
 import decentral
 from decentral import UserError
+from decentral.config.reading import load
 from decentral.results import runs
 from tests.helpers.running import running
 from tests.helpers.runs import Diary, assert_same_records, same_model, stop_at
@@ -106,6 +108,23 @@ def test_epochs_end_between_records(tmp_path, keys, evaluations):
     result = decentral.run(config, out=tmp_path, **{"record.every": 7} | keys)
     assert evaluated_steps(result) == evaluations
     assert sorted(int(path.name[5:]) for path in tmp_path.glob("checkpoints/step-*")) == [8, 20, 32]
+
+
+@pytest.mark.parametrize("keys", [{}, {"steps_per_epoch": 6}])
+@pytest.mark.parametrize(
+    ("evaluate_every", "save_every", "evaluations", "checkpoints"),
+    [(6, "epoch", [6, 12, 18, 21], [8, 20, 21]), ("epoch", 6, [8, 20, 21], [6, 12, 18, 21])],
+)
+def test_with_steps_a_number_counts_steps_even_if_it_equals_an_epoch(
+    tmp_path, keys, evaluate_every, save_every, evaluations, checkpoints
+):
+    config = CONFIG | keys | {"faults": HALVED, "checkpoint": {"every": save_every, "keep": 9}}
+    config = load(config, {"steps": 21, "record.evaluate_every": evaluate_every})
+    assert evaluated_steps(decentral.run(config)) == evaluations
+    decentral.run(config, out=tmp_path, callbacks=stop_at(2))
+    assert evaluated_steps(decentral.resume(tmp_path)) == [2, *evaluations]
+    saved = sorted(int(path.name[5:]) for path in tmp_path.glob("checkpoints/step-*"))
+    assert saved == [2, *checkpoints]
 
 
 def test_a_schedule_that_counts_epochs_drops_after_each_pass():
@@ -245,13 +264,6 @@ def test_a_warmup_that_no_number_of_workers_can_finish_is_refused(keys, warmup):
         decentral.run(CONFIG, **keys | {"lr_schedule.warmup": warmup})
 
 
-@pytest.mark.parametrize(("length", "warns"), [(72, True), (18, False)])
-def test_an_elastic_run_warns_of_a_decay_that_it_cannot_finish(length, warns):
-    keys = {"workers": {"min": 1, "max": 4}, "lr_schedule.T_max": length}
-    warnings = decentral.run(CONFIG, **keys).summary.get("warnings", [])
-    assert any("T_max=72 does not end" in line for line in warnings) == warns
-
-
 def test_a_run_that_began_with_a_fixed_rate_keeps_it_and_warns(tmp_path):
     config = CONFIG | ELASTIC | {"faults": HALVED, "lr_schedule": None}
     decentral.run(config, out=tmp_path, workers=4, watcher=Diary(2))
@@ -269,12 +281,80 @@ def test_both_engines_make_the_same_progress(cluster):
     assert_same_records(real.metrics, decentral.run(config).metrics)
 
 
+def fitting(workers, **limits):
+    """Return the keys of an elastic run on a cluster that has room for `workers`."""
+    options = {"cpus_per_worker": ray.cluster_resources()["CPU"] // workers}
+    return {"engine": "ray", "workers": limits, "ray": options}
+
+
 @pytest.mark.nightly
-def test_absent_workers_do_not_lengthen_an_epoch(cluster):
-    """A planned epoch of 20 workers has two steps, which would read 80 samples."""
-    options = {"cpus_per_worker": ray.cluster_resources()["CPU"] // 2}
-    keys = {"engine": "ray", "workers": {"min": 2, "max": 20}, "ray": options}
+def test_a_given_epoch_of_the_maximum_follows_the_samples(cluster):
+    """An epoch of 20 workers has two steps, which would read 80 samples."""
+    keys = fitting(2, min=2, max=20) | {"steps_per_epoch": 2}
     assert_follows_samples(decentral.run(CONFIG | ELASTIC | keys), 2, scales=True)
+
+
+IN_STEPS = {"name": "step", "milestones": [5, 11], "gamma": 0.3, "warmup": 2}
+IN_EPOCHS = {"name": "cosine", "interval": "epoch", "eta_min": 0.01}
+UNEQUAL = {"task.partition": {"kind": "dirichlet", "alpha": 0.3}, "weighting": "samples"}
+DIAGNOSED = {"diagnostics": {"every": 8, "gradient_norms": {}}}
+SCALED = {"scale_lr": {"rule": "linear", "reference_batch": 100}}
+UNCHANGING = {
+    "epochs, steps": {"epochs": 2, "lr_schedule": IN_STEPS},
+    "epochs, epochs": {"epochs": 2, "lr_schedule": IN_EPOCHS, "task.validation": 0.1, **SCALED},
+    "steps, steps": {"steps": 17, "lr_schedule": IN_STEPS, **DIAGNOSED, **UNEQUAL},
+    "steps, epochs": {"steps": 17, "lr_schedule": IN_EPOCHS, "task.sampling": "replacement"},
+}
+
+
+@pytest.mark.nightly_except("epochs, steps")
+@pytest.mark.parametrize("name", UNCHANGING)
+def test_an_elastic_run_whose_workers_never_change_equals_the_fixed_run(cluster, tmp_path, name):
+    """The names give the units of the run and of its schedule. The elastic run is resumed."""
+    config = CONFIG | {
+        "task": {"name": "digits", "batch_size": 60, "model": {"name": "mlp", "hidden": [3]}},
+        "algorithm": {"name": "gossip_pga", "period": 4},
+        "topology": "ring",
+    }
+    keys = UNCHANGING[name] | fitting(3, min=2, max=6)
+    fixed = decentral.run(config, **keys | {"workers": 3})
+    decentral.run(config, out=tmp_path, watcher=Diary(4), **keys)
+    elastic = decentral.run(config, out=tmp_path, auto_resume=True, **keys)
+    assert same_model(elastic, fixed)
+    assert elastic.summary.get("warnings") == fixed.summary.get("warnings")
+    columns = fixed.metrics.columns.drop(["time_s", "workers_waiting"], errors="ignore")
+    columns = [name for name in columns if not name.endswith(("_per_s", "_share"))]
+    found, right = (run.metrics[columns].drop(index=3) for run in (elastic, fixed))  # the stop
+    pandas.testing.assert_frame_equal(found, right, check_exact=True)
+
+
+@pytest.mark.nightly
+def test_an_elastic_run_whose_workers_change_keeps_the_plan_of_the_first(cluster, tmp_path):
+    """The milestones count the steps of two workers, and the rate is 0.1 for each worker."""
+    schedule = {"name": "step", "milestones": [3, 6, 10], "gamma": 0.5}
+    config = CONFIG | ELASTIC | {"epochs": 1, "lr_schedule": schedule, "on_worker_failure": "stop"}
+    for workers, stop in (2, 4), (1, 10), (3, None):
+        keys = fitting(workers, min=1, max=8)
+        result = decentral.run(config, out=tmp_path, auto_resume=True, watcher=Diary(stop), **keys)
+    assert [*result.metrics.workers] == [2] * 4 + [1] * 6 + [3] * 4
+    of_two = [0.2, 0.2, 0.2, 0.1]  # at the planned steps 0 to 3
+    of_one = [0.05] * 4 + [0.025] * 2  # twice each at 4, 5 and 6
+    of_three = [0.075] * 2 + [0.0375] * 2  # at 7, 8, 10 and 11
+    assert [*result.metrics.lr] == pytest.approx([*of_two, *of_one, *of_three])
+    assert result.summary["passes"] == 52 / SAMPLES
+
+
+@pytest.mark.nightly
+def test_an_elastic_run_on_a_busy_cluster_is_planned_for_the_free_resources(cluster):
+    keys = fitting(2, min=1, max=8)
+    taken = ray.util.placement_group([{"CPU": keys["ray"]["cpus_per_worker"]}])
+    assert taken.wait(60)
+    try:
+        result = decentral.run(CONFIG | keys, epochs=1)
+    finally:
+        ray.util.remove_placement_group(taken)
+    assert [*result.metrics.workers] == [1] * 24
+    assert [*result.metrics.lr] == pytest.approx([*cosine(np.arange(24), 24)])
 
 
 def test_a_failure_within_the_last_segment_postpones_the_end(cluster):
