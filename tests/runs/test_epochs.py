@@ -195,13 +195,15 @@ def test_a_resume_for_more_workers_than_start_reads_all_samples(cluster, tmp_pat
 
 
 def test_an_elastic_run_makes_its_passes_with_the_workers_that_fit(cluster):
-    """Three of eight workers fit, so their shards would differ in size."""
+    """Three of eight workers fit. They read what a fixed run of three reads."""
     cpus, reads = ray.cluster_resources()["CPU"] // 3, Reads()
     keys = {"engine": "ray", "workers": {"min": 2, "max": 8}, "ray": {"cpus_per_worker": cpus}}
     result = decentral.run(CONFIG | keys, epochs=2, callbacks=[reads])
-    assert (len(result.metrics), result.summary.get("warnings")) == (21, None)
-    assert result.summary["passes"] == 21 * 3 * BATCH / SAMPLES
-    assert not any(map(misplaced, reads.counts))
+    assert (len(result.metrics), result.summary.get("warnings")) == (22, None)
+    assert result.summary["passes"] == 22 * 3 * BATCH / SAMPLES
+    fixed = Reads()
+    decentral.run(CONFIG, workers=3, epochs=2, callbacks=[fixed])
+    torch.testing.assert_close(reads.counts, fixed.counts)
 
 
 def test_both_engines_read_the_same_samples(cluster):
