@@ -17,8 +17,12 @@ def checksum(v: Tensor, block_size: int = BLOCK_SIZE) -> Tensor:
     # Each position has its own factor. In a plain sum, differences of rounding often cancel.
     factors = torch.arange(1, 2 * size, 2, device=v.device) ** 3
     total = torch.zeros(v.shape[:-1], dtype=torch.int64, device=v.device)
+    # New memory for each block would fragment the heap.
+    buffer = total.new_empty(*total.shape, size)
     for block in v.view(_INTEGERS[v.itemsize]).split(size, dim=-1):
-        total.mul_(31).add_((block * factors[: block.shape[-1]]).sum(dim=-1))
+        length = block.shape[-1]
+        products = buffer[..., :length].copy_(block).mul_(factors[:length])
+        total.mul_(31).add_(products.sum(dim=-1))
     return total
 
 
