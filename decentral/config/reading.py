@@ -15,12 +15,13 @@ import yaml
 from pydantic import BaseModel
 
 from decentral.config.decoding import decode
-from decentral.config.epochs import in_steps
+from decentral.config.epochs import INTERVALS, in_steps
 from decentral.config.objects import is_object, name_of
 from decentral.config.paths import expand_home
 from decentral.config.scaling import scale_learning_rate
 from decentral.config.schema import CHOSEN_BY_KIND, Config
 from decentral.config.shipped import shipped_config, shipped_graph
+from decentral.config.types import EPOCH, OneEpoch
 from decentral.errors import UserError
 from decentral.messages import warn
 
@@ -77,7 +78,12 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
 
 def dump(config: Config) -> str:
     """Serialize the config as YAML, including defaults. `load` reads it back to an equal config."""
-    return to_yaml(config.known())
+    raw = config.known()
+    for section, key in INTERVALS:
+        # With `steps`, a number would count steps, and `epoch` follows the samples.
+        if config.epochs is None and isinstance(getattr(getattr(config, section), key), OneEpoch):
+            raw[section][key] = EPOCH
+    return to_yaml(raw)
 
 
 # Overrides

@@ -278,7 +278,7 @@ class _MetricTrial:
             if metric is top1 and self._target.ndim == 1:
                 continue
             if metric is top1:
-                is_unclear = not self._uses_compared_scores
+                is_unclear = not (self._uses_compared_scores or self._has_doubtful_accuracy)
                 yield from self._accuracy_warnings()
             else:
                 is_unclear = alignment is None and self._is_sequence and gets_aligned(metric)

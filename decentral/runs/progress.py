@@ -166,7 +166,7 @@ class RunProgress:
         else:
             self._epoch = current
         self._evaluations = set(state["evaluations"])
-        # A stored config has a number in place of `epoch`.
+        # Releases up to 0.10.0 stored a number in place of `epoch`.
         self._evaluates_epochs |= state["evaluates_epochs"]
         self._saves_epochs |= state["saves_epochs"]
         self._position = self._planned_steps(step)

@@ -70,11 +70,12 @@ def test_metrics_compare_the_tokens_that_the_loss_compares(loss):
         (Y + 1, lambda out, y: cross_entropy(out, y - 1)),
     ],
 )
-def test_an_accuracy_that_the_loss_does_not_confirm_is_not_recorded(tokens, loss):
+def test_an_accuracy_that_the_loss_does_not_confirm_is_marked_as_doubtful(tokens, loss):
     summary = run(Task(nn.Embedding(7, 7), loss, *[(tokens, tokens)] * 2)).summary
     (warning,) = summary["warnings"]
-    assert warning.startswith("no accuracy is recorded")
-    assert "eval_accuracy" not in summary["final"]
+    assert warning.startswith("the accuracy may be wrong")
+    assert summary["doubtful_accuracy"]
+    assert "eval_accuracy" in summary["final"]
 
 
 IMAGES = X.view(20, 3, 5)
