@@ -44,8 +44,6 @@ class PendingAverage(NamedTuple):
 class StepSender:
     """Computes the gradient of a step, and starts the step's `PendingAverage`.
 
-    All workers choose the same parts.
-
     Args:
         gradient: The worker's gradient.
         sends_early: Whether parts may leave during the backward pass.
@@ -130,7 +128,7 @@ class StepSender:
         return PendingAverage(parts, mean.send, partial(_finish_mean, replica, mean))
 
     def _parts(self, replica: "Replica", is_quantized: bool) -> list[slice]:
-        """Return the ranges in which this step's message leaves."""
+        """Return the ranges in which this step's message leaves. All workers choose the same."""
         comm, ranges = _comm_of(replica), self._gradient.ranges
         is_whole = (
             not self._sends_early
