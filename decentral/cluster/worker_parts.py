@@ -28,7 +28,7 @@ from decentral.optim.parameter_groups import for_model
 from decentral.runs.timing import step_seconds
 from decentral.tasks import Sampler
 from decentral.tasks.data_order import DataOrder
-from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.flat_model import FlatModel, copy_tensors
 from decentral.training.gradient_buckets import MAX_BUCKET_BYTES
@@ -173,9 +173,6 @@ class WorkerParts:
         before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
         module = self.model.module
         trained = [p for p in module.parameters() if p.requires_grad]  # each pass loads them from x
-        snapshot = Snapshot(trained, model=module, loss=self.experiment.task.loss)
-        try:
+        with restoring(trained, model=module, loss=self.experiment.task.loss):
             yield
-        finally:
-            snapshot.restore()
         copy_tensors(before, counters)

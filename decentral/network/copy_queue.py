@@ -21,7 +21,7 @@ class _Copy(NamedTuple):
     """A copy in flight. The reference to `source` keeps torch from reusing its memory."""
 
     finished: torch.cuda.Event
-    source: Tensor | None
+    source: Tensor
 
 
 class _Operation(NamedTuple):
@@ -55,7 +55,9 @@ class CopyQueue:
         self._stream.wait_stream(torch.cuda.current_stream(self._device))
         with torch.cuda.stream(self._stream):
             buffer.copy_(source, non_blocking=True)
-        self._add_event(self._stream, source)
+        finished = torch.cuda.Event(blocking=True)  # the thread sleeps instead of spinning
+        finished.record(self._stream)
+        self._add(_Copy(finished, source))
 
     def submit(self, start: Callable[[], T]) -> Future[T]:
         """Call `start` after all earlier entries. If that fails, the future raises RuntimeError."""
@@ -75,11 +77,6 @@ class CopyQueue:
             for operation in [each for each in self._entries if isinstance(each, _Operation)]:
                 operation.started.set_exception(RuntimeError(self.failure))
             self._entries = deque(each for each in self._entries if isinstance(each, _Copy))
-
-    def _add_event(self, stream: torch.cuda.Stream, source: Tensor | None) -> None:
-        finished = torch.cuda.Event(blocking=True)  # the thread sleeps instead of spinning
-        finished.record(stream)
-        self._add(_Copy(finished, source))
 
     def _add(self, entry: _Copy | _Operation) -> None:
         with self._lock:

@@ -192,7 +192,7 @@ class InPlaceGossip:
         return tapered_pieces(self._x)
 
     def _places_for(self, piece: slice) -> list[Tensor]:
-        """Return the tensors that receive the neighbours' `piece`. The transport adds the rest."""
+        """Return the tensors that receive the neighbours' `piece`, or [] for pooled buffers."""
         if self._scratch is None or not self._exchange.senders:
             return [buffer[piece] for buffer in self._whole_buffers]
         places = [self._scratch[piece]]

@@ -1,7 +1,7 @@
-"""`PeerComm`, with which one worker averages with its peers, and which handles their failures.
+"""`PeerComm`, the connection of one worker to its peers. It also handles failed exchanges.
 
-gossip.py and collectives.py have the exchanges, headers.py the check that precedes each, and
-transport.py moves the tensors.
+gossip.py and collectives.py implement the exchanges. headers.py verifies that all workers start
+the same exchange, and transport.py moves the tensors.
 """
 
 import io
@@ -312,7 +312,9 @@ class PeerComm(Comm):
         """Send the header of an exchange, and return a function that verifies the peers'."""
         self.start_deferred()
         check = self._unless_failed(step, self._headers.send, step, partners)
-        return lambda: check and self._unless_failed(step, check)
+        if check is None:  # an exchange has failed
+            return lambda: None
+        return partial(self._unless_failed, step, check)
 
     def _verify_headers(self, step: int) -> None:
         """Raise UserError unless the peers are about to exchange for the same step and purpose.

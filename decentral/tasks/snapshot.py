@@ -129,9 +129,9 @@ class DataSnapshot(Snapshot):
 
 
 @contextmanager
-def restoring(**roots: object) -> Iterator[None]:
-    """Snapshot the objects `roots`, and undo the changes to their Python state on exit."""
-    snapshot = Snapshot((), **roots)
+def restoring(ignored: Iterable[Tensor] = (), **roots: object) -> Iterator[None]:
+    """Take a `Snapshot` of the objects `roots`, and undo the changes to their state on exit."""
+    snapshot = Snapshot(ignored, **roots)
     try:
         yield
     finally:

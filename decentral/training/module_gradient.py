@@ -156,7 +156,11 @@ class ModuleGradient:
 
     @contextlib.contextmanager
     def restoring_parameters(self, runs_passes: bool = True) -> Iterator[None]:
-        """Undo the context's changes to `parameters`. Unless it `runs_passes`, make no copy."""
+        """Restore `parameters` on exit.
+
+        If the context runs no forward pass, set `runs_passes` to False. The module then holds the
+        backup, so that no further copy of the model is needed.
+        """
         if runs_passes:
             restore = partial(self.parameters.copy_, self.parameters.clone())
         else:

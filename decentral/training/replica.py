@@ -219,7 +219,7 @@ class Replica:
 
     @property
     def _is_average_plain(self) -> bool:
-        """Whether this step averages x as it is, with others of equal weight, and applies that."""
+        """Whether this step averages x with peers, without weights, overlap, wire or clipping."""
         options = self._options
         has_peers = self.averaging is not Averaging.NOBODY and self.comm.n > 1
         extras = self.weighting, self.overlap, options.wire, options.clips
@@ -258,7 +258,7 @@ class Replica:
         """Average the models and their buffers: x_i <- sum_j W(k)_ij x_j.
 
         The consensus distance is recorded first. The outer optimizer steps after a global average.
-        `started` is the result of `local_step`.
+        `started` is the pending average that `local_step(sends=True)` has returned.
         """
         if self.overlap is None:
             self._start_average(self.x, started)()
@@ -471,7 +471,7 @@ class Replica:
         """Start averaging `x` and the buffers, and return a function that updates the model.
 
         `x` is `self.x` or a copy. After a global average, the function also runs the outer step.
-        If the average of x has already `started`, only that of the buffers starts here.
+        If `started` is given, x is already being averaged, and only the buffers are sent here.
         """
         everyone = self.averaging is Averaging.EVERYONE
         encoded = self._averages.get(self.averaging)

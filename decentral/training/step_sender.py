@@ -107,25 +107,34 @@ class StepSender:
         return average.finish
 
     def _average_of_model(self, replica: "Replica", encoded: ModelAverage | None) -> PendingAverage:
-        """Return the average of x that the schedule prescribes, before any part has left."""
+        """Return the average of x that the schedule prescribes. Nothing is sent yet."""
         comm, x, step = _comm_of(replica), replica.x, replica.step
         parts = self._parts(replica, is_quantized=encoded is not None)
-        models = replica.models(encodes=encoded is not None)
+        if encoded is not None:
+            return self._quantized_average(replica, encoded, parts)
         scratch = self._gradient.memory
-        if isinstance(encoded, QuantizedGossip):
-            quantized = GossipInParts(encoded.bits, models, parts, comm, scratch)
-            return PendingAverage(parts, quantized.send, quantized.finish)
-        if isinstance(encoded, QuantizedMean):
-            repeat = partial(encoded.run, models)
-            quantized = MeanInParts(encoded.bits, models, parts, comm, repeat, scratch)
-            return PendingAverage(parts, quantized.send, quantized.finish)
-        assert encoded is None, "other averages send whole messages by themselves"
         if replica.averaging is Averaging.NEIGHBOURS:
             gossip = InPlaceGossip(comm, x, step, len(parts) > 1, scratch[:-1])
             return PendingAverage(parts, gossip.send, partial(gossip.finish, x))
         group = comm.own_group if replica.averaging is Averaging.GROUP else None
         mean = MeanExchange(comm, x, step, group=group, scratch=scratch)
         return PendingAverage(parts, mean.send, partial(_finish_mean, replica, mean))
+
+    def _quantized_average(
+        self, replica: "Replica", encoded: ModelAverage, parts: list[slice]
+    ) -> PendingAverage:
+        """Return the pending form of the quantized average `encoded`."""
+        comm = _comm_of(replica)
+        # This may average the anchors in a temporary tensor, so it precedes the allocation below.
+        models = replica.models(encodes=True)
+        scratch = self._gradient.memory
+        if isinstance(encoded, QuantizedGossip):
+            quantized = GossipInParts(encoded.bits, models, parts, comm, scratch)
+        else:
+            assert isinstance(encoded, QuantizedMean), "other averages do not use a sender"
+            average_whole = partial(encoded.run, models)
+            quantized = MeanInParts(encoded.bits, models, parts, comm, average_whole, scratch)
+        return PendingAverage(parts, quantized.send, quantized.finish)
 
     def _parts(self, replica: "Replica", is_quantized: bool) -> list[slice]:
         """Return the ranges in which this step's message leaves. All workers choose the same."""
@@ -134,7 +143,7 @@ class StepSender:
             not self._sends_early
             or len(ranges) < 2
             or comm.n == 1
-            or comm.transport.connections > 1  # which carry pieces of one message in parallel
+            or comm.transport.connections > 1  # distant workers split a message among these
             or replica.averaging is Averaging.GROUP
             or replica.passes.measured.wants_gradient_norm
         )
