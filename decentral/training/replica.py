@@ -38,6 +38,10 @@ REBOUND = (
     "a step rule must change replica.x in place, and this one gives it another tensor; write"
     " replica.x.copy_(new), and clone what you need of the old value before"
 )
+NOT_PASSED = (
+    "a step rule must pass the result of replica.local_step(sends=True) to replica.average, and"
+    " this one does not; write replica.average(replica.local_step(sends=True)), or omit sends"
+)
 
 
 @dataclass(frozen=True)
@@ -122,6 +126,7 @@ class Replica:
         self.quantizes = options.quantizes
         self.lr_of_all: float | None = None  # set while workers may have different rates
         self._local_optimizer = optimizer
+        self._started: PendingAverage | None = None  # from `local_step` until `average`
         self._keys = keys
         self._options = options
         self._averages = {kind: given_replica(a, self) for kind, a in options.averages.items()}
@@ -213,7 +218,8 @@ class Replica:
         sender = self._options.sender
         if sends and sender is not None and correction is None and self._is_average_plain:
             encoded = self._averages.get(self.averaging)
-            return sender.step_and_send(self, self._local_optimizer.optimizer, encoded)
+            self._started = sender.step_and_send(self, self._local_optimizer.optimizer, encoded)
+            return self._started
         self.start_local_step(correction)()
         return None
 
@@ -260,6 +266,9 @@ class Replica:
         The consensus distance is recorded first. The outer optimizer steps after a global average.
         `started` is the pending average that `local_step(sends=True)` has returned.
         """
+        if started is not self._started:
+            raise UserError(NOT_PASSED, "algorithm")
+        self._started = None
         if self.overlap is None:
             self._start_average(self.x, started)()
             return

@@ -16,7 +16,7 @@ from decentral.network.comm import Comm, accumulation_dtype, is_finite
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
 from decentral.training.measurements import CHECK_EVERY, per_worker
-from decentral.training.replica import REBOUND, AveragingOptions, Replica
+from decentral.training.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
 from decentral.training.step_sender import PendingAverage
@@ -95,6 +95,7 @@ class SynchronousReplica(Replica):
     def forget_exchanges(self) -> None:
         """Drop the exchanges in flight, because the state or the workers have been replaced."""
         self.in_flight.clear()
+        self._started = None
         self.anchors_may_differ = True
         if self.overlap is not None:
             self.overlap.clear()
@@ -158,6 +159,8 @@ class SynchronousReplica(Replica):
         self.rule.step(self)
         if self.x.data_ptr() != address:
             raise UserError(REBOUND, "algorithm")
+        if self._started is not None:  # its messages would overwrite the next gradient
+            raise UserError(NOT_PASSED, "algorithm")
         passes.finish_step(None if self.scaling is None else self.scaling.overflowed)
         if passes.measured.deviation is None and passes.measured.sketch is None:
             self.record(self.x)  # the rule has not averaged in this step

@@ -15,6 +15,7 @@ from decentral.algorithms.early_sending import why_not_early
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.schedules import Every
 from decentral.config.reading import load
+from decentral.errors import UserError
 from decentral.experiment import build
 from decentral.network import gossip
 from decentral.network.tcp import groups
@@ -225,3 +226,33 @@ def test_timing_a_step_leaves_the_model_as_it_was():
         assert worker.step_seconds() > 0
         assert torch.equal(worker._trained.x, before)
         assert not worker._trained.optimizer.state
+
+
+class Forgetful(AdaptThenCombine):
+    early_message = "model"
+
+    def __init__(self, averages: bool):
+        self.averages = averages
+
+    def step(self, replica):
+        replica.local_step(sends=True)
+        if self.averages:
+            replica.average()
+
+
+def forgetful(averages: bool):
+    return Algorithm(Forgetful(averages), Averaging.NEIGHBOURS, Every(4))
+
+
+def refused_step(rank, config, port):
+    worker = joined_worker(config, port, rank)
+    with pytest.raises(UserError, match="must pass the result"):
+        worker._trained.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+    worker.close()
+
+
+@pytest.mark.parametrize("averages", [True, False])
+def test_a_rule_that_drops_its_pending_average_is_refused(averages):
+    algorithm = {"name": f"{__name__}:forgetful", "averages": averages}
+    with hosting(2) as (port,):
+        run_on_ranks(2, refused_step, load(CONFIG, {"workers": 2, "algorithm": algorithm}), port)
