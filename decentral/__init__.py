@@ -6,23 +6,26 @@ result.metrics, result.model, result.summary
 
 from typing import TYPE_CHECKING, Any
 
-from decentral.compat.programs import add_old_modules
+from decentral.compat.import_paths import enable_old_paths, moved_names
 from decentral.errors import PeerError, RunError, StepError, UserError, WorkerError
-from decentral.version import VERSION
+from decentral.utils.version import VERSION
 
 if TYPE_CHECKING:
-    from decentral.comm_hook import compress_gradients
+    from decentral.analysis.reports import write as write_report
+    from decentral.analysis.reports.figure import figure
+    from decentral.analysis.sweeps.driver import Comparison, compare
     from decentral.config.schema import Config
-    from decentral.launcher import launch
-    from decentral.reports.figure import figure
-    from decentral.runner import Result, resume, run
-    from decentral.runs.callbacks import Progress
-    from decentral.sites import Bucket
-    from decentral.sweeps.driver import Comparison, compare
+    from decentral.engines.launcher import launch
+    from decentral.engines.launcher.worker import Worker
+    from decentral.engines.loop.callbacks import Progress
+    from decentral.engines.runner import Result, resume, run
+    from decentral.records.progress import Watcher
     from decentral.tasks import Stream, Task
     from decentral.tasks.weights import mean_over_targets
-    from decentral.wrapper import wrap
+    from decentral.wrapper.bucket import Bucket
     from decentral.wrapper.checkpoint import load, save
+    from decentral.wrapper.comm_hook import compress_gradients
+    from decentral.wrapper.wrapping import wrap
 
 __version__ = VERSION
 __all__ = [
@@ -37,6 +40,8 @@ __all__ = [
     "Stream",
     "Task",
     "UserError",
+    "Watcher",
+    "Worker",
     "WorkerError",
     "compare",
     "compress_gradients",
@@ -48,28 +53,33 @@ __all__ = [
     "run",
     "save",
     "wrap",
+    "write_report",
 ]
 
-add_old_modules()
+enable_old_paths()
 
+# The module of each public name, with ":attribute" if it has another name there.
 _MODULES = {
-    "Bucket": "sites",
-    "Comparison": "sweeps.driver",
+    "Bucket": "wrapper.bucket",
+    "Comparison": "analysis.sweeps.driver",
     "Config": "config.schema",
-    "Progress": "runs.callbacks",
-    "Result": "runner",
+    "Progress": "engines.loop.callbacks",
+    "Result": "engines.runner",
     "Stream": "tasks",
     "Task": "tasks",
-    "compare": "sweeps.driver",
-    "compress_gradients": "comm_hook",
-    "figure": "reports.figure",
-    "launch": "launcher",
+    "Watcher": "records.progress",
+    "Worker": "engines.launcher.worker",
+    "compare": "analysis.sweeps.driver",
+    "compress_gradients": "wrapper.comm_hook",
+    "figure": "analysis.reports.figure",
+    "launch": "engines.launcher",
     "load": "wrapper.checkpoint",
     "mean_over_targets": "tasks.weights",
-    "resume": "runner",
-    "run": "runner",
+    "resume": "engines.runner",
+    "run": "engines.runner",
     "save": "wrapper.checkpoint",
-    "wrap": "wrapper",
+    "wrap": "wrapper.wrapping",
+    "write_report": "analysis.reports:write",
 }
 _WITH_COMMANDS = "compare", "figure", "launch", "resume", "run"
 
@@ -78,12 +88,13 @@ def __getattr__(name: str) -> Any:
     """Import the public function or class `name` when it is first used."""
     # Importing torch takes over a second, so modules are imported when they are first used.
     if name not in _MODULES:
-        raise AttributeError(f"module 'decentral' has no attribute {name!r}")
+        return moved_names(__name__)(name)
     import importlib
 
-    found = getattr(importlib.import_module(f"decentral.{_MODULES[name]}"), name)
+    module, _, attribute = _MODULES[name].partition(":")
+    found = getattr(importlib.import_module(f"decentral.{module}"), attribute or name)
     if name in _WITH_COMMANDS:
-        from decentral.script_advice import advising_scripts
+        from decentral.utils.script_advice import advising_scripts
 
         return globals().setdefault(name, advising_scripts(found))
     return found

@@ -21,15 +21,14 @@ from typer.main import get_command
 
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, SCHEDULES
+from decentral.analysis.results.sweep_config import CompareConfig
 from decentral.cli import app
-from decentral.clock.jitter import JITTERS
-from decentral.codecs.compression import COMPRESSORS, WIRE
 from decentral.config.faults import Fault
 from decentral.config.keys import section_of
 from decentral.config.schema import Config, OptimizerPart
 from decentral.config.types import Component
-from decentral.optim.lr_schedules import LR_SCHEDULES
-from decentral.results.sweep_config import CompareConfig
+from decentral.engines.clock.jitter import JITTERS
+from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.tasks import MODELS, PARTITIONS, TASKS
 from decentral.tasks.image_data import IMAGES
 from decentral.tasks.table import TABLE_MODELS
@@ -37,6 +36,7 @@ from decentral.tasks.text import MODELS as TEXT_MODELS
 from decentral.tasks.text import TEXTS
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
+from decentral.training.optim.lr_schedules import LR_SCHEDULES
 
 ROOT = Path(__file__).parents[1]
 SMALL, LARGE = 16, 64  # workers, for the metrics of a topology
@@ -65,7 +65,7 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.resume": "",
         "decentral.Result": "config metrics model summary directory workers best_model loss_module",
         "decentral.Progress": "step metrics model stop",
-        "decentral.records.progress.Watcher": """
+        "decentral.Watcher": """
             begin advance evaluate end say showing_wait wants_stop""",
         "decentral.Task": "",
         "decentral.Stream": "",
@@ -73,7 +73,7 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.compare": "",
         "decentral.Comparison": "sweep directory table picked best failed",
         "decentral.figure": "",
-        "decentral.tools.report.write": "",
+        "decentral.write_report": "",
         "decentral.compress_gradients": "",
         "decentral.wrap": "",
         "decentral.wrapper.optimizer.AveragingOptimizer": """
@@ -85,7 +85,7 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.save": "",
         "decentral.load": "",
         "decentral.launch": "",
-        "decentral.launcher.worker.Worker": """
+        "decentral.Worker": """
             number workers process processes device is_first steps log""",
         "decentral.hf.Average": "",
         "decentral.lightning.Average": "optimizer",

@@ -20,7 +20,7 @@ import torch.distributed as dist
 import yaml
 
 import decentral
-from decentral.messages import Receiver, sent_to
+from decentral.utils.messages import Receiver, sent_to
 from tests.helpers import processes
 from tests.helpers.offline_ray import offline_environment
 from tests.helpers.sharing import CPUS, SharedCluster

@@ -13,11 +13,11 @@ import pandas
 import pytest
 
 from decentral.algorithms import PRESETS
-from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
-from decentral.runs.coordinator import Coordinator
-from decentral.runs.preflight import prepare
-from decentral.simulator.engine import Simulator
+from decentral.engines.cluster.worker import ClusterWorker
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.preflight import prepare
+from decentral.engines.simulator.engine import Simulator
 from tests.helpers.method_cases import ASYNCHRONOUS, CASES, IRREGULAR, METHODS, SENDING, WEIGHTED
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.rendezvous import OneProcess, hosting, rendezvous

@@ -13,14 +13,14 @@ from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
 
 import decentral
-from decentral import UserError, validation
+from decentral import UserError
 from decentral import topology as topologies
-from decentral.algorithms import OUTER, PRESETS, SCHEDULES, typical
+from decentral.algorithms import OUTER, PRESETS, SCHEDULES, typical, validation
 from decentral.algorithms.selection import choose_algorithm, choose_topology
-from decentral.codecs.compression import WIRE
+from decentral.algorithms.validation import method_errors, refuse
 from decentral.config.reading import load
+from decentral.network.codecs.compression import WIRE
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.validation import method_errors, refuse
 from tests.helpers.harness import Quadratic, run
 from tests.helpers.processes import run_on_ranks
 

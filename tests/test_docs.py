@@ -14,9 +14,9 @@ from typer.main import get_command
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, typical
+from decentral.analysis.results.sweep_config import MAX_POINTS, CompareConfig
 from decentral.cli import app
 from decentral.config.schema import MAX_WORKERS, Config
-from decentral.results.sweep_config import MAX_POINTS, CompareConfig
 from decentral.tasks.table_reader import files as table_files
 from decentral.tasks.text import MAX_BYTES as MAX_TEXT
 from decentral.topology import GENERATORS

@@ -21,17 +21,17 @@ from torch import nn
 import decentral
 from decentral import topology as topologies
 from decentral.config.reading import load
-from decentral.experiment import build
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.experiment import build
+from decentral.engines.preflight import prepare
+from decentral.engines.simulator.engine import Simulator
+from decentral.engines.simulator.fast.cuda_graph import MAX_GRAPHS, CudaGraphs
+from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.network.comm import BLOCK_BYTES
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
 from decentral.network.transport import Transport
-from decentral.runs.coordinator import Coordinator
-from decentral.runs.preflight import prepare
-from decentral.simulator.engine import Simulator
-from decentral.simulator.fast.cuda_graph import MAX_GRAPHS, CudaGraphs
-from decentral.simulator.stacked_gradient import StackedGradient
 from decentral.training.segment import Averaging, Segment
 from decentral.wrapper import wrap
 from tests.helpers.processes import run_on_ranks
@@ -417,7 +417,7 @@ def test_a_worker_with_a_card_of_its_own_takes_nccl():
     ],
 )
 def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told, said):
-    from decentral.cluster.engine import RayEngine
+    from decentral.engines.cluster.engine import RayEngine
 
     config = config_of("gossip_pga", "cnn", workers=4, ray=section)
     expected, _ = simulated(config, "cpu")
@@ -429,7 +429,7 @@ def test_ray_workers_that_share_a_card_exchange_through_gloo(section, told, said
         server = {
             p.pid
             for p in psutil.Process().children()
-            if "decentral.cluster.fork_server" in p.cmdline()
+            if "decentral.engines.cluster.processes.fork_server" in p.cmdline()
         }
         records = [r for r in Coordinator(engine.experiment, engine).run() if r is not None]
     finally:

@@ -18,12 +18,12 @@ def test_modules_are_imported_only_when_a_run_needs_them():
     program = """
 import sys, decentral.tasks
 print({"sklearn", "ray", "networkx", "matplotlib"} & {*sys.modules})
-import decentral.runner
+import decentral.engines.runner
 loggers = {name for name in sys.modules if name.startswith("decentral.records.loggers.")}
 print({"tensorboard", "wandb", "mlflow", "ray"} & {*sys.modules} | loggers)
-import decentral.cli, decentral.cluster.engine
+import decentral.cli, decentral.engines.cluster.engine
 for keys in {}, {"over": {}, "algorithm": {"name": "diloco", "period": 2}, "topology": None}:
     decentral.run("quickstart", engine="sim", steps=2, **keys)
-    print("decentral.sites" in sys.modules)
+    print("decentral.wrapper.bucket" in sys.modules)
 """
     assert python("-c", program).split() == ["set()", "set()", "False", "True"]

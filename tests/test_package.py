@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from decentral.imports import install_command
-from decentral.version import VERSION
+from decentral.utils.imports import install_command
+from decentral.utils.version import VERSION
 
 ROOT = Path(__file__).parents[1]
 

@@ -12,47 +12,47 @@ import torch
 
 import decentral
 from decentral.errors import RunError, set_existing
-from decentral.optim.without_compiler import without_compiler
+from decentral.training.optim.without_compiler import without_compiler
 from tests.helpers.runs import same_model
 
 PACKAGE = Path(decentral.__file__).parent
 # Each file, with what it needs them for.
 ALLOWED = {
-    "validation.py": "the base class of norms",
-    "cluster/draining.py": "the nodes that are about to shut down, with a fallback",
-    "cluster/local_head.py": "starts a cluster that only this user can reach",
-    "cluster/nccl_setup.py": "the GPUs with which Ray was started, with a fallback",
-    "cluster/ray_cluster.py": "keeps Ray from replacing signal handlers, with a fallback",
+    "algorithms/validation.py": "the base class of norms",
+    "engines/cluster/processes/draining.py": "nodes that are about to shut down, with a fallback",
+    "engines/cluster/processes/local_head.py": "starts a cluster that only this user can reach",
+    "engines/cluster/processes/nccl_setup.py": "the GPUs that Ray was given, with a fallback",
+    "engines/cluster/processes/ray_cluster.py": "keeps our signal handlers, with a fallback",
     "config/user_code.py": "the documented `sys._current_frames`, for the line of a stalled worker",
-    "codecs/chunks.py": "copies many tensors at once",
-    "runs/shared_tensors.py": "pytree",
-    "runs/state_files.py": "pytree",
-    "evaluation/averaged_model.py": "the base class of BatchNorm",
-    "evaluation/outputs.py": "pytree",
-    "hf.py": "the folder of a trial of the Trainer, and its random states",
+    "network/codecs/chunks.py": "copies many tensors at once",
+    "engines/checkpoints/shared_tensors.py": "pytree",
+    "engines/checkpoints/state_files.py": "pytree",
+    "engines/evaluation/averaged_model.py": "the base class of BatchNorm",
+    "engines/evaluation/outputs.py": "pytree",
+    "wrapper/hf.py": "the folder of a trial of the Trainer, and its random states",
     "wrapper/trainers/trl_metrics.py": "the metrics that TRL has not logged yet",
-    "lightning/callback.py": "parts of Lightning's loop that callbacks do not reach",
-    "lightning/checks.py": "the same",
-    "lightning/position.py": "the same",
-    "lightning/sigterm.py": "the same",
+    "wrapper/lightning/callback.py": "parts of Lightning's loop that callbacks do not reach",
+    "wrapper/lightning/checks.py": "the same",
+    "wrapper/lightning/position.py": "the same",
+    "wrapper/lightning/sigterm.py": "the same",
     "network/agreement.py": "the default store",
     "network/tcp/groups.py": "groups of our own, with several connections",
     "network/transport.py": "starts messages together, as NCCL needs",
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
-    "tasks/nests.py": "the documented `_make` of named tuples",
-    "tasks/sampler.py": "hides a DataLoader's worker from a stream",
-    "states.py": "pytree",
-    "tools/profile/hooks.py": "the parameters of the older FSDP",
-    "training/flat_model.py": "copies many tensors at once, also shards",
+    "tasks/batches/nests.py": "the documented `_make` of named tuples",
+    "tasks/sampling/sampler.py": "hides a DataLoader's worker from a stream",
+    "utils/states.py": "pytree",
+    "cli/tools/profile/hooks.py": "the parameters of the older FSDP",
+    "training/model/flat_model.py": "copies many tensors at once, also shards",
     "training/recovery.py": "pytree",
-    "training/module_copies.py": "the hooks of parameters",
-    "training/module_gradient.py": "scales many tensors at once",
+    "training/model/module_copies.py": "the hooks of parameters",
+    "training/model/module_gradient.py": "scales many tensors at once",
     "training/shaped_optimizer.py": "pytree",
-    "optim/lamb.py": "updates many tensors at once, as torch's optimizers do",
-    "optim/without_compiler.py": "a trick for speed, with a fallback",
-    "simulator/pass_sizes.py": "the base class of convolutions",
-    "simulator/fast/recording.py": "a trick for speed, with a fallback",
-    "simulator/fast/replay.py": "a trick for speed, with a fallback",
+    "training/optim/lamb.py": "updates many tensors at once, as torch's optimizers do",
+    "training/optim/without_compiler.py": "a trick for speed, with a fallback",
+    "engines/simulator/pass_sizes.py": "the base class of convolutions",
+    "engines/simulator/fast/recording.py": "a trick for speed, with a fallback",
+    "engines/simulator/fast/replay.py": "a trick for speed, with a fallback",
     "tasks/snapshot.py": "notices writes into large tensors",
     "wrapper/accelerated.py": "what an Accelerator saves",
     "wrapper/saving/state.py": "pytree",
@@ -137,7 +137,7 @@ def test_a_renamed_attribute_is_an_error_and_nothing_is_assigned():
 
 @pytest.mark.slow
 def test_without_the_names_that_replay_needs_a_run_is_the_same(quick, monkeypatch, caplog):
-    monkeypatch.setattr("decentral.simulator.fast.recorded_pass.CALLS_BEFORE", 2)
+    monkeypatch.setattr("decentral.engines.simulator.fast.recorded_pass.CALLS_BEFORE", 2)
     expected = decentral.run(quick)
     for name in [name for name in sys.modules if name.endswith((".recording", ".replay"))]:
         monkeypatch.delitem(sys.modules, name)

@@ -11,7 +11,7 @@ import sys
 import pytest
 
 from decentral.config.reading import load, parse_overrides
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from tests.helpers.pages import README, ROOT, blocks, one_block
 from tests.helpers.runs import python
 

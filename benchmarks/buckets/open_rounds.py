@@ -2,7 +2,7 @@
 
 Four simulated sites train a small GPT on the source code of Python's standard library, for 20
 periods. They either wait for each round, or their links are so slow that a round stays open for a
-period: by today's rule, and by that of format 1, which has k = 0 (decentral/sites/fragment.py).
+period: by today's rule, and by that of format 1, which has k = 0 (wrapper/bucket/fragment.py).
 
     python -m benchmarks.buckets.open_rounds --out benchmarks/results/buckets/open_rounds.json
 """

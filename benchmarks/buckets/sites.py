@@ -34,10 +34,10 @@ from torch import Tensor, nn
 import decentral
 from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import distance
-from decentral.sites.manifests import Contribution
-from decentral.sites.overview import Overview
 from decentral.tasks.text import GPT, next_character_loss
 from decentral.wrapper import AveragingOptimizer
+from decentral.wrapper.bucket.manifests import Contribution
+from decentral.wrapper.bucket.overview import Overview
 from tests.helpers import s3
 from tests.helpers.processes import new_context, run_on_ranks
 

@@ -47,7 +47,7 @@ from transformers import (
 import decentral
 import decentral.hf
 from benchmarks.common import machine
-from decentral.sites.overview import Overview
+from decentral.wrapper.bucket.overview import Overview
 from tests.helpers import s3
 from tests.helpers.processes import new_context
 

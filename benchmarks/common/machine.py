@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 
-from decentral.version import VERSION
+from decentral.utils.version import VERSION
 
 
 def describe(started: float, packages: Sequence[str] = ()) -> dict[str, Any]:

@@ -144,9 +144,9 @@ def local_step_ms(config: dict[str, Any]) -> float:
 
     A run measures a few steps at its start. Here the workers share cores, so it takes more.
     """
-    from decentral.cluster.engine import RayEngine
     from decentral.config.reading import load
-    from decentral.experiment import build
+    from decentral.engines.cluster.engine import RayEngine
+    from decentral.engines.experiment import build
     from decentral.training.segment import Averaging, Segment
 
     engine, seconds = RayEngine(build(load(config))), []
@@ -163,11 +163,11 @@ def local_step_ms(config: dict[str, Any]) -> float:
 
 def run(config: dict[str, Any], compute_ms: float) -> dict[str, Any]:
     """Seconds a step as measured and as predicted, a list over records; and what they hold."""
-    from decentral.clock.clock import Clock
-    from decentral.cluster.engine import RayEngine
     from decentral.config.reading import load
-    from decentral.experiment import build
-    from decentral.runs.coordinator import Coordinator
+    from decentral.engines.clock.clock import Clock
+    from decentral.engines.cluster.engine import RayEngine
+    from decentral.engines.coordinator.coordinator import Coordinator
+    from decentral.engines.experiment import build
 
     experiment = build(load(config, {"network.compute_ms": compute_ms}))
     engine = RayEngine(experiment)

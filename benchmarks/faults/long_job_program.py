@@ -13,7 +13,7 @@ from torch.nn.functional import mse_loss
 
 import decentral
 from benchmarks.faults.bad_days_program import FEATURES, host, samples
-from decentral.launcher.worker import Worker
+from decentral import Worker
 
 STEP_S, FIRST_STEP_S, STALL_S, EVALUATION_S = 5.0, 120.0, 90.0, 120.0
 SLOWDOWN = 1.5  # of one process

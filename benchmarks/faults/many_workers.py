@@ -21,8 +21,8 @@ import psutil
 
 import decentral
 from benchmarks.common.driver import Report, Workers, console
+from decentral.engines.loop.callbacks import Progress
 from decentral.records.progress import Watcher
-from decentral.runs.callbacks import Progress
 
 CONFIG = {
     "engine": "ray",

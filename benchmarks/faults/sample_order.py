@@ -24,7 +24,7 @@ from torch import Tensor
 
 from benchmarks.common import machine
 from decentral.tasks import Sampler
-from decentral.tasks.data_order import DataOrder, QueueSampler, SampleQueue
+from decentral.tasks.sampling.data_order import DataOrder, QueueSampler, SampleQueue
 
 CASES = "plain", "interrupted_epoch", "later_epoch"
 BATCH = 256

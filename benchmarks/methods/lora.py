@@ -39,7 +39,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, get_linear_schedul
 
 import decentral
 from benchmarks.common import machine
-from decentral.results.worth import length_for
+from decentral.analysis.results.worth import length_for
 from decentral.wrapper import AveragingOptimizer
 from tests.helpers.processes import run_on_ranks
 

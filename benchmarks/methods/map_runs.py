@@ -21,10 +21,10 @@ from benchmarks.common import machine
 from benchmarks.common.driver import Out
 from benchmarks.methods.slow_link import CHARACTERS
 from benchmarks.methods.tuning import images_from, tuned
+from decentral.analysis.sweeps.length import with_steps
+from decentral.analysis.sweeps.one_machine import NAME
 from decentral.config.reading import load, override, read
 from decentral.config.schema import Config
-from decentral.sweeps.length import with_steps
-from decentral.sweeps.one_machine import NAME
 
 SWEEP = read(Path(__file__).parents[2] / "configs" / "compare" / "map.yaml")
 METHODS = {m: keys for m, keys in SWEEP["compare"]["methods"].items() if not m.startswith(NAME)}

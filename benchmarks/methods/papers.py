@@ -27,8 +27,8 @@ from rich.table import Table
 
 import decentral
 from benchmarks.common import machine
+from decentral.analysis.results.statistics import compare as compared
 from decentral.records.run_directory import read
-from decentral.results.statistics import compare as compared
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "paper"
 SWEEPS = ("deep_digits", "deep_text", "momentum", "invariant", "generalisation")

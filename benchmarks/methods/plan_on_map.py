@@ -25,11 +25,11 @@ from benchmarks.methods.race_map import (
     steps_that_fit,
     worth_after,
 )
-from decentral.sweeps.one_machine import NAME
-from decentral.tools.plan.candidates import Candidate
-from decentral.tools.plan.options import checked_options
-from decentral.tools.plan.planning import Plan, plan
-from decentral.tools.plan.show_plan import prefers_one_machine
+from decentral.analysis.sweeps.one_machine import NAME
+from decentral.cli.tools.plan.candidates import Candidate
+from decentral.cli.tools.plan.options import checked_options
+from decentral.cli.tools.plan.planning import Plan, plan
+from decentral.cli.tools.plan.show_plan import prefers_one_machine
 
 PANEL = Panel("gpt", 8)
 TOLERANCE = 0.1
@@ -61,7 +61,9 @@ def choice_of_plan(network: Mapping[str, Any], ddp_overlap: bool) -> tuple[Candi
         ddp_overlap=ddp_overlap,
         **network,
     )
-    with patch("decentral.training.gradient_buckets.MIN_BUCKET_BYTES", 0):  # as for a large model
+    with patch(
+        "decentral.training.model.gradient_buckets.MIN_BUCKET_BYTES", 0
+    ):  # as for a large model
         found = plan(options)
     assert isinstance(found, Plan)
     for each in () if prefers_one_machine(found) else (e.candidate for e in found.estimates):

@@ -30,16 +30,16 @@ from benchmarks.common import machine
 from benchmarks.common.driver import Out
 from benchmarks.methods.map_runs import METHODS, SWEEP, TASKS
 from benchmarks.methods.race_figure import draw
-from decentral.clock.backward import early_sending
-from decentral.clock.clock import Clock
+from decentral.analysis.results.worth import length_for
+from decentral.analysis.sweeps.budget import estimate_steps
+from decentral.analysis.sweeps.one_machine import NAME
+from decentral.cli.tools.plan.traffic import Traffic
 from decentral.config.reading import load
-from decentral.experiment import Experiment, build
+from decentral.engines.clock.backward import early_sending
+from decentral.engines.clock.clock import Clock
+from decentral.engines.experiment import Experiment, build
 from decentral.records.budget import Budget
-from decentral.results.worth import length_for
-from decentral.sweeps.budget import estimate_steps
-from decentral.sweeps.one_machine import NAME
-from decentral.tools.plan.traffic import Traffic
-from decentral.training.gradient_buckets import equal_buckets
+from decentral.training.model.gradient_buckets import equal_buckets
 
 RUNS = Path(__file__).parents[1] / "results" / "methods" / "map_runs.json"
 STEP_MS = 20.0

@@ -29,7 +29,7 @@ from benchmarks.methods import race_map
 from benchmarks.methods.map_runs import METHODS, Entry
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from decentral.tasks import fetch, length
 
 CELLS = (("non_iid", 3, 0.1), ("iid", 100, 0.1))  # data; sending a model and a round trip, in steps

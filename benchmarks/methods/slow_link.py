@@ -19,14 +19,14 @@ import typer
 from benchmarks.common import machine
 from benchmarks.common.driver import Out, console
 from benchmarks.methods.tuning import images_from, tuned
+from decentral.analysis.results.worth import length_for
+from decentral.analysis.sweeps.budget import probe_steps
+from decentral.analysis.sweeps.length import with_steps
+from decentral.analysis.sweeps.one_machine import method_name, without_other_workers
+from decentral.analysis.sweeps.spec import with_step_time
 from decentral.config.reading import load, override, read
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from decentral.records.budget import Budget
-from decentral.results.worth import length_for
-from decentral.sweeps.budget import probe_steps
-from decentral.sweeps.length import with_steps
-from decentral.sweeps.one_machine import method_name, without_other_workers
-from decentral.sweeps.spec import with_step_time
 
 SWEEP = Path(__file__).parents[2] / "configs" / "compare" / "slow_link.yaml"
 SENDING_STEPS = 16

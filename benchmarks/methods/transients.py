@@ -6,7 +6,7 @@
 
 Runs all points of configs/paper/logistic.yaml and logistic_periods.yaml, 50 trials of each stacked
 in one simulator (trials.py), and takes the squared distance of the workers' mean model to the
-optimum, in the mean over trials and over windows of steps. `decentral.results.transient`
+optimum, in the mean over trials and over windows of steps. `decentral.analysis.results.transient`
 defines the stage. Intervals come from a bootstrap, which also covers differences and exponents.
 All methods draw the same batches, so noise that they share cancels in their ratio.
 """
@@ -31,9 +31,9 @@ from rich.table import Table
 
 from benchmarks.common import machine
 from benchmarks.methods.trials import Trials, logistic_optimum
+from decentral.analysis.results.transient import FACTOR, last_step_behind
+from decentral.analysis.sweeps.spec import read_sweep
 from decentral.config.schema import Config
-from decentral.results.transient import FACTOR, last_step_behind
-from decentral.sweeps.spec import read_sweep
 from decentral.topology import beta, build, transient_steps
 
 CONFIGS = Path(__file__).parents[2] / "configs" / "paper"

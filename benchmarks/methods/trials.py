@@ -17,8 +17,8 @@ from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import Parallel
 from decentral.algorithms.schedules import Every, Hierarchical, Never, Schedule
 from decentral.config.schema import Config
-from decentral.experiment import build
-from decentral.simulator.engine import Simulator
+from decentral.engines.experiment import build
+from decentral.engines.simulator.engine import Simulator
 from decentral.topology import Topology
 from decentral.training.segment import Segment
 from decentral.training.synchronous import SynchronousReplica

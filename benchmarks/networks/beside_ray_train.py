@@ -35,7 +35,7 @@ from benchmarks.networks.ray_train_tuning import (
     shortest_run,
 )
 from benchmarks.networks.whole_job_programs import ddp, jobs, on_ray
-from decentral.training.gradient_buckets import bucket_bytes
+from decentral.training.model.gradient_buckets import bucket_bytes
 
 ROWS = {
     "resnet": [DDP, FP16, "gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"],

@@ -21,10 +21,10 @@ from torch import Tensor
 
 from benchmarks.common import machine
 from benchmarks.common.timing import in_turns
-from decentral.codecs import quantization_kernels as kernels
-from decentral.codecs.chunks import Chunk, encoded_size, split_into_chunks
-from decentral.codecs.quantization import BITS, compile_codec
-from decentral.tools.profile.link import now
+from decentral.cli.tools.profile.link import now
+from decentral.network.codecs import quantization_kernels as kernels
+from decentral.network.codecs.chunks import Chunk, encoded_size, split_into_chunks
+from decentral.network.codecs.quantization import BITS, compile_codec
 
 
 def encode(chunks: Sequence[Chunk], gradient: Tensor) -> None:

@@ -45,8 +45,8 @@ from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import distance, hosts
 from benchmarks.common.timing import median_ratio
 from decentral import topology as topologies
-from decentral.clock.clock import Clock
-from decentral.clock.links import bytes_per_second
+from decentral.engines.clock.clock import Clock
+from decentral.engines.clock.links import bytes_per_second
 from decentral.network.comm import Event
 
 POUR_S, CONNECTIONS = 3.0, 5

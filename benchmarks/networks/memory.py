@@ -28,8 +28,8 @@ from torch import Tensor, nn
 import decentral
 from benchmarks.common import machine
 from benchmarks.common.driver import Out, console
-from decentral.cluster.engine import RayEngine
-from decentral.cluster.worker import ClusterWorker
+from decentral.engines.cluster.engine import RayEngine
+from decentral.engines.cluster.worker import ClusterWorker
 from tests.helpers import pretended_gpu
 
 TASK = "benchmarks.networks.memory:task"

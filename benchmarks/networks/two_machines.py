@@ -38,7 +38,7 @@ from rich.table import Table
 
 from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import hosts
-from decentral.results.worth import length_for
+from decentral.analysis.results.worth import length_for
 
 FOLDER = Path(__file__).with_name("two_machines_programs")
 ALONE = "one machine"

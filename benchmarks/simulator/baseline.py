@@ -6,7 +6,7 @@ from typing import Any
 
 import torch
 
-from decentral.experiment import Experiment
+from decentral.engines.experiment import Experiment
 from decentral.tasks import fetch
 
 

@@ -41,10 +41,10 @@ from benchmarks.common.driver import (
 from benchmarks.common.timing import in_turns, median_ratio, timed
 from benchmarks.simulator.baseline import single_model
 from decentral.config.reading import load
-from decentral.experiment import Experiment, build
-from decentral.simulator.engine import Simulator
-from decentral.simulator.fast.cuda_graph import CudaGraphs
-from decentral.simulator.stacked_gradient import StackedGradient
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.simulator.engine import Simulator
+from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
+from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import fetch
 from decentral.training.segment import Averaging
 from decentral.training.synchronous import SynchronousReplica

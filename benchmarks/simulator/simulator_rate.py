@@ -37,10 +37,10 @@ from benchmarks.common.segments import scheduled
 from benchmarks.common.timing import in_turns, median_ratio
 from benchmarks.simulator.baseline import single_model
 from decentral.config.reading import load
-from decentral.experiment import Experiment, build
-from decentral.simulator.engine import Simulator
-from decentral.simulator.fast.recorded_pass import CALLS_BEFORE
-from decentral.simulator.stacked_gradient import StackedGradient
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.simulator.engine import Simulator
+from decentral.engines.simulator.fast.recorded_pass import CALLS_BEFORE
+from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler, fetch
 from decentral.training.synchronous import SynchronousReplica
 

@@ -23,8 +23,8 @@ from decentral.algorithms.schedules import (
     QuadraticRule,
     Schedule,
 )
-from decentral.codecs.compression import COMPRESSORS
-from decentral.compat.programs import moved_names
+from decentral.compat.import_paths import moved_names
+from decentral.network.codecs.compression import COMPRESSORS
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging

@@ -9,17 +9,17 @@ import torch
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import QuantizedParallel
 from decentral.algorithms.schedules import Every, Never, Schedule
-from decentral.averaging.models import (
+from decentral.compat.programs import make_step_rule
+from decentral.network.averaging.models import (
     Exact,
     ModelAverage,
     QuantizedGossip,
     QuantizedMean,
     WireGossip,
 )
-from decentral.codecs.compression import Rotated
-from decentral.codecs.encoding import Compressor
-from decentral.codecs.quantization import Bits, compile_codec, is_worth_compiling
-from decentral.compat.programs import make_step_rule
+from decentral.network.codecs.compression import Rotated
+from decentral.network.codecs.encoding import Compressor
+from decentral.network.codecs.quantization import Bits, compile_codec, is_worth_compiling
 from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing
 from decentral.topology import Topology

@@ -4,7 +4,7 @@ from typing import Literal
 
 from decentral.algorithms.algorithm import Algorithm
 from decentral.config.schema import Config
-from decentral.optim.optimizers import needs_whole_parameters
+from decentral.training.optim.optimizers import needs_whole_parameters
 from decentral.training.rule import Rule
 
 

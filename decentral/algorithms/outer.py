@@ -23,10 +23,10 @@ from torch import Tensor, nn
 from decentral.config.options import call, choose, split_name
 from decentral.config.types import Fraction, Positive
 from decentral.errors import UserError
-from decentral.optim.needs_shapes import NeedsShapes
-from decentral.optim.optimizers import OPTIMIZERS, optimizer
-from decentral.optim.parameter_groups import places_of_matrices
 from decentral.training.interfaces import Outer
+from decentral.training.optim.needs_shapes import NeedsShapes
+from decentral.training.optim.optimizers import OPTIMIZERS, optimizer
+from decentral.training.optim.parameter_groups import places_of_matrices
 
 
 class SlowMo(Outer):

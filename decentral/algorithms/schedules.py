@@ -10,7 +10,7 @@ import math
 import torch
 
 from decentral.config.types import Chance, Count, Positive, PositiveInt
-from decentral.counter_random import hash64, uniform_float
+from decentral.utils.counter_random import hash64, uniform_float
 
 # Keeps the draws independent of other uses of the same seed.
 _COINS = int.from_bytes(b"coins", "little")

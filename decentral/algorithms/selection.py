@@ -13,8 +13,6 @@ from decentral.algorithms.other_names import refuse_other_name
 from decentral.algorithms.outer import OUTER, choose_outer
 from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
-from decentral.codecs.compression import COMPRESSORS, WIRE
-from decentral.codecs.quantization import Bits
 from decentral.config.choices import Choices
 from decentral.config.objects import ObjectName
 from decentral.config.options import UnknownOption, bind, call_chosen
@@ -22,9 +20,11 @@ from decentral.config.schema import Config, TopologyConfig
 from decentral.config.types import AtLeastOne, PositiveInt
 from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
-from decentral.optim.optimizers import OPTIMIZERS
+from decentral.network.codecs.compression import COMPRESSORS, WIRE
+from decentral.network.codecs.quantization import Bits
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.optim.optimizers import OPTIMIZERS
 from decentral.training.rule import Requirement, StepRule
 from decentral.training.weighting import Participation
 

@@ -13,10 +13,10 @@ from decentral.errors import UserError
 from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
 from decentral.topology import Topology
-from decentral.training.flat_model import Layout
-from decentral.training.gradients import Reduction
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.model.flat_model import Layout
+from decentral.training.model.gradients import Reduction
 from decentral.training.recovery import Repair
 from decentral.training.replica import AveragingOptions
 from decentral.training.rule import StepRule

@@ -22,8 +22,6 @@ from decentral.algorithms.schedules import (
     PostLocal,
     QuadraticRule,
 )
-from decentral.codecs.compression import COMPRESSORS, TopKTwoBits
-from decentral.codecs.quantization import Bits
 from decentral.config.options import call_chosen
 from decentral.config.types import (
     Chance,
@@ -34,6 +32,8 @@ from decentral.config.types import (
     PositiveInt,
     Share,
 )
+from decentral.network.codecs.compression import COMPRESSORS, TopKTwoBits
+from decentral.network.codecs.quantization import Bits
 from decentral.training.segment import Averaging
 
 

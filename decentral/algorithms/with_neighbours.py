@@ -33,9 +33,9 @@ from decentral.algorithms.rules.quasi_global_momentum import QuasiGlobalMomentum
 from decentral.algorithms.rules.relay import Relay
 from decentral.algorithms.rules.zeroth_order import ZerothOrder
 from decentral.algorithms.schedules import Adaptive, ConsensusControl, Every, Never
-from decentral.codecs.compression import COMPRESSORS, WIRE
 from decentral.config.options import call_chosen
 from decentral.config.types import Count, Fraction, NonNegative, Positive, PositiveInt, Share
+from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.training.interfaces import Outer
 from decentral.training.segment import Averaging
 

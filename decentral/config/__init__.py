@@ -1,5 +1,9 @@
-"""The config of a run: its schema, how it is read, and how options are checked."""
+"""Reading and checking a config.
 
-from decentral.compat.programs import moved_names
+schema.py defines the keys, and reading.py reads files and overrides. options.py checks the options
+of a task, a method or another function against its signature.
+"""
+
+from decentral.compat.import_paths import moved_names
 
 __getattr__ = moved_names(__name__)

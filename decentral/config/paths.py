@@ -3,7 +3,7 @@
 import os
 from pathlib import Path
 
-from decentral.messages import warn
+from decentral.utils.messages import warn
 
 
 def expand_home(path: str | os.PathLike[str]) -> Path:

@@ -23,7 +23,7 @@ from decentral.config.schema import CHOSEN_BY_KIND, Config
 from decentral.config.shipped import shipped_config, shipped_graph
 from decentral.config.types import EPOCH, OneEpoch
 from decentral.errors import UserError
-from decentral.messages import warn
+from decentral.utils.messages import warn
 
 # These limits are needed because YAML aliases let a few lines expand to millions of values.
 MAX_BYTES = 2**18

@@ -22,7 +22,7 @@ from decentral.config.faults import (
     LoseFault,
     SlowFault,
 )
-from decentral.counter_random import hash64, uniform_float
+from decentral.utils.counter_random import hash64, uniform_float
 
 # Keep these draws independent of each other, and of other uses of the same seed.
 _LOSE, _DELAY, _CHURN = (int.from_bytes(word, "little") for word in (b"lose", b"delay", b"churn"))

@@ -6,7 +6,7 @@ import networkx as nx
 import numpy as np
 import torch
 
-from decentral.counter_random import hash64
+from decentral.utils.counter_random import hash64
 
 # Keeps the draws independent of other uses of the same seed.
 _MATCHINGS = int.from_bytes(b"matching", "little")

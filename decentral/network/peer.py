@@ -23,7 +23,7 @@ from decentral.network.headers import HeaderChecks, Partners
 from decentral.network.mixing import Links, Mixing, PerMatrix, links_of
 from decentral.network.relay import relay_mean_
 from decentral.network.transport import Exchange, Receive, Transport, TransportError
-from decentral.states import load_safely
+from decentral.utils.states import load_safely
 
 P = ParamSpec("P")
 T = TypeVar("T")

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import torch
 
-from decentral.network.wall_clock import REAL_TIME, WallClock
+from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 
 class Stopwatch:

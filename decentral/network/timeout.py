@@ -2,7 +2,7 @@
 
 from datetime import timedelta
 
-from decentral.network.wall_clock import REAL_TIME, WallClock
+from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 
 class AdaptiveTimeout:

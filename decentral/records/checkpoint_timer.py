@@ -3,7 +3,7 @@
 import math
 
 from decentral.config.schema import CheckpointConfig
-from decentral.network.wall_clock import REAL_TIME, WallClock
+from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 AUTOMATIC_INTERVAL_S = 600.0
 MAX_PAUSE_SHARE = 0.02  # of the run's time, for automatic checkpoints

@@ -10,10 +10,10 @@
 | `initial.json` | step 0, which metrics.jsonl and workers.jsonl omit | at the start |
 | `workers.jsonl` | per-worker metrics, one line per evaluation | during the run |
 | `model.pt` | state_dict of the averaged model | at the end |
-| `best_model.pt`, `best.json` | see runs/best_model.py | at evaluations |
+| `best_model.pt`, `best.json` | see checkpoints/best_model.py | at evaluations |
 | `timeline.json` | each worker's activity over time, if configured | at the end |
 | `summary.json` | status, last record, failures, versions | at the end, even after an error |
-| `checkpoints/` | see runs/checkpoints.py | during the run |
+| `checkpoints/` | see checkpoints/checkpoints.py | during the run |
 
 The process that starts the run writes these files. A run directory may be untrusted, so symbolic
 links are not followed and oversized files are not read.
@@ -43,10 +43,10 @@ from decentral.config.paths import expand_home
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
-from decentral.messages import warn, warn_once
 from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
-from decentral.version import VERSION
+from decentral.utils.messages import warn, warn_once
+from decentral.utils.version import VERSION
 
 if TYPE_CHECKING:
     from torch import Tensor

@@ -30,9 +30,9 @@ import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
 from decentral.errors import UserError
-from decentral.messages import warn
 from decentral.records.run_directory import open_file
-from decentral.states import load_safely
+from decentral.utils.messages import warn
+from decentral.utils.states import load_safely
 
 KEY = "checkpoint.path"
 MAX_COPY_BYTES = 2**26  # a larger state is copied to a temporary file instead of memory

@@ -11,7 +11,7 @@ from typing import Any
 from decentral.config.schema import Config
 from decentral.records.failures import Failure
 from decentral.records.run_directory import TRAIN_LOSS, Record
-from decentral.version import VERSION
+from decentral.utils.version import VERSION
 
 PACKAGES = ("torch", "ray", "networkx", "numpy")
 LOSSES_OF_MEAN = (TRAIN_LOSS, "validation_loss", "eval_loss")

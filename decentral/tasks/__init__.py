@@ -1,6 +1,8 @@
-"""Tasks: a model, a loss and data.
+"""Tasks: a model, a loss and data. task.py has the class `Task`.
 
-A task is a function `(workers, seed, *, options) -> Task`. `TASKS` has the built-in ones.
+A config names a function `(workers, seed, *, options) -> Task`, and `TASKS` has the built-in ones.
+Configs and pickled models store the paths of their modules. partition.py splits the data over the
+workers, sampling/ chooses the samples of each step, and batches/ turns them into batches.
 """
 
 from collections.abc import Callable
@@ -12,7 +14,7 @@ from decentral.tasks.logistic import logistic
 from decentral.tasks.models import MODELS, build_model, seeded
 from decentral.tasks.partition import PARTITIONS, by_class, dirichlet, hold_out, iid, label_counts
 from decentral.tasks.quadratic import quadratic
-from decentral.tasks.sampler import FullSampler, Reader, Sampler, StreamSampler, read
+from decentral.tasks.sampling.sampler import FullSampler, Reader, Sampler, StreamSampler, read
 from decentral.tasks.stream import Stream
 from decentral.tasks.table import table
 from decentral.tasks.task import Task, narrowed

@@ -18,10 +18,10 @@ from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
 from decentral.tasks import PARTITIONS, TASKS
 from decentral.tasks.data import is_integer, labels, length, scalar_targets
-from decentral.tasks.generators import forked_generators, seed_generators
 from decentral.tasks.partition import hold_out, hold_out_of_each
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Task
+from decentral.utils.generators import forked_generators, seed_generators
 
 
 def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:

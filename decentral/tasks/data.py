@@ -10,9 +10,9 @@ from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 
 from decentral.errors import UserError
-from decentral.tasks.collation import Batch, Collated, Collator, target_key, target_of
-from decentral.tasks.nests import stack
-from decentral.tasks.reads import note_read
+from decentral.tasks.batches.collation import Batch, Collated, Collator, target_key, target_of
+from decentral.tasks.batches.nests import stack
+from decentral.tasks.batches.reads import note_read
 from decentral.tasks.stream import Stream
 
 Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]

@@ -14,7 +14,7 @@ from filelock import FileLock
 
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.messages import say
+from decentral.utils.messages import say
 
 TIMEOUT_S = 30  # maximum wait for data from the server
 

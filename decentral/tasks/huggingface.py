@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from decentral.errors import UserError
-from decentral.imports import install_command
+from decentral.utils.imports import install_command
 
 
 def load_columns(

@@ -3,8 +3,8 @@
 import torch
 from torch import Tensor
 
-from decentral.counter_random import hash64, shuffled
 from decentral.tasks.partition import label_counts
+from decentral.utils.counter_random import hash64, shuffled
 
 _STREAM = int.from_bytes(b"own test", "little")
 # The default size of a worker's test set is an equal share of the total, but at least the minimum.

@@ -7,17 +7,17 @@ from typing import Any
 import torch
 from torch.utils.data import Dataset
 
-from decentral.counter_random import hash64
 from decentral.errors import UserError
-from decentral.tasks.collation import Collator
-from decentral.tasks.generators import (
+from decentral.tasks.batches.collation import Collator
+from decentral.tasks.batches.nests import is_numeric
+from decentral.tasks.batches.reads import note_read
+from decentral.utils.counter_random import hash64
+from decentral.utils.generators import (
     States,
     generator_states,
     seed_generators,
     set_generator_states,
 )
-from decentral.tasks.nests import is_numeric
-from decentral.tasks.reads import note_read
 
 MAX_SAMPLES = 2**40  # per worker; sample k of worker i has the index i * MAX_SAMPLES + k
 _EPOCHS = int.from_bytes(b"streams", "little")  # separates this from other uses of the same seed

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.tasks.collation import (
+from decentral.tasks.batches.collation import (
     Collate,
     Collated,
     Collator,
@@ -23,6 +23,8 @@ from decentral.tasks.collation import (
     size_of,
     target_of,
 )
+from decentral.tasks.batches.earlier_batches import find_form, find_metric_form
+from decentral.tasks.batches.nests import is_flat, map_leaves
 from decentral.tasks.compiled import original
 from decentral.tasks.data import (
     Data,
@@ -34,14 +36,12 @@ from decentral.tasks.data import (
     tensors_of,
     with_collator,
 )
-from decentral.tasks.earlier_batches import find_form, find_metric_form
-from decentral.tasks.generators import forked_generators
 from decentral.tasks.metrics import entries_of, named_metrics
-from decentral.tasks.nests import is_flat, map_leaves
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
 from decentral.tasks.target_counts import TargetCounts
 from decentral.tasks.weights import Alignment
+from decentral.utils.generators import forked_generators
 
 Metric: TypeAlias = Callable[..., Tensor]
 """A loss or metric that returns the mean over a batch as a scalar. Its signature is

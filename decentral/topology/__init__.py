@@ -1,4 +1,8 @@
-"""Topologies: which workers average with each other, and with what weights. Start at `build`."""
+"""Graphs and mixing weights: which workers average with each other. The entry point is `build`.
+
+generators.py and files.py give graphs, weights.py their mixing matrices, and check.py verifies
+them. spectrum.py and theory.py compute how fast a topology mixes.
+"""
 
 from pathlib import Path
 from typing import Any

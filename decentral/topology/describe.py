@@ -5,7 +5,6 @@ from typing import Any
 
 import numpy as np
 
-from decentral.messages import warn_once
 from decentral.topology.core import Topology
 from decentral.topology.theory import (
     Transient,
@@ -18,6 +17,7 @@ from decentral.topology.theory import (
     step_cost_s,
     transient_steps,
 )
+from decentral.utils.messages import warn_once
 
 GAMMAS = (0.9, 0.99)  # the values of gamma at which effective neighbours are reported
 SCALAR_BITS = 32  # of a float32 parameter

@@ -15,10 +15,10 @@ import numpy as np
 
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.imports import install_command
 from decentral.topology.core import Topology
 from decentral.topology.layout import place
 from decentral.topology.theory import beta
+from decentral.utils.imports import install_command
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure

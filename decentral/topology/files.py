@@ -19,10 +19,10 @@ from networkx.readwrite.graph6 import data_to_n
 from decentral.config.decoding import decode
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.messages import warn_once
 from decentral.topology.link_lists import other_spellings, parse_links, whole_number
 from decentral.topology.link_units import convert_units
 from decentral.topology.own import of_workers
+from decentral.utils.messages import warn_once
 
 EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers above 0
 NODE_ATTRIBUTES = ("compute_scale",)

@@ -8,9 +8,9 @@ import numpy as np
 from scipy.sparse import csr_array, dia_array
 
 from decentral.errors import UserError
-from decentral.messages import warn_once
 from decentral.topology.core import ROUND_OFF
 from decentral.topology.link_units import convert_units
+from decentral.utils.messages import warn_once
 
 NUMBER = (int, float, np.integer, np.floating)
 ROW_SUM_TOLERANCE = 1e-5  # allows for matrices that were computed in float32

@@ -9,8 +9,8 @@ from scipy.sparse import coo_array, csr_array, identity
 from scipy.sparse.csgraph import connected_components
 
 from decentral.errors import UserError
-from decentral.imports import install_command
 from decentral.topology.core import ROUND_OFF
+from decentral.utils.imports import install_command
 
 weights_error = partial(UserError, key="topology.weights")
 

@@ -1,1 +1,10 @@
-"""The training of a worker: the replica, gradients, optimizers and batches."""
+"""One worker's model, gradient and local optimizer. The simulator stacks several workers here.
+
+replica.py has `Replica`, against which step rules are written, and rule.py their base classes.
+synchronous.py and asynchronous.py run the steps of a `Segment` for an engine. model/ computes
+gradients, and optim/ has the optimizers and learning-rate schedules.
+"""
+
+from decentral.compat.import_paths import moved_names
+
+__getattr__ = moved_names(__name__)

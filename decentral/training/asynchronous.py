@@ -12,9 +12,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.averaging.buffers import BufferAverages, with_change
 from decentral.compat import data
-from decentral.counter_random import hash64
+from decentral.network.averaging.buffers import BufferAverages, with_change
 from decentral.network.comm import Comm
 from decentral.network.matchings import Matchings
 from decentral.network.stacked import StackedComm
@@ -24,6 +23,7 @@ from decentral.training.measurements import Measurements, sketch
 from decentral.training.rule import Rule
 from decentral.training.segment import AsyncEvent, Report, Segment
 from decentral.training.weighting import scaled_step
+from decentral.utils.counter_random import hash64
 
 
 class AsynchronousRule(Rule):

@@ -7,7 +7,7 @@ import torch
 from torch import Tensor
 
 from decentral.network.comm import Comm
-from decentral.training.flat_model import Layout
+from decentral.training.model.flat_model import Layout
 from decentral.training.norms import norm
 
 BROKEN_RATIO = 1e3  # differences in the data alone do not cause this ratio to the median norm

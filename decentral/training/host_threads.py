@@ -6,7 +6,7 @@ from contextlib import contextmanager
 
 import torch
 
-from decentral.resources import allowed_cores
+from decentral.utils.resources import allowed_cores
 
 
 @contextmanager

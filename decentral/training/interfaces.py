@@ -6,10 +6,10 @@ from typing import Protocol
 import torch
 from torch import Tensor, nn
 
-from decentral.compat.programs import moved_names
-from decentral.training.flat_model import Layout
-from decentral.training.gradients import Reduction
+from decentral.compat.import_paths import moved_names
 from decentral.training.host_threads import host_threads
+from decentral.training.model.flat_model import Layout
+from decentral.training.model.gradients import Reduction
 from decentral.training.segment import Batches
 
 

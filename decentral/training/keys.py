@@ -4,7 +4,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from decentral.counter_random import hash64
+from decentral.utils.counter_random import hash64
 
 _METHODS = int.from_bytes(b"methods", "little")  # separates these bits from other uses of the seed
 _SHARED = int.from_bytes(b"shared", "little")

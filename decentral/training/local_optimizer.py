@@ -19,7 +19,7 @@ from torch.optim import Optimizer
 from decentral.config.scaling import Rescale
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
-from decentral.training.loss_scaling import LossScaling
+from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.passes import Passes
 from decentral.training.segment import Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer

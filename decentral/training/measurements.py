@@ -10,11 +10,11 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.counter_random import hash64, signs
 from decentral.network.comm import BLOCK_BYTES, accumulation_dtype, is_finite
 from decentral.tasks.weights import nonzero
 from decentral.training.norms import norm
 from decentral.training.segment import Report, Segment
+from decentral.utils.counter_random import hash64, signs
 
 CHECK_EVERY = 32  # steps between two checks for non-finite losses
 SKETCH_SIZE = 251  # a prime, so that the rows of a sketch do not line up with those of a matrix

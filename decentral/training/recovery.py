@@ -12,13 +12,13 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 
-from decentral.messages import warn
 from decentral.network.checksums import checksum_bits, is_unanimous
 from decentral.network.comm import Comm
 from decentral.network.peer import PeerComm
-from decentral.training.flat_model import local
+from decentral.training.model.flat_model import local
 from decentral.training.shaped_optimizer import WORKERS, ShapedOptimizer, with_workers
 from decentral.training.synchronous import SynchronousReplica
+from decentral.utils.messages import warn
 
 
 class Repair:

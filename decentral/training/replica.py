@@ -14,14 +14,13 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from decentral.averaging.buffers import BufferAverages, with_change
-from decentral.averaging.encoded import start_change
-from decentral.averaging.models import ModelAverage, Models, make_equal_
-from decentral.averaging.overlap import Overlap
-from decentral.codecs.encoding import Compressor
 from decentral.compat.programs import given_replica
-from decentral.counter_random import hash64
 from decentral.errors import UserError
+from decentral.network.averaging.buffers import BufferAverages, with_change
+from decentral.network.averaging.encoded import start_change
+from decentral.network.averaging.models import ModelAverage, Models, make_equal_
+from decentral.network.averaging.overlap import Overlap
+from decentral.network.codecs.encoding import Compressor
 from decentral.network.comm import Comm, Finish, Pending, PendingMean
 from decentral.training.clipping import Clipping
 from decentral.training.interfaces import Outer
@@ -30,6 +29,7 @@ from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.measurements import sketch, squared_distance
 from decentral.training.segment import Averaging
 from decentral.training.weighting import Weighting, scaled_step
+from decentral.utils.counter_random import hash64
 
 if TYPE_CHECKING:
     from decentral.training.step_sender import PendingAverage, StepSender

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Literal, NamedTuple
 if TYPE_CHECKING:
     from torch import Tensor
 
-    from decentral.averaging.models import ModelAverage
+    from decentral.network.averaging.models import ModelAverage
     from decentral.training.replica import Replica
 
 Requirement = Literal[

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.network.comm import Averaging, Event
-from decentral.tasks.data_order import DataOrder
+from decentral.tasks.sampling.data_order import DataOrder
 
 TIMES = ("compute_s", "data_s", "wait_s", "busy_s")
 SUMS = (*TIMES, "target_loss", "targets")  # optional arrays that add up over steps
@@ -63,7 +63,7 @@ class Batches:
 
 
 class Plan(NamedTuple):
-    """Converts between the steps that workers take and planned steps; see runs/progress.py.
+    """Converts between the steps that workers take and planned steps; see coordinator/progress.py.
 
     Attributes:
         steps: The number of planned steps of the run.

@@ -12,15 +12,15 @@ from typing import TYPE_CHECKING, NamedTuple
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.averaging.in_parts import GossipInParts, MeanInParts
-from decentral.averaging.models import ModelAverage, QuantizedGossip, QuantizedMean
-from decentral.codecs.quantization import Bits
+from decentral.network.averaging.in_parts import GossipInParts, MeanInParts
+from decentral.network.averaging.models import ModelAverage, QuantizedGossip, QuantizedMean
+from decentral.network.codecs.quantization import Bits
 from decentral.network.collectives import MeanExchange
 from decentral.network.comm import Averaging
 from decentral.network.gossip import InPlaceGossip
 from decentral.network.peer import PeerComm
-from decentral.training.gradient_buckets import merge_buckets
-from decentral.training.module_gradient import ModuleGradient
+from decentral.training.model.gradient_buckets import merge_buckets
+from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.range_step import RangeStep
 
 if TYPE_CHECKING:

@@ -13,8 +13,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.counter_random import hash64
 from decentral.network.comm import Comm, PendingMean, accumulation_dtype
+from decentral.utils.counter_random import hash64
 
 _STREAM = int.from_bytes(b"drawn", "little")
 

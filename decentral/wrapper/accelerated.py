@@ -17,7 +17,7 @@ from typing import Any
 import torch.distributed as dist
 
 from decentral.errors import UserError
-from decentral.messages import warn
+from decentral.utils.messages import warn
 from decentral.wrapper.checkpoint import RankState, load_source, never_trained
 from decentral.wrapper.core.model import unwrapped
 from decentral.wrapper.optimizer import AveragingOptimizer

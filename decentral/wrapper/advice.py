@@ -16,10 +16,10 @@ from decentral.algorithms import PRESETS, Algorithm
 from decentral.algorithms.adam_advice import short_second_moment
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.config.choices import Choices
-from decentral.messages import warn_once
 from decentral.network.comm import all_reduce_bytes
-from decentral.sites import Bucket
 from decentral.topology import Topology
+from decentral.utils.messages import warn_once
+from decentral.wrapper.bucket import Bucket
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 from decentral.wrapper.core.user_optimizers import innermost
 from decentral.wrapper.optimizer import AveragingOptimizer

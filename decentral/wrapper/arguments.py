@@ -19,15 +19,15 @@ from decentral.algorithms.selection import (
     choose_topology,
     topology_of_members,
 )
+from decentral.algorithms.validation import method_errors, refuse, site_errors, wrap_errors
 from decentral.config.choices import Choices, choices_of
 from decentral.config.options import MIN_OPTION_SIMILARITY, UnknownOption, allowed
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.tasks.compiled import plain_name
 from decentral.topology import Topology
-from decentral.training.flat_model import local
-from decentral.validation import method_errors, refuse, site_errors, wrap_errors
-from decentral.version import VERSION
+from decentral.training.model.flat_model import local
+from decentral.utils.version import VERSION
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.ddp import DataParallel
 from decentral.wrapper.core.model import averaged_buffers, trained_parameters

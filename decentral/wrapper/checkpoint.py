@@ -31,13 +31,13 @@ from torch.distributed.checkpoint.metadata import TensorStorageMetadata
 
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.messages import warn
 from decentral.network.agreement import find_disagreement, gather
 from decentral.network.comm import all_finite
 from decentral.records.run_directory import atomic
-from decentral.states import copy_to_host, load_safely, save_state
 from decentral.tasks.compiled import plain_name
-from decentral.training.flat_model import local
+from decentral.training.model.flat_model import local
+from decentral.utils.messages import warn
+from decentral.utils.states import copy_to_host, load_safely, save_state
 from decentral.wrapper.core.checks import same_on_all
 from decentral.wrapper.core.model import is_counted_here, shard_offset, unwrapped
 from decentral.wrapper.core.user_optimizers import innermost

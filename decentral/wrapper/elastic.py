@@ -1,8 +1,8 @@
 """The strategy of `wrap` under `decentral.launch`, where workers may fail or join.
 
 After a failed exchange, or when the driver asks for it, all workers hold a rendezvous
-(elastic/group.py). New workers receive the mean of the others, and a global average that was due is
-taken then. The user's loop does not notice any of this.
+(rendezvous/group.py). New workers receive the mean of the others, and a global average that was due
+is taken then. The user's loop does not notice any of this.
 """
 
 import time
@@ -17,19 +17,19 @@ from torch import Tensor, nn
 
 from decentral.algorithms import Algorithm
 from decentral.config.choices import Choices
-from decentral.elastic.control_channel import ControlChannel
-from decentral.elastic.group import ConnectionPlan, ElasticGroup
-from decentral.elastic.rendezvous import Assignment, RendezvousClient
 from decentral.errors import UserError
-from decentral.messages import warn
 from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
+from decentral.network.rendezvous.control_channel import ControlChannel
+from decentral.network.rendezvous.group import ConnectionPlan, ElasticGroup
+from decentral.network.rendezvous.rendezvous import Assignment, RendezvousClient
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.topology import Topology
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
+from decentral.utils.messages import warn
 from decentral.wrapper.checkpoint import Stateful
 from decentral.wrapper.core.checks import replace_different
 from decentral.wrapper.core.model import UserModel, averaged_buffers, unwrapped

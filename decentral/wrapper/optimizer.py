@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.messages import warn
+from decentral.utils.messages import warn
 from decentral.wrapper.core.ddp import DataParallel
 from decentral.wrapper.core.loaders import Source
 from decentral.wrapper.core.mean import Copy, Mean

@@ -16,7 +16,7 @@ from decentral.algorithms.schedules import Adaptive, Every, Never
 from decentral.algorithms.with_everyone import local_sgd, parallel_sgd
 from decentral.algorithms.with_neighbours import gossip_aga, gossip_pga, gossip_sgd
 from decentral.network.stacked import StackedComm
-from decentral.optim.optimizers import OPTIMIZERS
+from decentral.training.optim.optimizers import OPTIMIZERS
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 

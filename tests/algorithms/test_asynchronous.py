@@ -18,15 +18,15 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.algorithms.rules.a2cid2 import A2CiD2
-from decentral.clock.event_queue import EventQueue
-from decentral.clock.timeline import Timeline
+from decentral.engines.clock.event_queue import EventQueue
+from decentral.engines.clock.timeline import Timeline
 from decentral.network.matchings import Matchings, acceleration, rounds
 from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
-from decentral.optim.lr_schedules import lr_schedule
-from decentral.optim.optimizers import optimizer
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
-from decentral.training.gradients import Reduction
+from decentral.training.model.gradients import Reduction
+from decentral.training.optim.lr_schedules import lr_schedule
+from decentral.training.optim.optimizers import optimizer
 from decentral.training.segment import AsyncEvent, Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic
 from tests.helpers.processes import run_on_ranks
@@ -536,7 +536,7 @@ GRAPH, STEPS = nx.cycle_graph(4), 120
 def run_on_peer(rank, name):
     import torch.distributed as dist
 
-    from decentral.cluster.asynchronous_peer import PeerReplica
+    from decentral.engines.cluster.asynchronous_peer import PeerReplica
     from decentral.network.peer import PeerComm
 
     problem = OwnSteps(n=4)
@@ -595,7 +595,7 @@ def run_with_slow_exchanges(rank):
     """The number of finished exchanges at the start of each gradient."""
     import torch.distributed as dist
 
-    from decentral.cluster.asynchronous_peer import PeerReplica
+    from decentral.engines.cluster.asynchronous_peer import PeerReplica
     from decentral.network.peer import PeerComm
 
     met, seen = [0], []

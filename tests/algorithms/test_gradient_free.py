@@ -10,14 +10,14 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
-from decentral.counter_random import hash64, normal
-from decentral.experiment import build
+from decentral.engines import timing
+from decentral.engines.experiment import build
+from decentral.engines.simulator.engine import Simulator
 from decentral.network.comm import all_reduce_bytes
-from decentral.runs import timing
-from decentral.simulator.engine import Simulator
 from decentral.training.keys import Keys
-from decentral.training.module_gradient import ModuleGradient
+from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.segment import Segment
+from decentral.utils.counter_random import hash64, normal
 from tests.helpers.harness import D, N, Quadratic, replica_of, ring, run
 
 LR = 0.1

@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from decentral.algorithms.outer_advice import against_defaults, outer_settings
-from decentral.tools.plan.quality import cost_in_words
+from decentral.cli.tools.plan.quality import cost_in_words
 from tests.helpers.command_line import ROOT, call
 
 

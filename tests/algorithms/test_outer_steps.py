@@ -153,7 +153,7 @@ OUTER = {
 @pytest.mark.parametrize("name", OUTER)
 def test_an_outer_optimizer_of_torch_takes_its_own_steps(name):
     """It is made anew for each average, and must go on as one that is kept would."""
-    from decentral.optim.optimizers import optimizer
+    from decentral.training.optim.optimizers import optimizer
 
     outer = TorchOptimizer(name, OUTER[name])
     averages = torch.randn(6, 8, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

@@ -13,9 +13,9 @@ import yaml
 
 import decentral
 from decentral import UserError
+from decentral.analysis.sweeps.spec import read_sweep
 from decentral.config.reading import dump, load, parse_overrides, read
-from decentral.experiment import build
-from decentral.sweeps.spec import read_sweep
+from decentral.engines.experiment import build
 from decentral.tasks import image_data
 
 ROOT = Path(__file__).parents[2]

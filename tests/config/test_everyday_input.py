@@ -9,8 +9,8 @@ from torch import nn
 
 import decentral
 from decentral import UserError, topology
+from decentral.analysis.sweeps.spec import read_sweep
 from decentral.config.reading import dump, load, parse_overrides, read, to_yaml
-from decentral.sweeps.spec import read_sweep
 from decentral.tasks.metrics import entries_of
 from tests.helpers.runs import Diary, command, small_config
 

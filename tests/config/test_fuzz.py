@@ -19,9 +19,9 @@ from rich.console import Console
 
 from decentral import UserError, topology
 from decentral.algorithms import PRESETS
+from decentral.cli.tools.watch import watch
 from decentral.config.reading import load, parse_overrides
 from decentral.config.schema import Config
-from decentral.tools.watch import watch
 from decentral.topology.files import READERS
 from tests.helpers.runs import command, contents, small_config
 

@@ -7,11 +7,11 @@ import sys
 import pytest
 
 import decentral
+from decentral.analysis.sweeps import driver
+from decentral.analysis.sweeps.job import Outcome, run
 from decentral.config import own_code
 from decentral.config.reading import load
 from decentral.records.run_directory import read_code
-from decentral.sweeps import driver
-from decentral.sweeps.job import Outcome, run
 
 RULES = '''
 """Rules."""

@@ -24,11 +24,11 @@ import torch
 from torch import Tensor
 
 from decentral.config.reading import load
-from decentral.experiment import Experiment
-from decentral.runs.coordinator import Coordinator
-from decentral.runs.preflight import prepare
-from decentral.simulator.engine import Simulator
-from decentral.simulator.worker_modules import WorkerModules
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.experiment import Experiment
+from decentral.engines.preflight import prepare
+from decentral.engines.simulator.engine import Simulator
+from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.training.synchronous import SynchronousReplica
 
 WORKERS = 16

@@ -3,10 +3,10 @@
 import json
 from pathlib import Path
 
+from decentral.analysis.results.contents import contents_of
+from decentral.analysis.results.runs import Run, _columns, read_all
+from decentral.analysis.sweeps import driver
 from decentral.config.reading import dump, load
-from decentral.results.contents import contents_of
-from decentral.results.runs import Run, _columns, read_all
-from decentral.sweeps import driver
 
 
 def record(step, loss, **others):

@@ -8,18 +8,18 @@ import torch
 
 from decentral import UserError
 from decentral import topology as topologies
-from decentral.counter_random import hash64
 from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
-from decentral.optim.optimizers import optimizer
 from decentral.training.clipping import Clipping
-from decentral.training.flat_model import Layout
-from decentral.training.gradients import Reduction
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.model.flat_model import Layout
+from decentral.training.model.gradients import Reduction
+from decentral.training.optim.optimizers import optimizer
 from decentral.training.recovery import Repair
 from decentral.training.segment import Batches, Segment
 from decentral.training.synchronous import Periods, SynchronousReplica
+from decentral.utils.counter_random import hash64
 
 N, D = 5, 3
 LR = 0.1

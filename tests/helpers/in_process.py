@@ -1,6 +1,6 @@
 """Runs the points of a sweep in this process."""
 
-from decentral.sweeps.job import Job, Outcome, run
+from decentral.analysis.sweeps.job import Job, Outcome, run
 
 
 class InProcess:

@@ -2,7 +2,7 @@
 
 import threading
 
-from decentral.network.wall_clock import WallClock
+from decentral.utils.wall_clock import WallClock
 
 
 class ManualClock(WallClock):

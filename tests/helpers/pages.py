@@ -18,10 +18,10 @@ from typing import Any
 import pytest
 
 from decentral import topology
+from decentral.analysis.sweeps.spec import read_sweep
 from decentral.cli import main
 from decentral.config.reading import load, read
-from decentral.experiment import build
-from decentral.sweeps.spec import read_sweep
+from decentral.engines.experiment import build
 
 ROOT = Path(__file__).parents[2]
 README = ROOT / "README.md"

@@ -5,7 +5,7 @@ import weakref
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from decentral.tasks.nests import tensors_in
+from decentral.tasks.batches.nests import tensors_in
 
 
 class PeakBytes(TorchDispatchMode):

@@ -8,6 +8,6 @@ import pytest  # noqa: F401
 import torch._dynamo  # noqa: F401
 
 import decentral.cli
-import decentral.cluster.worker
-import decentral.runner
-import decentral.wrapper  # noqa: F401
+import decentral.engines.cluster.worker
+import decentral.engines.runner
+import decentral.wrapper.wrapping  # noqa: F401

@@ -95,7 +95,7 @@ def gpu_cluster(gpus: int = 4, module: str = "tests.helpers.with_gpu") -> Iterat
     """Join a new Ray cluster whose workers import `module`. This process gets no GPU."""
     import ray
 
-    from decentral.cluster import fork_server, local_head
+    from decentral.engines.cluster.processes import fork_server, local_head
 
     path = os.pathsep.join(filter(None, [str(SOURCE.parents[2]), os.environ.get("PYTHONPATH")]))
     variables = PRELOADED | {"LD_PRELOAD": str(compiled()), "PYTHONPATH": path}

@@ -28,7 +28,13 @@ from decentral.network.tcp.sockets import LOCAL, open_store
 PATIENCE_S = 240.0
 CLEAN_S = 3.0  # for a process to collect the garbage of a call
 MAX_THREADS = 12  # of a process that stays: a group that is left over has three
-IMPORTED = ["pytest", "pandas", "torch._dynamo", "decentral.cluster.worker", "decentral.wrapper"]
+IMPORTED = [
+    "pytest",
+    "pandas",
+    "torch._dynamo",
+    "decentral.engines.cluster.worker",
+    "decentral.wrapper.wrapping",
+]
 
 
 class _Process:

@@ -16,16 +16,16 @@ from torch import nn
 import decentral
 from decentral.algorithms import PRESETS, SCHEDULES, selection, typical
 from decentral.algorithms.outer import OUTER
-from decentral.clock.jitter import JITTERS
-from decentral.codecs.compression import COMPRESSORS
 from decentral.config.faults import Fault
 from decentral.config.reading import load, override
-from decentral.experiment import build
-from decentral.optim.lr_schedules import LR_SCHEDULES
-from decentral.optim.optimizers import OPTIMIZERS
+from decentral.engines.clock.jitter import JITTERS
+from decentral.engines.experiment import build
+from decentral.network.codecs.compression import COMPRESSORS
 from decentral.tasks import PARTITIONS
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
+from decentral.training.optim.lr_schedules import LR_SCHEDULES
+from decentral.training.optim.optimizers import OPTIMIZERS
 from tests.helpers.own_optimizers import OldStyle, Shampoo
 
 STEPS = 24

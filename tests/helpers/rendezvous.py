@@ -7,16 +7,16 @@ from datetime import timedelta
 
 import torch.distributed as dist
 
-from decentral.cluster.shared_evaluation import SharedEvaluation
-from decentral.cluster.worker import ClusterWorker
 from decentral.config.reading import load
-from decentral.elastic.control_channel import ControlChannel
-from decentral.elastic.rendezvous import RendezvousClient
-from decentral.elastic.rendezvous_server import Participant, RendezvousServer
-from decentral.experiment import build
+from decentral.engines.cluster.shared_evaluation import SharedEvaluation
+from decentral.engines.cluster.worker import ClusterWorker
+from decentral.engines.engine import Engine
+from decentral.engines.experiment import build
+from decentral.engines.preflight import with_evaluation
+from decentral.network.rendezvous.control_channel import ControlChannel
+from decentral.network.rendezvous.rendezvous import RendezvousClient
+from decentral.network.rendezvous.rendezvous_server import Participant, RendezvousServer
 from decentral.network.tcp.sockets import open_store
-from decentral.runs.engine import Engine
-from decentral.runs.preflight import with_evaluation
 from decentral.training.segment import joined
 
 LOCAL = "127.0.0.1"

@@ -4,12 +4,12 @@ import os
 import signal
 from contextlib import contextmanager
 
-from decentral.cluster.engine import RayEngine, on_worker
 from decentral.config.reading import load
-from decentral.experiment import build
-from decentral.messages import sent_to
-from decentral.network.wall_clock import REAL_TIME
-from decentral.runs.coordinator import Coordinator
+from decentral.engines.cluster.engine import RayEngine, on_worker
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.experiment import build
+from decentral.utils.messages import sent_to
+from decentral.utils.wall_clock import REAL_TIME
 
 
 class Running:

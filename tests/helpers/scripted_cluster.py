@@ -16,15 +16,15 @@ from unittest import mock
 import torch.distributed as dist
 from ray.exceptions import RayActorError
 
-from decentral.cluster.ray_processes import Needs
-from decentral.cluster.worker_group import WorkerGroup
-from decentral.elastic.control_channel import ControlChannel
-from decentral.elastic.group import ElasticGroup
-from decentral.elastic.rendezvous import RendezvousClient
+from decentral.engines.cluster.processes.ray_processes import Needs
+from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.errors import PeerError
-from decentral.messages import sent_to
 from decentral.network.peer import Left
+from decentral.network.rendezvous.control_channel import ControlChannel
+from decentral.network.rendezvous.group import ElasticGroup
+from decentral.network.rendezvous.rendezvous import RendezvousClient
 from decentral.network.timeout import FixedTimeout
+from decentral.utils.messages import sent_to
 from tests.helpers.manual_clock import LockstepClock
 
 PERIOD = 4
@@ -328,6 +328,6 @@ def scripted(*faults, workers=3, timeout_s=NEVER_S, room=None, **needs):
             yield cluster
     finally:
         # The server would wait in real time for threads that only the manual clock wakes.
-        with mock.patch("decentral.elastic.rendezvous_server.LEAVING_S", 0):
+        with mock.patch("decentral.network.rendezvous.rendezvous_server.LEAVING_S", 0):
             cluster.group.close()
     assert not cluster.faults

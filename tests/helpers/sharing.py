@@ -18,8 +18,8 @@ class SharedCluster:
     def up(self) -> "SharedCluster":
         import ray  # here, because most tests do not need it
 
-        from decentral.cluster.fork_server import fork_server
-        from decentral.cluster.local_head import private_folder, start_cluster
+        from decentral.engines.cluster.processes.fork_server import fork_server
+        from decentral.engines.cluster.processes.local_head import private_folder, start_cluster
 
         if not ray.is_initialized():
             folder = self._own.enter_context(private_folder())

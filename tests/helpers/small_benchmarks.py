@@ -108,7 +108,7 @@ MORE_RESULTS = {
     "bad_days_launch",
     "bad_days_spot",
     "beside_ray_train_transformer",
-    "equal_steps",  # of the sweeps that tests/sweeps/test_worth.py loads, and `lora.py --quantized`
+    "equal_steps",  # of the sweeps that test_worth.py loads, and `lora.py --quantized`
     "exchange_100ms_2_advised",
     "exchange_100ms_4_advised",
     "exchange_1ms",

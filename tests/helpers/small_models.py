@@ -5,11 +5,11 @@ from typing import Any
 import torch
 from torch import nn
 
-from decentral.simulator.stacked_gradient import StackedGradient
+from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.tasks import Sampler, Task
 from decentral.tasks.models import cnn, mlp, resnet, vgg11
-from decentral.training.flat_model import FlatModel
-from decentral.training.module_gradient import ModuleGradient
+from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.module_gradient import ModuleGradient
 
 SAMPLES, BATCH = 40, 6
 

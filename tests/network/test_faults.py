@@ -14,19 +14,19 @@ from pydantic import TypeAdapter
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
-from decentral.clock.clock import Clock
 from decentral.config.faults import Fault
 from decentral.config.reading import dump, load
-from decentral.experiment import build
+from decentral.engines.clock.clock import Clock
+from decentral.engines.experiment import build
 from decentral.network.comm import Event
 from decentral.network.faults import Changes, Faults
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm
 from decentral.topology import GENERATORS, WEIGHTS, Topology
-from decentral.training import module_gradient
-from decentral.training.flat_model import FlatModel
-from decentral.training.module_gradient import ModuleGradient
+from decentral.training.model import module_gradient
+from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.module_gradient import ModuleGradient
 from tests.helpers import harness
 from tests.helpers.processes import run_on_ranks
 

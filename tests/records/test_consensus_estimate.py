@@ -5,9 +5,9 @@ import pytest
 import torch
 
 import decentral
-from decentral.counter_random import hash64, signs
 from decentral.training import measurements
 from decentral.training.measurements import SIGN_ROWS, SKETCH_SIZE, sketch
+from decentral.utils.counter_random import hash64, signs
 from tests.helpers.layered import LAYERED, as_format
 from tests.helpers.runs import assert_same_records, rows_of
 

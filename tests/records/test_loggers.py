@@ -23,7 +23,7 @@ import yaml
 import decentral
 from decentral import UserError, topology
 from decentral.config.reading import load
-from decentral.experiment import build as build_experiment
+from decentral.engines.experiment import build as build_experiment
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stopwatch import Stopwatch
@@ -570,7 +570,7 @@ def segment(start, stop, record):
 
 
 def test_a_workers_gauges_are_means_over_the_steps_since_the_last_record(gauges):
-    from decentral.cluster.worker_gauges import WorkerGauges
+    from decentral.engines.cluster.worker_gauges import WorkerGauges
 
     mine = WorkerGauges("night", 3)
     mine.show(
@@ -605,7 +605,7 @@ def test_a_records_numbers_are_gauges_of_the_run(gauges, of_run):
 
 def test_gauges_are_set_again_until_the_run_ends(gauges, of_run):
     """Ray drops a gauge that is not set for some seconds, and records may be minutes apart."""
-    from decentral.cluster.worker_gauges import WorkerGauges
+    from decentral.engines.cluster.worker_gauges import WorkerGauges
 
     def until(condition):
         end = time.monotonic() + 20
@@ -641,7 +641,7 @@ def test_a_cluster_whose_nodes_export_nothing_is_refused(of_run, monkeypatch):
 
 @pytest.mark.slow
 def test_the_grafana_dashboard_shows_exported_metrics(gauges, of_run, quick):
-    from decentral.cluster.worker_gauges import WorkerGauges
+    from decentral.engines.cluster.worker_gauges import WorkerGauges
 
     for record in decentral.run(quick).metrics.to_dict("records"):
         of_run.log(record)
@@ -663,7 +663,7 @@ def test_the_grafana_dashboard_shows_exported_metrics(gauges, of_run, quick):
 
 @pytest.mark.slow
 def test_workers_on_ray_report_their_computing_and_waiting_time(cluster, quick):
-    from decentral.cluster.engine import RayEngine
+    from decentral.engines.cluster.engine import RayEngine
 
     config = load(quick | {"engine": "ray"})
     engine = RayEngine(build_experiment(config))
@@ -715,7 +715,7 @@ class Scrapes(Diary):
 def test_rays_agent_exports_the_metrics_of_run_and_workers(alone, quick, tmp_path):
     import ray
 
-    from decentral.cluster.worker_gauges import WORKER_GAUGES
+    from decentral.engines.cluster.worker_gauges import WORKER_GAUGES
 
     ray.init(
         num_cpus=4,

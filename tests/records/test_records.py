@@ -24,16 +24,16 @@ from torch import nn
 
 import decentral
 from decentral import RunError, UserError
+from decentral.analysis.results.runs import read as read_run
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.experiment import build
+from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoints
+from decentral.engines.checkpoints.resuming import MAY_CHANGE
+from decentral.engines.experiment import build
+from decentral.engines.simulator.engine import Simulator
 from decentral.records import run_directory as records
 from decentral.records.progress import Watcher
 from decentral.records.storage import Storage
-from decentral.results.runs import read as read_run
-from decentral.runs.checkpoints import FORMAT, Checkpoints
-from decentral.runs.resuming import MAY_CHANGE
-from decentral.simulator.engine import Simulator
 from decentral.tasks import labels
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
 from tests.helpers.runs import (

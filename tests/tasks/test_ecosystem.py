@@ -10,7 +10,7 @@ from torch.nn.functional import cross_entropy
 
 import decentral
 from decentral import Task, UserError
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from tests.helpers.pages import ROOT, one_block
 
 pytestmark = pytest.mark.slow

@@ -9,7 +9,7 @@ from torch.nn.functional import cross_entropy
 import decentral
 from decentral import Task, UserError
 from decentral.config.reading import load
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from tests.helpers.runs import Diary
 
 X = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))

@@ -23,9 +23,9 @@ from torch.utils.data import (
 
 import decentral
 from decentral import Stream, Task, UserError
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from decentral.tasks import labels
-from decentral.tasks.generators import seed_generators
+from decentral.utils.generators import seed_generators
 
 STEPS, BATCH = 4, 6
 X = torch.randn(27, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))

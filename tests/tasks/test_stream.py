@@ -11,7 +11,7 @@ from torch import nn
 import decentral
 from decentral import Stream
 from decentral.config.reading import load
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from decentral.tasks import Reader, StreamSampler, fetch
 from decentral.tasks.stream import MAX_SAMPLES
 

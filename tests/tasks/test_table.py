@@ -15,7 +15,7 @@ from sklearn.linear_model import LogisticRegression
 import decentral
 from decentral import UserError
 from decentral.config.reading import load
-from decentral.experiment import build
+from decentral.engines.experiment import build
 from decentral.records.progress import Watcher
 from decentral.tasks import convex
 from decentral.tasks.table import table

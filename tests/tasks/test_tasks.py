@@ -14,8 +14,8 @@ from torch.utils.data import Dataset, TensorDataset
 import decentral
 from decentral.config.options import bind
 from decentral.config.reading import load
+from decentral.engines.experiment import build
 from decentral.errors import UserError
-from decentral.experiment import build
 from decentral.tasks import (
     PARTITIONS,
     TASKS,

@@ -6,9 +6,9 @@ import pandas
 import pytest
 
 from decentral import UserError
-from decentral.messages import muted
 from decentral.topology import build
 from decentral.topology.files import read
+from decentral.utils.messages import muted
 
 NAMES = ["node1", "node2", "Oslo", "Rome", "Bern"]
 WRITERS = {

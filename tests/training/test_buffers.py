@@ -9,17 +9,17 @@ import torch
 from torch import nn
 
 import decentral
-from decentral.averaging.buffers import BufferAverages
 from decentral.config.reading import load
-from decentral.evaluation import averaged_model as evaluation
-from decentral.evaluation.averaged_model import recalibrated, recalibration_batches
-from decentral.evaluation.own_models import evaluate_workers
-from decentral.evaluation.scoring import EvaluationPlan, Scoring
-from decentral.runs.coordinator import Coordinator
-from decentral.runs.preflight import prepare
-from decentral.simulator.engine import Simulator
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.evaluation import averaged_model as evaluation
+from decentral.engines.evaluation.averaged_model import recalibrated, recalibration_batches
+from decentral.engines.evaluation.own_models import evaluate_workers
+from decentral.engines.evaluation.scoring import EvaluationPlan, Scoring
+from decentral.engines.preflight import prepare
+from decentral.engines.simulator.engine import Simulator
+from decentral.network.averaging.buffers import BufferAverages
 from decentral.tasks import Task, fetch, length
-from decentral.training.flat_model import FlatModel
+from decentral.training.model.flat_model import FlatModel
 from decentral.training.recovery import blank_state, with_zeros
 from tests.helpers.processes import run_on_ranks
 
@@ -179,7 +179,7 @@ def test_accuracies_do_not_depend_on_the_size_of_a_pass(quick, monkeypatch, at_o
     """Compared with a plain loop, for one or two models and for 37 of the 360 samples per pass."""
     experiment = prepare(load(quick))
     task, flat = experiment.task, FlatModel(copy.deepcopy(experiment.task.model), torch.float64)
-    monkeypatch.setattr("decentral.evaluation.scoring.MAX_PASS_SIZE", at_once)
+    monkeypatch.setattr("decentral.engines.evaluation.scoring.MAX_PASS_SIZE", at_once)
     plan = EvaluationPlan(37, metrics=("accuracy",))
     x = torch.randn(5, len(flat.x), dtype=torch.float64, generator=torch.Generator().manual_seed(1))
     buffers = flat.b.repeat(5, 1)

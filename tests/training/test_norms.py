@@ -3,8 +3,8 @@
 import pytest
 import torch
 
-from decentral.training.gradients import clip_
 from decentral.training.measurements import squared_distance
+from decentral.training.model.gradients import clip_
 from decentral.training.norms import norm
 
 CLOSE = {"rtol": 2e-5, "atol": 0}  # rounding within a block

@@ -10,7 +10,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.utils.data import default_collate
 
 import decentral
-from decentral.optim.lamb import Lamb
+from decentral.training.optim.lamb import Lamb
 from tests.helpers import token_tasks
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.token_tasks import weights

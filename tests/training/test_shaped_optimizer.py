@@ -11,12 +11,12 @@ from torch.utils._pytree import tree_leaves
 
 import decentral
 from decentral.config.reading import load
-from decentral.experiment import build
-from decentral.optim.lamb import Lamb
-from decentral.optim.muon import Muon
-from decentral.optim.needs_shapes import NeedsShapes
-from decentral.optim.own_optimizer import own_factory
-from decentral.simulator.engine import Simulator
+from decentral.engines.experiment import build
+from decentral.engines.simulator.engine import Simulator
+from decentral.training.optim.lamb import Lamb
+from decentral.training.optim.muon import Muon
+from decentral.training.optim.needs_shapes import NeedsShapes
+from decentral.training.optim.own_optimizer import own_factory
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.own_optimizers import MatrixDecay, Shampoo, TrustRatio
 from tests.helpers.runs import Diary, same_model
@@ -150,7 +150,7 @@ SKIPPING = {
 
 @pytest.mark.parametrize("case", SKIPPING)
 def test_workers_without_common_steps_train_as_with_a_flat_optimizer(monkeypatch, tmp_path, case):
-    monkeypatch.setattr("decentral.training.loss_scaling.INITIAL_SCALE", 2.0**20)  # overflows
+    monkeypatch.setattr("decentral.training.model.loss_scaling.INITIAL_SCALE", 2.0**20)  # overflows
     config = load(CONFIG, SKIPPING[case] | {"lr_schedule": {"name": "exponential", "gamma": 0.9}})
     flat, shaped = (
         decentral.run(

@@ -8,10 +8,10 @@ from torch import nn
 import decentral
 from decentral.algorithms import PRESETS, typical
 from decentral.config.reading import load
-from decentral.evaluation.diagnostics import diagnostics_of
-from decentral.experiment import build
+from decentral.engines.evaluation.diagnostics import diagnostics_of
+from decentral.engines.experiment import build
 from decentral.network.stacked import StackedComm
-from decentral.optim.optimizers import OPTIMIZERS
+from decentral.training.optim.optimizers import OPTIMIZERS
 from decentral.training.pace import trains
 from decentral.training.weighting import Participation, start_weighted_mean
 from tests.helpers.method_cases import ASYNCHRONOUS, METHODS

@@ -12,8 +12,8 @@ import decentral
 from decentral.algorithms import PRESETS, typical
 from decentral.algorithms.outer_advice import outer_settings
 from decentral.config.reading import load
-from decentral.experiment import build
-from decentral.messages import sent_to
+from decentral.engines.experiment import build
+from decentral.utils.messages import sent_to
 from decentral.wrapper import advice
 from tests.helpers.processes import run_on_ranks
 

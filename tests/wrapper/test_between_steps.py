@@ -208,7 +208,7 @@ def test_freezing_completes_the_average_in_flight():
 
 
 SCRIPT = """
-import os, sys, time, torch, torch._dynamo, torch.distributed as dist, decentral.wrapper
+import os, sys, time, torch, torch._dynamo, torch.distributed as dist, decentral.wrapper.wrapping
 
 def work(rank, number, steps, options):
     dist.init_process_group("gloo", f"file://{os.getcwd()}/{number}", rank=rank, world_size=3)

@@ -12,7 +12,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 
 import decentral
-from decentral.training.flat_model import local
+from decentral.training.model.flat_model import local
 from decentral.wrapper.saving.folder import NotWrittenError, Unfinished
 from tests.helpers.processes import run_on_ranks, working_in
 

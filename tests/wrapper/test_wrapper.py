@@ -19,10 +19,10 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 import decentral
 from decentral.config.reading import load
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.preflight import prepare
+from decentral.engines.simulator.engine import Simulator
 from decentral.errors import StepError
-from decentral.runs.coordinator import Coordinator
-from decentral.runs.preflight import prepare
-from decentral.simulator.engine import Simulator
 from decentral.tasks import fetch
 from decentral.wrapper import AveragingOptimizer
 from tests.helpers.pages import ROOT, one_block

@@ -20,7 +20,7 @@ from torch import nn
 
 import decentral
 from decentral.errors import UserError
-from decentral.states import load_safely
+from decentral.utils.states import load_safely
 from decentral.wrapper import AveragingOptimizer
 from tests.helpers.processes import run_on_ranks
 

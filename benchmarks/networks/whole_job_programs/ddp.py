@@ -15,7 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.networks.whole_job_programs.jobs import EMBEDDING, JOBS, PROCESSES
 from decentral.config.reading import load
-from decentral.experiment import build
+from decentral.engines.experiment import build
 
 OPTIMIZERS = {"sgd": torch.optim.SGD, "adamw": torch.optim.AdamW}
 EXACT_STEPS = 10  # before PowerSGD begins; its default is 1,000

@@ -4,8 +4,8 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from decentral.averaging.models import ModelAverage, Models, make_equal_
-from decentral.codecs.encoding import Compressor, Whole
+from decentral.network.averaging.models import ModelAverage, Models, make_equal_
+from decentral.network.codecs.encoding import Compressor, Whole
 from decentral.network.comm import Mix
 from decentral.training.replica import Replica
 from decentral.training.rule import RuleState, StepRule

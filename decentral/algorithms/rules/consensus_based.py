@@ -4,11 +4,11 @@ import math
 
 import torch
 
-from decentral.counter_random import hash64, normal
 from decentral.training.norms import norm
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging
+from decentral.utils.counter_random import hash64, normal
 
 MAX_EXPONENT = 60.0  # of a weight: e^60 and its inverse are well within the range of float32
 

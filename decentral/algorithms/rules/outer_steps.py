@@ -16,9 +16,9 @@ from decentral.algorithms.fragments import (
     outer_step,
     pseudo_gradient,
 )
-from decentral.averaging.encoded import Stages, mean_stages
-from decentral.codecs.encoding import Compressor, Encoding, Whole
 from decentral.errors import UserError
+from decentral.network.averaging.encoded import Stages, mean_stages
+from decentral.network.codecs.encoding import Compressor, Encoding, Whole
 from decentral.network.comm import is_finite
 from decentral.training.host_threads import host_threads
 from decentral.training.interfaces import Outer

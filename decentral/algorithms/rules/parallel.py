@@ -2,14 +2,14 @@
 
 from torch import Tensor
 
-from decentral.averaging.encoded import (
+from decentral.network.averaging.encoded import (
     NOT_FINITE,
     finite_means,
     is_unsound,
     marked_,
 )
-from decentral.codecs.chunks import model_encoding
-from decentral.codecs.quantization import Bits
+from decentral.network.codecs.chunks import model_encoding
+from decentral.network.codecs.quantization import Bits
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 

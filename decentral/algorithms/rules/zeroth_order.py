@@ -3,10 +3,10 @@
 import torch
 from torch import Tensor
 
-from decentral.counter_random import hash64, normal
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging
+from decentral.utils.counter_random import hash64, normal
 
 
 class ZerothOrder(StepRule):

@@ -15,9 +15,9 @@ from typing import Any, Protocol
 from decentral.config.options import bind, choose
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.imports import install_command
-from decentral.messages import receiver, say, warn
 from decentral.records.run_directory import Record, open_file, write_atomically
+from decentral.utils.imports import install_command
+from decentral.utils.messages import receiver, say, warn
 
 LOGGERS = {  # module and class
     "tensorboard": ("decentral.records.loggers.tensorboard", "TensorBoard"),

@@ -26,8 +26,8 @@ import pandas as pd
 
 from decentral.config.decoding import encoding_of
 from decentral.errors import UserError
-from decentral.imports import install_command
 from decentral.tasks.table_reader.text import SAMPLE, Hints, layout_of
+from decentral.utils.imports import install_command
 
 MAX_BYTES = 2**30  # per file, after decompression
 MAX_NUMBERS = 2**28  # rows times columns, with the zeros that a LIBSVM file leaves out

@@ -9,7 +9,7 @@ from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from decentral.messages import warn
+from decentral.utils.messages import warn
 
 STEPS = 3  # before the warning: libraries take single steps to create an optimizer's state
 _hooks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # by optimizer, which may be wrapped anew

@@ -13,7 +13,7 @@ from torch.distributed.tensor import DTensor
 from decentral.algorithms import Algorithm
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
-from decentral.training.flat_model import local
+from decentral.training.model.flat_model import local
 from decentral.wrapper.core.model import UserModel, fingerprints
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 from decentral.wrapper.core.user_optimizers import scaler_of

@@ -7,8 +7,8 @@ import torch
 from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
 
-from decentral.counter_random import hash64
 from decentral.errors import UserError
+from decentral.utils.counter_random import hash64
 
 Source = DataLoader[Any] | Callable[[int], Any]
 MAX_IDLE_BATCHES = 10_000  # consecutive batches without a call of optimizer.step()

@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from decentral.errors import UserError
-from decentral.messages import warn
-from decentral.training.flat_model import copy_tensors, local
+from decentral.training.model.flat_model import copy_tensors, local
+from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel, fingerprints, float_buffers
 
 Copy = nn.Module | Iterable[Tensor]

@@ -21,7 +21,6 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor
 
 from decentral.errors import UserError
-from decentral.messages import warn
 from decentral.network.agreement import default_store, gather
 from decentral.network.leader_ranks import LeaderRanks, ReshardingComm
 from decentral.network.mixing import Mixing
@@ -30,6 +29,7 @@ from decentral.network.tcp.distance import MAX_RING_LATENCY_S
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import for_distance, open_groups, sends_from_host
 from decentral.network.transport import Transport
+from decentral.utils.messages import warn
 from decentral.wrapper.core.resharding import Shards
 
 CONNECT_TIMEOUT_S = 30.0  # for connecting the gloo group of `open_header_group`

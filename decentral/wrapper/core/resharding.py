@@ -15,7 +15,7 @@ from torch import Tensor
 from torch.distributed.tensor import DTensor
 
 from decentral.network.leader_ranks import LeaderRanks
-from decentral.training.flat_model import copy_tensors, local
+from decentral.training.model.flat_model import copy_tensors, local
 
 
 class Shards:

@@ -15,8 +15,8 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.averaging import overlap
 from decentral.errors import UserError
+from decentral.network.averaging import overlap
 from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.model import UserModel, shaped_like
 from decentral.wrapper.core.position import has_begun, survives_rounding

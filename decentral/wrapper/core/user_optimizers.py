@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.training.flat_model import local
+from decentral.training.model.flat_model import local
 from decentral.wrapper.core import bypass
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.model import UserModel

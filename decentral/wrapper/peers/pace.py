@@ -5,11 +5,11 @@ from collections.abc import Mapping
 
 import torch
 
-from decentral.messages import warn
 from decentral.network.comm import PendingMean
 from decentral.network.peer import PeerComm
-from decentral.network.wall_clock import REAL_TIME, WallClock
 from decentral.training.pace import pace_of
+from decentral.utils.messages import warn
+from decentral.utils.wall_clock import REAL_TIME, WallClock
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 
 

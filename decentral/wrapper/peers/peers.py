@@ -16,15 +16,15 @@ from torch.utils.hooks import RemovableHandle
 from decentral.algorithms import Algorithm
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.errors import UserError
-from decentral.messages import warn
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
-from decentral.training.flat_model import copy_tensors
 from decentral.training.measurements import squared_distance
+from decentral.training.model.flat_model import copy_tensors
 from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
 from decentral.training.synchronous import SynchronousReplica
+from decentral.utils.messages import warn
 from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
 from decentral.wrapper.core.state import State

@@ -8,9 +8,9 @@ for the GPU.
 import torch
 from torch import Tensor
 
-from decentral.codecs.chunks import find_pruned
-from decentral.messages import warn
-from decentral.training.flat_model import local
+from decentral.network.codecs.chunks import find_pruned
+from decentral.training.model.flat_model import local
+from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel
 
 SAMPLES = 256  # of each parameter

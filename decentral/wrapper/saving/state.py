@@ -13,9 +13,9 @@ from torch.distributed.tensor import DTensor
 from torch.utils._pytree import tree_map_only
 
 from decentral.errors import UserError
-from decentral.states import load_safely
 from decentral.tasks.compiled import plain_name
-from decentral.training.flat_model import local
+from decentral.training.model.flat_model import local
+from decentral.utils.states import load_safely
 from decentral.wrapper.core.model import shaped_like
 from decentral.wrapper.core.state import PREFIX
 from decentral.wrapper.peers.peers import Peers

@@ -20,7 +20,7 @@ from torch.optim.lr_scheduler import (
 )
 
 from decentral.errors import UserError
-from decentral.messages import warn
+from decentral.utils.messages import warn
 
 Scheduler = LRScheduler | Callable[[float], float]
 SNAPSHOT_EVERY = 200  # steps; limits the replay after the estimate has decreased

@@ -14,15 +14,16 @@ import torch.distributed as dist
 from torch import nn
 
 from decentral.errors import UserError
-from decentral.messages import warn
 from decentral.network.agreement import find_disagreement, gather
-from decentral.wrapper import AveragingOptimizer, wrap
+from decentral.utils.messages import warn
 from decentral.wrapper.advice import warn_of_outer_defaults
 from decentral.wrapper.checkpoint import Stateful, load_source, save
 from decentral.wrapper.core.mean import Copy, Mean
 from decentral.wrapper.core.state import clear_method_state
+from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.saving.disks import find_source
 from decentral.wrapper.saving.folder import find
+from decentral.wrapper.wrapping import wrap
 
 IN_LOCK_STEP = 20  # consecutive local steps with a collective before a warning
 TRAINER_PACKAGES = ("decentral", "lightning", "pytorch_lightning", "transformers")

@@ -37,7 +37,7 @@ dist.destroy_process_group()
 
 def run_programs(sources: Path, folder: Path) -> set[str]:
     """Run the SOURCES below `sources` in `folder`, and list what they write."""
-    from decentral.sweeps import driver
+    from decentral.analysis.sweeps import driver
     from tests.helpers.in_process import InProcess
     from tests.helpers.runs import python
 
@@ -46,8 +46,8 @@ def run_programs(sources: Path, folder: Path) -> set[str]:
         patch.setattr(sys, "path", [*sys.path])
         # New processes and the rendering of figures would take most of the time.
         patch.setattr(driver, "_runner", lambda sweep: InProcess())
-        patch.setattr("decentral.reports.figure_files._chart", lambda *_: Mock())
-        patch.setattr("decentral.reports.on_cores.allowed_cores", lambda: 1)
+        patch.setattr("decentral.analysis.reports.figure_files._chart", lambda *_: Mock())
+        patch.setattr("decentral.analysis.reports.on_cores.allowed_cores", lambda: 1)
         patch.delitem(sys.modules, "mine", raising=False)
         try:
             _run_tutorial(sources / "docs/tutorial.md")

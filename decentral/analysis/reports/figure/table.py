@@ -1,0 +1,81 @@
+"""Write the numbers of a figure as a table."""
+
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from decentral.analysis.reports import grids
+from decentral.analysis.reports.figure import parts
+from decentral.analysis.reports.figure.selection import (
+    Texts,
+    choose_runs,
+    default_y,
+    known_columns,
+    result_of,
+)
+from decentral.analysis.reports.tables import Table
+from decentral.analysis.results import conditions, phases, worker_noise
+from decentral.analysis.results.groups import Group
+from decentral.analysis.results.runs import listed_methods
+from decentral.config.options import choose
+from decentral.errors import UserError
+from decentral.utils.messages import sent_to
+
+
+def table(
+    directories: Sequence[str | Path],
+    defaults: Mapping[str, Any],
+    *,
+    x: str = "topology",
+    y: str | None = None,
+    group: Sequence[str] = (),
+    only: Sequence[str] = (),
+    where: Sequence[str] = (),
+    target: str | None = None,
+    labels: Sequence[str] = (),
+    say: Callable[[str], None] = print,
+    **others: Any,
+) -> Table:
+    """Tabulate the runs' results, with one column for each value of the config key `x`.
+
+    Each row corresponds to a curve of `figure`, which documents the keyword arguments. `others`
+    collects the options that apply only to figures, and `defaults` holds their default values.
+
+    Raises:
+        UserError: If an option in `others` does not have its default value.
+    """
+    for name, given in others.items():
+        if given != defaults[name]:
+            raise UserError(
+                "applies only to figures, not to tables; remove it", f"--{name.replace('_', '-')}"
+            )
+    with sent_to(say) as receiver:
+        selection = choose_runs(directories, only, where, {x, *group})
+    y = y or default_y(selection.groups)
+    keys = parts.keys(selection.groups)
+    known = known_columns(selection.groups)
+    for key, option in (*((key, "--group") for key in group), (x, "--x")):
+        if key not in keys:
+            choose(parts.differing(selection.groups), key, option, "key")
+    result = result_of(choose(known, y, "--y", "column"), target, selection.groups)
+    for warning in phases.warnings(selection.groups, [result.name]):
+        receiver.warn(warning)
+    if noise := worker_noise.explanation(selection.groups, [result.name]):
+        receiver.warn(noise)
+    arranged = parts.arrange(selection.groups, group, None, x, selection.picked)
+    order = [*only, *listed_methods(selection.every_run)]
+    arranged.sort(key=lambda part: parts.match_index(order, part.group.method))
+    rows = list(dict.fromkeys(part.curve for part in arranged))
+    places = parts.ordered([part.place for part in arranged], selection.wanted[x])
+    texts = Texts(labels, {})
+    titles = parts.texts(x, places)
+
+    def group_at(row: int, column: int) -> Group | None:
+        return parts.group_at([p for p in arranged if p.curve == rows[row]], places[column])
+
+    heads = [titles[place] for place in places]
+    row_titles, heads = ([texts.replaced(text) or text for text in part] for part in (rows, heads))
+    contests = conditions.contests(selection.all_seeds, selection.picked)
+    grid = grids.table(result, row_titles, heads, group_at, selection.all_seeds, contests)
+    texts.check()
+    return grid

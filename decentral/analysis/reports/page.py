@@ -1,0 +1,142 @@
+"""Render report.html, a self-contained page that loads nothing from the network.
+
+All text from run directories is escaped: by Jinja in the page, and by `_data` in the script's JSON.
+The content security policy allows only the page's own script, identified by its hash.
+"""
+
+import base64
+import datetime
+import hashlib
+import json
+from collections.abc import Sequence
+from dataclasses import asdict
+from importlib import resources
+
+import jinja2
+from markupsafe import Markup
+
+from decentral.analysis.reports.answer import paragraph, standings
+from decentral.analysis.reports.looks import DASHES, looks_of
+from decentral.analysis.reports.networks import Network
+from decentral.analysis.reports.tables import (
+    DEFAULT_CONDITIONS,
+    Table,
+    attendance,
+    differences,
+    for_page,
+    transient_stages,
+)
+from decentral.analysis.results.columns import Axis
+from decentral.analysis.results.curves import Chart
+from decentral.analysis.results.final_results import Results
+from decentral.analysis.results.groups import by_method, differing, short
+from decentral.topology.draw import FRAME
+from decentral.utils.version import VERSION
+
+
+def html(
+    results: Results,
+    charts: Sequence[Chart],
+    axes: Sequence[Axis],
+    visible: Sequence[int],
+    networks: Sequence[Network],
+    x: str,
+    noted: Sequence[str],
+    chosen: str = "",
+    crossed: Sequence[Table] = (),
+    warnings: Sequence[str] = (),
+) -> str:
+    """Render the report as HTML.
+
+    Args:
+        results: The final results of all groups.
+        charts: The charts to draw.
+        axes: The horizontal axes that the reader can switch between.
+        visible: Indices of the groups whose curves are visible initially.
+        networks: The pictures of the topologies.
+        x: Name of the initial horizontal axis.
+        noted: Messages about what the report leaves out.
+        chosen: Description of the user's filters, if any.
+        crossed: Additional tables, such as methods against another key.
+        warnings: Warnings of the runs and their sweeps.
+    """
+    environment = jinja2.Environment(
+        loader=jinja2.PackageLoader("decentral.analysis.reports", "."),
+        autoescape=True,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        undefined=jinja2.StrictUndefined,
+    )
+    files = resources.files("decentral.analysis.reports")
+    script = files.joinpath("page.js").read_text(encoding="utf-8")
+    digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
+    groups = results.groups
+    runs = [run for group in groups for run in group.runs]
+    keys = differing([group.config for group in groups])
+    others = [column for column in results.columns if column is not results.main]
+    changed = [
+        [variant, *(short(group.config[key]) if key in group.config else "–" for key in keys)]
+        for group, variant in zip(groups, results.variants, strict=True)
+    ]
+    return environment.get_template("page.html").render(
+        script=Markup(script),
+        script_hash=digest,
+        style=Markup(files.joinpath("page.css").read_text(encoding="utf-8")),
+        data=Markup(_data(results, charts, axes, visible, x)),
+        results=results,
+        answer=paragraph(results),
+        verdicts=[*standings(results), *transient_stages(results)],
+        charts=charts,
+        axes=axes,
+        x=x,
+        runs=runs,
+        attendance=[
+            each for run in runs if run.sites for each in (Table(*run.sites), attendance(run))
+        ],
+        finals=for_page(results),
+        methods=by_method(groups),
+        differences=[
+            differences(results, c, ["p", "seeds needed"]) for c in (results.main, *others)
+        ],
+        networks=networks,
+        default_conditions=DEFAULT_CONDITIONS,
+        frame=FRAME,
+        changed=Table("", ["", *keys], changed),
+        common=[(key, short(value)) for key, value in groups[0].config.items() if key not in keys],
+        noted=noted,
+        warnings=warnings,
+        descriptions=[*dict.fromkeys(run.data for run in runs if run.data)],
+        crossed=crossed,
+        chosen=chosen,
+        date=datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%d %H:%M UTC"),
+        version=VERSION,
+        looks=looks_of(results),
+        dashes=DASHES,
+    )
+
+
+def _data(
+    results: Results, charts: Sequence[Chart], axes: Sequence[Axis], visible: Sequence[int], x: str
+) -> str:
+    """Serialize the chart data as JSON that is safe to embed in a script element.
+
+    `visible` holds the indices of the curves shown initially, and `x` names the initial axis.
+    """
+    looks = looks_of(results)
+    groups = [
+        {
+            "label": results.legend(place),
+            "shown": place in visible,
+            "colour": looks[place].colour,
+            "dash": " ".join(map(str, DASHES[looks[place].dash])),
+        }
+        for place in range(len(results.groups))
+    ]
+    drawn = {"axes": [*map(asdict, axes)], "charts": [*map(asdict, charts)]}
+    text = json.dumps(
+        {"x": x, "groups": groups, "panels": [rows for _, rows in results.panels], **drawn},
+        separators=(",", ":"),
+        allow_nan=False,
+        default=lambda array: [float(f"{value:.6g}") for value in array],
+    )
+    return text.replace("<", "\\u003c").replace(">", "\\u003e").replace("&", "\\u0026")

@@ -1,0 +1,218 @@
+"""Titles and properties of the columns of metrics.jsonl.
+
+A report shows every numeric column. A column that is not in TITLES is titled by its name.
+"""
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+
+from decentral.analysis.results.groups import Group
+from decentral.analysis.results.runs import BEST
+from decentral.errors import UserError
+from decentral.records.directions import direction_of
+from decentral.records.run_directory import (
+    BEFORE_AVERAGE,
+    CONSENSUS,
+    DISTANCE,
+    GAP,
+    GPU_PEAK,
+    GRADIENT_NORM,
+    ROUNDS,
+    SAMPLES,
+    TOKENS,
+    TRAIN_LOSS,
+)
+
+# These columns describe training. They get charts, but are not compared as results.
+MONITORS = {
+    GRADIENT_NORM: "gradient norm before clipping",
+    SAMPLES: "samples per second",
+    f"sim_{SAMPLES}": "samples per simulated second",
+    TOKENS: "target tokens per second",
+    f"sim_{TOKENS}": "target tokens per simulated second",
+    GPU_PEAK: "peak memory of a GPU, GB",
+    f"sim_{GPU_PEAK}": "peak memory of the simulator's GPU, GB",
+}
+TITLES = {
+    GAP: "optimality gap",
+    DISTANCE: "distance to the optimum",
+    TRAIN_LOSS: "training loss of the mean model",
+    "loss": "workers' loss on their own batches",
+    "eval_loss": "test loss",
+    "eval_accuracy": "test accuracy",
+    "eval_accuracy_workers": "test accuracy, workers' own",
+    "own_accuracy": "test accuracy on own data",
+    "own_accuracy_workers": "test accuracy on own data",
+    "eval_loss_workers": "test loss, workers' own",
+    "own_loss": "test loss on own data",
+    "own_loss_workers": "test loss on own data",
+    "consensus_distance": "consensus distance",
+    "period": "period H",
+    "lr": "learning rate",
+    "workers": "workers",
+    "batch_size": "batch size of a worker",
+    **MONITORS,
+}
+
+
+# Titles for the suffixes of per-worker statistics, such as eval_accuracy_p10.
+SUFFIX_TITLES = {
+    "worst": "worst worker",
+    "best": "best worker",
+    "spread": "spread over workers",
+    "p10": "10% of the workers have less",
+    "median": "median worker",
+    "p90": "10% of the workers have more",
+}
+
+
+@dataclass(frozen=True)
+class Axis:
+    """A horizontal axis of the figures."""
+
+    name: str
+    column: str
+    title: str
+    unit: str
+
+
+AXES = (
+    Axis("step", "step", "steps", "count"),
+    Axis("bytes", "bytes_sent", "bytes sent", "bytes"),
+    Axis("time", "sim_time_s", "simulated time", "seconds"),
+    Axis("wall", "time_s", "wall-clock time", "seconds"),
+    Axis("rounds", ROUNDS, "rounds", "count"),
+    Axis("epoch", "epoch", "epochs", "count"),
+    Axis("tokens", "tokens_trained", "tokens", "count"),  # recorded by sites
+)
+# Settings get a chart only if they change during a run.
+SETTINGS = ("period", "lr", "workers", "workers_lost", "workers_waiting", "batch_size")
+
+
+def at_record(column: str) -> str:
+    """Return the counterpart of a column measured before an average, or else `column` itself.
+
+    The counterpart is measured at the step of the record, wherever that falls in the period.
+    """
+    return "consensus_distance" if column == CONSENSUS else column.replace(BEFORE_AVERAGE, "")
+
+
+def title(column: str) -> str:
+    """Return the display title of a column."""
+    if (counterpart := at_record(column)) != column:
+        return f"{title(counterpart)}, before averaging"
+    if column in TITLES:
+        return TITLES[column]
+    if column.startswith((f"{BEST}eval_", f"{BEST}validation_")):
+        return f"{title(column.removeprefix(BEST))}, best model"
+    metric, _, suffix = column.rpartition("_")
+    if suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES:
+        return f"{TITLES.get(metric, TITLES[f'{metric}_workers'])}, {SUFFIX_TITLES[suffix]}"
+    return column.replace("_", " ")
+
+
+def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
+    """Return the direction of a column. None if it is unknown, or if the runs disagree on it."""
+    if at_record(column) in (GAP, DISTANCE, "consensus_distance", *(axis.column for axis in AXES)):
+        return False
+    runs = [run for group in groups for run in group.runs if column in run.columns]
+    stored = {direction_of(column, run.directions) for run in runs if run.directions} - {None}
+    return None if len(stored) > 1 else next(iter(stored), direction_of(column, {}))
+
+
+def is_local_model_metric(column: str) -> bool:
+    """Return whether a column measures the workers' local models rather than the mean model."""
+    metric, _, suffix = at_record(column).rpartition("_")
+    return suffix == "workers" or (suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES)
+
+
+def is_worker_metric(column: str) -> bool:
+    """Return whether a column is the training loss, consensus distance or a local-model metric."""
+    return at_record(column) in ("loss", "consensus_distance") or is_local_model_metric(column)
+
+
+def moment(column: str) -> str:
+    """Return a caption phrase for how a metric is measured, such as "after the step's average".
+
+    The phrase is empty for metrics that need no explanation.
+    """
+    if column == "loss" or column.endswith((SAMPLES, TOKENS)):
+        return "over the steps since the last record"
+    if column == GRADIENT_NORM:
+        return "on the mean gradient for parallel_sgd, else on each worker's"
+    if column == CONSENSUS:
+        return "just before the latest average"
+    if at_record(column) != column:
+        return "one step before the latest global average"
+    if column == "consensus_distance" or column.startswith("drift_"):
+        return "before the step's average"
+    return "after the step's average" if is_local_model_metric(column) else ""
+
+
+def quantity(column: str) -> str:
+    """Return the key under which charts share a y range: "loss" for the losses, else `column`."""
+    if "accuracy" in column:  # sharing a range with the worst worker would flatten the other curves
+        return column
+    if "loss" in column and (column in TITLES or is_local_model_metric(column)):
+        return "loss"
+    return column
+
+
+def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
+    """Return the names of the metrics that the runs recorded, in display order.
+
+    Axes (such as `step`) and settings (such as `lr`) are excluded. MONITORS and optional statistics
+    over workers, such as `eval_accuracy_worst`, are included only if they are in `asked`.
+    """
+    runs = [run for group in groups for run in group.runs]
+    names = {
+        name
+        for run in runs
+        for name, values in run.columns.items()
+        if (name in asked or name not in run.asked) and np.isfinite(values).any()
+    }
+    names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
+    names -= {*MONITORS} - {*asked}
+    places = {name: place for place, name in enumerate(TITLES)}
+    return sorted(names, key=lambda name: (places.get(at_record(name), len(places)), name))
+
+
+def monitors(groups: Sequence[Group]) -> list[str]:
+    """Return the MONITORS that any run has recorded."""
+    columns = [item for group in groups for run in group.runs for item in run.columns.items()]
+    recorded = {name for name, values in columns if name in MONITORS and np.isfinite(values).any()}
+    return [name for name in MONITORS if name in recorded]
+
+
+def changing(groups: Sequence[Group]) -> list[str]:
+    """Return the recorded settings, such as `lr` or `period`, that change during any run."""
+    columns = [item for group in groups for run in group.runs for item in run.columns.items()]
+    changing = {name for name, values in columns if len(np.unique(values[np.isfinite(values)])) > 1}
+    return [name for name in SETTINGS if name in changing]
+
+
+def parse_targets(words: Sequence[str], groups: Sequence[Group]) -> list[tuple[str, float]]:
+    """Parse targets such as `["eval_loss=0.1"]` into `[("eval_loss", 0.1)]`.
+
+    Raises:
+        UserError: If a column is unknown or a value is not a finite number.
+    """
+    targets = []
+    known = measured(groups, [word.partition("=")[0] for word in words])
+    for word in words:
+        column, _, number = word.partition("=")
+        try:
+            value = float(number)
+        except ValueError:
+            value = math.nan
+        targets.append((column, value))
+        if column not in known or not math.isfinite(value):
+            raise UserError(
+                f"must be COLUMN=NUMBER, such as {known[0]}=0.9, with one of the columns"
+                f" {', '.join(known)}; got {word!r}",
+                "--target",
+            )
+    return [*dict.fromkeys(targets)]

@@ -1,0 +1,179 @@
+"""Decides which group is better: by which metric, on which seeds, and what counts as a tie.
+
+Picked values, finalists, winners, bold cells and the order of rows all come from `rank`.
+"""
+
+import math
+from collections import Counter
+from collections.abc import Collection, Iterable, Sequence
+from itertools import combinations, takewhile
+
+from decentral.analysis.results import columns as names
+from decentral.analysis.results import conditions
+from decentral.analysis.results.conditions import Contest
+from decentral.analysis.results.groups import Group
+from decentral.analysis.results.runs import BEST, ROUNDING, Run, sweeps_of
+from decentral.analysis.results.scores import Column, final_column
+from decentral.analysis.results.statistics import comparable, comparable_means
+from decentral.analysis.results.sweep_config import VALIDATION
+from decentral.records.run_directory import DISTANCE, GAP, OF_TRAINING, TRAIN_LOSS
+
+MAIN = (GAP, "eval_accuracy", "eval_loss", TRAIN_LOSS, "loss")  # see `main_column`
+MIN_ROUNDING = 1e-7  # relative; accuracies are computed in float32
+MIN_GAP = 1e-14  # a gap is the difference of two losses in float64
+
+
+def main_column(groups: Sequence[Group]) -> str | None:
+    """Return the name of the main result of the runs, or None if none is recorded.
+
+    This is the metric that the sweep tunes for, or else the first recorded metric in MAIN. A
+    validation metric is replaced by its test metric, because tuning biases the validation metric.
+    """
+    runs = [run for group in groups for run in group.finished]
+    known = {*names.measured(groups)}
+    # Runs of earlier releases lack the columns of OF_TRAINING, and some models have no accuracy.
+    known -= {name for name in OF_TRAINING if any(name not in run.columns for run in runs)}
+    evaluated = [run for run in runs if "eval_loss" in run.columns and not run.diverged]
+    if any("eval_accuracy" not in run.columns for run in evaluated):
+        known -= {"eval_accuracy", "validation_accuracy"}
+    is_race = any(run.budget for run in runs)  # races compare losses
+    skips_accuracy = is_race or any(run.has_doubtful_accuracy for run in runs)
+    preferred = [name for name in MAIN if not (skips_accuracy and name == "eval_accuracy")]
+    if any(sweep.compare.one_machine for sweep in sweeps_of(runs)):
+        preferred.insert(0, loss_column(runs))
+    if metric := _pick_metric(runs):
+        preferred[:0] = metric.replace(VALIDATION, "eval_"), metric
+    return next((judged(name, runs) for name in preferred if name in known), None)
+
+
+def loss_column(runs: Sequence[Run]) -> str:
+    """Return the name of the loss that compares `runs` where another metric cannot serve."""
+    metric = _pick_metric(runs)
+    if metric is not None and not metric.startswith(VALIDATION):
+        return metric
+    losses = "eval_loss", "validation_loss", GAP, TRAIN_LOSS
+    return next((name for name in losses if any(name in run.columns for run in runs)), "loss")
+
+
+def _pick_metric(runs: Sequence[Run]) -> str | None:
+    return next((sweep.compare.pick.by for sweep in sweeps_of(runs) if sweep.compare.pick), None)
+
+
+def judged(metric: str, runs: Sequence[Run]) -> str:
+    """Return the column of `metric` for the best model if all `runs` keep one, or else `metric`."""
+    have_best = [BEST + metric in run.columns for run in runs if run.finished and not run.diverged]
+    return BEST + metric if have_best and all(have_best) else metric
+
+
+def criterion(groups: Sequence[Group], main: str) -> str:
+    """Return the metric that selects winners and finalists.
+
+    This is the validation counterpart of `main` if all runs have one, so that the test set takes no
+    part in the selection. Otherwise it is `main`.
+    """
+    name = main.replace("eval_", "validation_", 1)
+    runs = [run for group in groups for run in group.finished if not run.diverged]
+    return name if runs and all(math.isfinite(run.final(name)) for run in runs) else main
+
+
+def rank(
+    groups: Sequence[Group], rows: Iterable[int], column: Column, tolerated: str | None = None
+) -> list[int]:
+    """Return those of the competing `rows` of `groups` that may win, the best in `column` first.
+
+    Each two groups are compared by their means on the seeds that they share, and the group with the
+    fewest defeats comes first. So a third group with fewer seeds cannot reverse their order.
+    Finalists precede the groups that they have eliminated.
+
+    A group may win if its results are finite, and if it has no `flaw` other than the `tolerated`
+    one. No group may win if the column has no direction.
+    """
+    if column.higher is None:
+        return []
+    sign = -1 if column.higher else 1
+    scores = {}
+    for row in rows:
+        values = column.by_seed(groups[row].runs)
+        if values and math.isfinite(sum(values.values())) and groups[row].flaw in (None, tolerated):
+            scores[row] = {seed: sign * value for seed, value in values.items()}
+    finalists = {row for row in scores if groups[row].is_finalist}
+    is_eliminated = {row: len(finalists) > 1 and row not in finalists for row in scores}
+    means = dict(zip(scores, comparable_means([*scores.values()]), strict=True))
+    defeats = Counter[int]()
+    if len({(*values,) for values in scores.values()}) > 1:  # otherwise the means suffice
+        for a, b in combinations(scores, 2):
+            mean_a, mean_b = comparable_means([scores[a], scores[b]])
+            if is_eliminated[a] == is_eliminated[b] and mean_a != mean_b:
+                defeats[a if mean_a > mean_b else b] += 1
+    return sorted(scores, key=lambda r: (is_eliminated[r], defeats[r], means[r], groups[r].label))
+
+
+def leaders(groups: Sequence[Group], ranked: Sequence[int], column: Column) -> list[int]:
+    """Return the first of the `ranked` rows, and those whose mean equals its own up to rounding."""
+
+    def is_tied(row: int) -> bool:
+        pair = groups[ranked[0]], groups[row]
+        best, own = comparable_means([column.by_seed(group.runs) for group in pair])
+        return abs(best - own) <= rounding_error(column.name, best, pair)
+
+    return [*takewhile(is_tied, ranked)]
+
+
+def best_of(
+    groups: Sequence[Group], contests: Sequence[Contest], shown: Collection[int], column: Column
+) -> set[int]:
+    """Return the best of the `shown` rows in each contest, unless all of them tie."""
+    best = set()
+    for contest in contests:
+        if len({*contest.rows} & {*shown}) > 1:
+            ranked = [row for row in rank(groups, contest.rows, column) if row in shown]
+            if (first := leaders(groups, ranked, column)) != ranked:
+                best.update(first)
+    return best
+
+
+def rounding_error(metric: str, value: float, groups: Iterable[Group]) -> float:
+    """Return by how much rounding in the training of `groups` may change a `value` of `metric`."""
+    size = abs(value)
+    if metric.partition(" ")[0] in (axis.column for axis in names.AXES):  # costs are counted
+        return MIN_ROUNDING * size
+    error = max(ROUNDING[group.runs[0].config.dtype] for group in groups)
+    relative = max(error, MIN_ROUNDING) * size
+    # These two metrics approach zero, while the errors of the parameters do not.
+    if metric == DISTANCE:
+        return relative + error
+    if metric == GAP:  # it grows with the square of the distance
+        return relative + error * (math.sqrt(size) + error) + MIN_GAP
+    return relative
+
+
+def are_equal(group: Group, other: Group, column: Column) -> bool:
+    """Return whether two groups share their seeds, and differ in each only by rounding."""
+    own, others = comparable([column.by_seed(group.runs), column.by_seed(other.runs)])
+    if not own or own.keys() != others.keys() or not math.isfinite(sum(own.values())):
+        return False
+    return all(
+        abs(value - others[seed]) <= rounding_error(column.name, value, (group, other))
+        for seed, value in own.items()
+    )
+
+
+def ordered(groups: Sequence[Group], baseline: Group, picked: Collection[str]) -> list[Group]:
+    """Sort groups by their conditions, and then with the baseline first, followed by the best.
+
+    Groups that cannot win come last.
+    """
+    column = final_column(criterion(groups, main_column(groups) or "loss"), groups)
+    baselines = conditions.baselines(groups, baseline, picked)
+    contests = conditions.contests(groups, picked)
+    order = [row for _, rows in contests for row in listed(groups, rows, column, baselines)]
+    return [groups[row] for row in dict.fromkeys(order)]
+
+
+def listed(
+    groups: Sequence[Group], rows: Sequence[int], column: Column, baselines: Sequence[int | None]
+) -> list[int]:
+    """Return all `rows` of one contest in the order of `ordered`."""
+    first = [row for row in rows if baselines[row] == row]
+    by_label = sorted(rows, key=lambda row: groups[row].label)
+    return [*dict.fromkeys([*first, *rank(groups, rows, column), *by_label])]

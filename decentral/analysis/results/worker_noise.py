@@ -1,0 +1,20 @@
+"""Explains when the spread of a metric over the workers includes sampling noise."""
+
+from collections.abc import Collection, Sequence
+
+from decentral.analysis.results.columns import SUFFIX_TITLES
+from decentral.analysis.results.groups import Group
+
+
+def explanation(groups: Sequence[Group], columns: Collection[str]) -> str:
+    """Return a message if one of `columns`, such as `eval_accuracy_worst`, has such noise."""
+    sizes = [run.worker_test for group in groups for run in group.runs if run.worker_test]
+    suffixes = tuple(f"_{suffix}" for suffix in SUFFIX_TITLES)
+    if not sizes or not any(c.startswith("eval_") and c.endswith(suffixes) for c in columns):
+        return ""
+    part, whole = min(part for part, _ in sizes), max(whole for _, whole in sizes)
+    return (
+        f"each worker was evaluated on a different subset of as few as {part:,} test samples, so"
+        " the worst worker is behind by chance, even among identical models; to compare workers,"
+        f" set record.worker_test_samples={whole}"
+    )

@@ -1,0 +1,465 @@
+"""Run a sweep and collect its results.
+
+The sweep's directory contains compare.yaml (its config), points/ (one run directory per point),
+points.json (their roles), table.csv (their results), picked.yaml (the best values), winner.yaml
+(the best config), warnings.yaml (if there are warnings), progress.json (for `decentral watch`) and
+report/. A finished point runs again only if the user code or files that it uses have changed, so
+repeating the command continues a sweep that was interrupted or extended.
+"""
+
+import hashlib
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from functools import cache, partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from decentral.analysis.results.contents import contents_of
+from decentral.analysis.results.ranking import loss_column
+from decentral.analysis.results.runs import Run
+from decentral.analysis.results.runs import read as read_run
+from decentral.analysis.results.stored_sweep import StoredPoint, StoredSweep, write_points
+from decentral.analysis.results.sweep_config import VALIDATION, PickConfig
+from decentral.analysis.results.worth import worths_of
+from decentral.analysis.sweeps.comparison import Comparison
+from decentral.analysis.sweeps.finalists import deciding_runs, with_finalists
+from decentral.analysis.sweeps.job import ERROR, Job, run_jobs
+from decentral.analysis.sweeps.observer import Observer, Recording
+from decentral.analysis.sweeps.pick import pick
+from decentral.analysis.sweeps.places import differences, find, is_finished, set_aside, update
+from decentral.analysis.sweeps.processes import Processes, visible_gpus
+from decentral.analysis.sweeps.same_task import DriverTask, driver_task, task_key
+from decentral.analysis.sweeps.show_sweep import Notebook
+from decentral.analysis.sweeps.spec import OLD_CLIPPING, Point, Sweep, read_sweep
+from decentral.analysis.sweeps.table import add_worth, as_csv, table_of
+from decentral.analysis.sweeps.warnings import (
+    budget_warnings,
+    config_warnings,
+    result_warnings,
+    validity_warnings,
+)
+from decentral.analysis.sweeps.winners import write_winners
+from decentral.config import own_code
+from decentral.config.options import allowed
+from decentral.config.reading import Source, load, to_yaml
+from decentral.config.schema import Config
+from decentral.engines.checkpoints.checkpoints import Checkpoints
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.evaluation.directions import directions_of
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.preflight import prepare, with_evaluation
+from decentral.engines.simulator.engine import Simulator
+from decentral.errors import UserError
+from decentral.records import data_files
+from decentral.records.notebook import is_notebook
+from decentral.records.run_directory import (
+    GAP,
+    OUTDATED,
+    TRAIN_LOSS,
+    Record,
+    is_run,
+    locked,
+    read_code,
+    write_atomically,
+)
+from decentral.tasks import Stream, length
+from decentral.tasks.build import build_task
+from decentral.tasks.checks.fingerprint import data_fingerprint
+from decentral.utils.generators import forked_generators
+from decentral.utils.messages import muted, receiver, say, sent_to, warn
+
+if TYPE_CHECKING:
+    from decentral.analysis.sweeps.on_ray import Cluster
+
+DriverTasks = dict[str, DriverTask | None]  # by `task_key`
+
+
+def compare(
+    config: Source,
+    *,
+    out: str | Path | None = None,
+    observer: Observer | None = None,
+    **overrides: Any,
+) -> Comparison:
+    """Run a sweep, skipping the runs that have already finished in its directory.
+
+    Args:
+        config: A config with a `compare` section, such as the path of a YAML file or a mapping.
+        out: The directory of the sweep. Defaults to `runs/NAME`.
+        observer: Receives progress updates. By default, a notebook shows a progress bar and a
+            script shows nothing.
+        **overrides: Config keys to override.
+
+    Returns:
+        The results. A failed run raises no exception and is listed in `Comparison.failed`.
+
+    Raises:
+        UserError: If the input is invalid. This is checked before any run starts.
+
+    Examples:
+        The sweep's processes import your script, so it needs a `__main__` guard:
+
+        >>> import decentral
+        >>> config = {
+        ...     "workers": 4,
+        ...     "steps": 30,
+        ...     "task": "digits",
+        ...     "optimizer": {"name": "sgd", "lr": 0.5},
+        ...     "algorithm": {"name": "gossip_pga", "period": 8},
+        ...     "topology": "ring",
+        ...     "network": {"compute_ms": 5},
+        ...     "compare": {"grid": {"algorithm.name": ["gossip_pga", "local_sgd"]}, "seeds": 2},
+        ... }
+        >>> if __name__ == "__main__":
+        ...     comparison = decentral.compare(config, out="runs/methods")
+        ...     print(comparison.table.groupby("algorithm.name").size().to_dict())
+        {'gossip_pga': 2, 'local_sgd': 2}
+    """
+    sweep = read_sweep(config, overrides, out)
+    return conduct(sweep, observer or (Notebook() if is_notebook() else Observer()))
+
+
+def conduct(sweep: Sweep, observer: Observer) -> Comparison:
+    """Validate and execute the unfinished runs of a sweep, and write the results."""
+    directory = sweep.directory
+    run_dirs, outdated, earlier = find(sweep, directory)
+    first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
+    with muted():  # `_run_unfinished` gives the reasons
+        unfinished = [job.point for job in _unfinished(_jobs(first_round, run_dirs))]
+    _check_one_machine(first_round, unfinished)
+    tasks = _check(unfinished, sweep.compare.pick)
+    outer = receiver()
+    with locked(directory), sent_to(outer.say, outer.warn) as received:
+        write_atomically(directory / "compare.yaml", sweep.dump().encode())
+        if sweep.keeps_clipping:
+            write_atomically(directory / OLD_CLIPPING, b"")
+        for line in sweep.notes:
+            say(line)
+        for warning in config_warnings(sweep):
+            warn(warning)
+        kept = {job.point.identity for job in earlier}
+        update([point for point in sweep.points if point.identity not in kept], run_dirs)
+        for job in earlier[:1]:
+            changes = "; ".join([job.directory.name, *differences(job.directory, [job.point])[:3]])
+            warn(
+                f"{len(earlier)} finished runs are kept, although an earlier release"
+                f" derived other settings for them, such as {changes}. To run them again, delete"
+                " their folders in points/"
+            )
+        if outdated:
+            paths = [path for job in outdated for path in data_files.paths(job.point.config)]
+            files = " or ".join(sorted({Path(path).name for path in paths})) or "an input"
+            say(
+                f"{files} has changed: {len(outdated)} runs start again, and"
+                f" {directory / OUTDATED} keeps their old results"
+            )
+        observer = Recording(observer, directory)
+        current = replace(sweep, points=first_round)
+        _run_unfinished(current, run_dirs, observer, tasks)
+        if sweep.compare.finalists is not None:
+            with muted():  # the final results repeat these warnings
+                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs)
+            current = with_finalists(sweep, so_far, run_dirs)
+            _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
+        for job in outdated:
+            if is_finished(run_dirs[job.point.identity]):
+                set_aside(job.directory)
+        comparison = _collect(current, run_dirs)
+        for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
+            warn(warning)
+        warnings = [*received.warnings, *result_warnings(comparison)]
+        (directory / "warnings.yaml").unlink(missing_ok=True)
+        if warnings:
+            write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
+        write_winners(comparison)
+        return comparison
+
+
+def _jobs(points: Iterable[Point], run_dirs: Mapping[str, Path]) -> list[Job]:
+    return [Job(point, run_dirs[point.identity]) for point in points]
+
+
+def _run_unfinished(
+    sweep: Sweep,
+    run_dirs: dict[str, Path],
+    observer: Observer,
+    tasks: DriverTasks,
+    skipped: Sequence[Point] = (),
+) -> None:
+    """Run the points of `sweep` that have no valid result, and update their `run_dirs`.
+
+    `tasks` is the result of `_check`. The `skipped` points have just been run, and are not retried
+    if they have failed.
+    """
+    identities = {point.identity for point in skipped}
+    points = [point for point in sweep.points if point.identity not in identities]
+    jobs = _unfinished(_jobs(points, run_dirs))
+    if not jobs:
+        return
+    jobs = [job._replace(resumes=sweep.resumes_runs and _can_resume(job)) for job in jobs]
+    for job in jobs:
+        if not job.resumes:
+            set_aside(job.directory)
+            run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
+    jobs = [job._replace(directory=run_dirs[job.point.identity]) for job in jobs]
+    for job in jobs:
+        if (key := task_key(job.point.config)) not in tasks:  # a finalist of an earlier command
+            with muted():
+                tasks[key] = driver_task(build(job.point.config, check=False))
+    jobs = [job._replace(driver_task=tasks[task_key(job.point.config)]) for job in jobs]
+    if resumed := sum(job.resumes for job in jobs):
+        say(f"{resumed} interrupted runs continue from their checkpoints")
+    done = len(sweep.points) - len(jobs)
+    observer.begin(len(sweep.points), done)
+    with ExitStack() as stack:
+        stack.callback(observer.end)
+        runner = stack.enter_context(closing(_runner(sweep)))
+        run_jobs(runner, jobs, done, observer)
+    content = cache(data_files.content)
+    if any(job.point.identify(content) != job.point.identity for job in jobs):
+        warn(
+            "a file of this sweep has changed while it ran; the same command runs the"
+            " points with that file again"
+        )
+
+
+def _can_resume(job: Job) -> bool:
+    """Return whether a run was interrupted after a checkpoint, and its user code is unchanged.
+
+    A run that has raised an error starts again, because its checkpoint may be the cause.
+    """
+    config, directory = job.point.config, job.directory
+    if is_finished(directory) or (directory / ERROR).exists() or directory.is_symlink():
+        return False
+    if differences(directory, [job.point]) or not is_run(directory):
+        return False
+    functions = tuple(own_code.functions(config))
+    if functions and own_code.changed(functions, read_code(directory), own_code.read(functions)):
+        return False
+    return Checkpoints.of(config.checkpoint, directory).has_any()
+
+
+def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
+    """Read the results of the sweep's points, and write points.json, table.csv and picked.yaml."""
+    settings, directory = sweep.compare, sweep.directory
+    runs = _read_runs(sweep.points, run_dirs)
+    picked = pick(sweep.points, settings, runs)
+    chosen = {run_dirs[point.identity].name for choice in picked for point in choice.points}
+    points: dict[str, StoredPoint] = {}
+    stored = StoredSweep(settings, points, chosen if settings.pick else None)
+    all_runs = [replace(run, sweep=stored) for run in runs.values()]
+    initial_loss = partial(_initial_loss, column=loss_column(all_runs), known={})
+    data_hashes = _data_hashes(sweep.points)
+    for point in sweep.points:
+        points[run_dirs[point.identity].name] = StoredPoint(
+            method=point.method,
+            length=point.length,
+            reference=point.reference,
+            initial_loss=initial_loss(point) if point.length and point.identity in runs else None,
+            data_hash=data_hashes.get(point.identity),
+        )
+    write_points(directory, points)
+    results = None
+    if any(run.finished and run.is_picked for run in all_runs):
+        with muted():  # the report says what it leaves out
+            results = contents_of(all_runs).results
+    table = table_of(sweep.points, list(settings.grid), run_dirs, runs)
+    if settings.one_machine:
+        worths = results.worths if results else worths_of([], all_runs)
+        add_worth(table, sweep.points, worths)
+        for warning in worths.warnings:
+            warn(warning)
+    write_atomically(directory / "table.csv", as_csv(table, settings.grid).encode())
+    if settings.pick is not None:
+        rows = [
+            {
+                "method": choice.method,
+                **choice.values,
+                settings.pick.by: choice.score,
+                "directories": [run_dirs[point.identity].name for point in choice.points],
+            }
+            for choice in picked
+        ]
+        write_atomically(directory / "picked.yaml", to_yaml({"picked": rows}).encode())
+    return Comparison(sweep, directory, table, picked, all_runs, results)
+
+
+def _read_runs(points: Sequence[Point], run_dirs: Mapping[str, Path]) -> dict[str, Run]:
+    """Read the runs of `points`, by identity. A run that has failed early has nothing to read."""
+    runs = {}
+    for point in points:
+        directory = run_dirs[point.identity]
+        try:
+            runs[point.identity] = read_run(directory)
+        except UserError as error:
+            if is_finished(directory):
+                warn(f"{directory}: left out; {error}. To run it again, delete that folder")
+    return runs
+
+
+def _data_hashes(points: Sequence[Point]) -> dict[str, str | None]:
+    """Hash each point's data, by identity, if a single method varies options of a user's task.
+
+    The results need this to tell an option of the model from one of the data. One seed suffices.
+    """
+    own = [point for point in points if ":" in point.config.task.name]
+    if len({p.method for p in points}) > 1 or len({repr(p.config.task.options) for p in own}) < 2:
+        return {}
+    known: dict[str, str | None] = {}
+    hashes = {}
+    for point in own:
+        config = point.config
+        if (key := task_key(config)) not in known:
+            known[key] = None
+            # The data of a finished sweep may be gone.
+            with suppress(UserError, OSError), forked_generators(), muted():
+                task = build_task(config.task, config.workers, own[0].config.seed)
+                fingerprint = data_fingerprint(task, own[0].config.task.batch_size)
+                if any(fingerprint.values()):
+                    known[key] = hashlib.sha256(repr(fingerprint).encode()).hexdigest()[:12]
+        hashes[point.identity] = known[key]
+    return hashes
+
+
+def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> float | None:
+    """Evaluate the untrained model of a one-machine run. `known` caches it for each reference."""
+    if point.reference not in known:
+        known[point.reference] = None
+        # The data of a finished sweep may be gone.
+        with suppress(UserError), forked_generators(), muted():
+            experiment = prepare(load(point.config, {"sim": None}))
+            with closing(Simulator(experiment)) as engine:
+                record: Record = {}
+                Coordinator(experiment, engine).evaluate(record)
+            known[point.reference] = record.get(column) or record.get(TRAIN_LOSS)
+    return known[point.reference]
+
+
+def _unfinished(jobs: Sequence[Job]) -> list[Job]:
+    """Return the jobs that have no result yet, or whose user code has changed since they ran.
+
+    A finished run that saved no copy of its user code cannot be checked, and counts as finished.
+    """
+    read = cache(own_code.read)
+    waiting = []
+    num_changed = num_without_code = 0
+    names: dict[str, None] = {}
+    for job in jobs:
+        if not is_finished(job.directory):
+            waiting.append(job)
+        elif functions := tuple(own_code.functions(job.point.config)):
+            before, now = read_code(job.directory), read(functions)
+            if now and not before:
+                num_without_code += 1
+            elif now and (changed := own_code.changed(functions, before, now)):
+                waiting.append(job)
+                num_changed += 1
+                names |= dict.fromkeys(changed)
+    if num_changed:
+        say(f"the code of {', '.join(names)} has changed: {num_changed} finished runs start again")
+    if num_without_code:
+        warn(
+            f"{num_without_code} finished runs have no copy of your code, so it may"
+            " have changed since; to run them again, delete their folders in points/"
+        )
+    return waiting
+
+
+def _check(points: Iterable[Point], chosen: PickConfig | None) -> DriverTasks:
+    """Validate the sweep's runs by building each config once, for a single seed.
+
+    `chosen` is the `compare.pick` section. UserError is raised if a config is invalid, or if its
+    task cannot provide the metric `chosen.by`.
+
+    Returns:
+        The description of each task, for the processes that build it again.
+    """
+    tasks: DriverTasks = {}
+    for point in {repr(p.config.model_copy(update={"seed": 0})): p for p in points}.values():
+        try:
+            experiment = prepare(point.config)
+            if chosen is not None:
+                _check_pick_metric(experiment, chosen.by)
+            if (key := task_key(point.config)) not in tasks:
+                tasks[key] = driver_task(experiment)
+        except UserError as error:
+            raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
+    return tasks
+
+
+def _check_pick_metric(experiment: Experiment, by: str) -> None:
+    """Raise UserError if the run will not record the column `by`, or its direction is unknown."""
+    key = "compare.pick.by"
+    if by == GAP and not experiment.knows_optimum:
+        message = f"the task does not know its optimum; use {TRAIN_LOSS} or validation_loss"
+        raise UserError(message, key)
+    if by == TRAIN_LOSS and not len(experiment.train_samples):
+        raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", key)
+    if not by.startswith(VALIDATION):
+        return
+    experiment = with_evaluation(experiment)
+    metric, names = by.removeprefix(VALIDATION), experiment.evaluation.names
+    if metric not in names:
+        columns = [*(VALIDATION + name for name in names), TRAIN_LOSS, GAP, "loss"]
+        raise UserError(f"the task has no metric {metric!r}; {allowed(by, columns)}", key)
+    if metric not in directions_of(experiment):
+        raise UserError(
+            f"the name {metric} does not say which direction is better; set"
+            f" 'record.greater_is_better={{{metric}: true}}', or false",
+            key,
+        )
+
+
+def _check_one_machine(points: Sequence[Point], unfinished: Sequence[Point]) -> None:
+    """Raise UserError if a one-machine reference run would not get the data of all workers.
+
+    `points` are all runs of the sweep. Only comparisons that involve `unfinished` runs are checked.
+    """
+    references = {point.reference for point in unfinished if point.reference}
+    baselines = {point.reference: point for point in points if point.length is not None}
+    compared = {
+        (point.reference, point.config.workers): point
+        for point in points
+        if point.reference in references and point.length is None and point.config.workers > 1
+    }
+    for point in compared.values():
+        try:
+            reason = _why_not_all_data(baselines[point.reference].config, point.config.workers)
+        except UserError as error:
+            raise UserError(f"{error.message}; at the point {point.label}", error.key) from None
+        if reason is not None:
+            raise UserError(
+                f"requires one data set that task.partition splits over the workers, but {reason};"
+                " remove compare.one_machine",
+                "compare.one_machine",
+            )
+
+
+def _why_not_all_data(config: Config, workers: int) -> str | None:
+    """Explain why the task's training data differ between 1 worker and `workers` workers.
+
+    Return None if a single worker gets all the data.
+    """
+    name = config.task.name
+    task = build_task(config.task, workers, config.seed)
+    if isinstance(task.train, Stream):
+        return f"{name} gives each worker its own stream"
+    if task.shards is not None:
+        return f"{name} assigns samples to workers itself, by shards or a worker column"
+    samples = length(build_task(config.task, 1, config.seed).train)
+    if samples != length(task.train):
+        return f"{name} has {samples} samples for one worker and {length(task.train)} for {workers}"
+    return None
+
+
+def _runner(sweep: Sweep) -> "Processes | Cluster":
+    """Create the runner that `compare.on` selects: local processes or a Ray cluster."""
+    compare = sweep.compare
+    uses_gpus = any(point.config.sim.device == "cuda" for point in sweep.points)
+    if compare.on == "processes":
+        return Processes(compare.processes, compare.threads, visible_gpus() if uses_gpus else ())
+    say("connecting to Ray" if sweep.points[0].config.ray.address else "starting Ray")
+    from decentral.analysis.sweeps.on_ray import Cluster  # ray is slow to import
+
+    return Cluster(sweep.points[0].config.ray, compare.processes, compare.threads, uses_gpus)

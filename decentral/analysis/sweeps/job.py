@@ -1,0 +1,157 @@
+"""Run the points of a sweep, on this machine or on a cluster."""
+
+import json
+import os
+import re
+import time
+import traceback
+from collections.abc import Sequence
+from pathlib import Path
+from typing import NamedTuple, Protocol
+
+import torch
+
+from decentral.analysis.sweeps.observer import Observer
+from decentral.analysis.sweeps.same_task import DriverTask, verify
+from decentral.analysis.sweeps.spec import Point
+from decentral.records.progress import Watcher
+from decentral.records.run_directory import open_file, read, read_summary, remove, write_atomically
+
+REFRESH_S = 1.0  # interval between progress updates
+ERROR = "error.txt"  # the traceback of a failed run
+TAIL_BYTES = 2**14  # of metrics.jsonl; enough for its last record
+
+
+class Job(NamedTuple):
+    """A point and its run directory.
+
+    Attributes:
+        point: The point to run.
+        directory: The run directory.
+        watcher: Follows the run, and may stop it with a checkpoint.
+        resumes: Whether to resume a stopped run instead of starting from scratch.
+        driver_task: The task that the job's process must build, or None to verify nothing.
+    """
+
+    point: Point
+    directory: Path
+    watcher: Watcher = Watcher()
+    resumes: bool = False
+    driver_task: DriverTask | None = None
+
+
+class Outcome(NamedTuple):
+    """The result of a job. `error` is None if the job succeeded."""
+
+    job: Job
+    error: str | None
+
+
+class Runner(Protocol):
+    """Runs jobs concurrently. Implemented by `Processes` and `Cluster`."""
+
+    @property
+    def slots(self) -> int:
+        """The maximum number of concurrent jobs."""
+        ...
+
+    def start(self, job: Job) -> None:
+        """Start a job without waiting for it."""
+        ...
+
+    def wait(self, timeout_s: float) -> list[Outcome]:
+        """Wait up to `timeout_s` for a job to end, and return the outcomes of ended jobs."""
+        ...
+
+
+def run(job: Job, threads: int) -> str | None:
+    """Run a job in this process. Return its error message, or None if it succeeds."""
+    from decentral.analysis.sweeps.budget import run_within
+    from decentral.engines.runner import execute
+
+    torch.set_num_threads(threads)
+    directory = job.directory
+    started = time.perf_counter()
+    try:
+        if job.driver_task is not None:
+            verify(job.driver_task)
+        if job.resumes:
+            execute(job.point.config, directory, job.watcher, auto_resume=True)
+        elif job.point.budget is not None:
+            remove(directory)
+            run_within(job.point.config, job.point.budget, directory, job.watcher)
+        else:
+            remove(directory)
+            execute(job.point.config, directory, job.watcher)
+    except Exception as error:
+        message = " ".join(f"{type(error).__name__}: {error}".split())
+        if not read_summary(directory):
+            record_failure(job, message, started)
+        (directory / ERROR).write_text(traceback.format_exc(), encoding="utf-8")
+        return message
+    return None
+
+
+def record_failure(job: Job, error: str, started: float) -> None:
+    """Write summary.json for a job that failed before it could write the file itself.
+
+    `started` is the job's start time according to `time.perf_counter`.
+    """
+    config = job.point.config
+    directory = job.directory
+    directory.mkdir(parents=True, exist_ok=True)
+    metrics = directory / "metrics.jsonl"
+    rows = read(metrics) if metrics.exists() else []
+    summary = {
+        "name": config.name,
+        "status": "failed",
+        "engine": config.engine,
+        "algorithm": config.algorithm.name,
+        "final": rows[-1] if rows else None,
+        "seconds": time.perf_counter() - started,
+        "error": error,
+    }
+    write_atomically(directory / "summary.json", (json.dumps(summary, indent=2) + "\n").encode())
+
+
+def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Observer) -> None:
+    """Run all jobs, at most `runner.slots` at a time, and report the progress to `observer`.
+
+    `done_before` is the number of the sweep's runs that had finished before this call.
+    """
+    waiting = list(jobs)
+    running: dict[Path, Job] = {}
+    ended = failed = 0
+    before = sum(_fraction_done(job) for job in jobs if job.resumes)
+    first: tuple[float, float] | None = None  # time and progress, once the processes have started
+    while waiting or running:
+        while waiting and len(running) < runner.slots:
+            runner.start(job := waiting.pop(0))
+            running[job.directory] = job
+        now, progress = time.perf_counter(), ended + sum(map(_fraction_done, running.values()))
+        left_s = None
+        if first is not None and progress > first[1]:
+            left_s = (now - first[0]) / (progress - first[1]) * (len(jobs) - progress)
+        elif first is None and progress > before:
+            first = now, progress
+        observer.advance(done_before + ended - failed, len(running), failed, left_s)
+        for outcome in runner.wait(REFRESH_S):
+            del running[outcome.job.directory]
+            ended += 1
+            if outcome.error is not None:
+                failed += 1
+                observer.failure(outcome.job.point, outcome.error)
+    observer.advance(done_before + ended - failed, 0, failed, 0.0)
+
+
+def _fraction_done(job: Job) -> float:
+    """Return the fraction of its steps that a run has recorded, or 0 if that is unknown."""
+    if job.point.budget is not None:
+        return 0.0
+    try:
+        with open_file(job.directory / "metrics.jsonl") as file:
+            file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+            steps = re.findall(rb'"step": (\d{1,18}),', file.read())
+    except OSError:
+        return 0.0
+    return min(1.0, int(steps[-1]) / job.point.config.steps) if steps else 0.0

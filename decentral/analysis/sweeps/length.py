@@ -1,0 +1,42 @@
+"""Change the number of steps of a config, together with the schedules that depend on it."""
+
+from typing import Any
+
+from decentral.config.epochs import lacks_epoch, with_samples
+from decentral.config.reading import load
+from decentral.config.schema import Config
+from decentral.engines.experiment import split_task
+from decentral.training.optim.lr_schedules import stretch_options
+
+_samples: dict[str, int] = {}  # by task, because a sweep has many runs of each
+forget_samples = _samples.clear
+
+
+def counted_in_steps(config: Config) -> Config:
+    """Return `config` with its epochs converted to steps. This may build the task."""
+    if not lacks_epoch(config):
+        return config
+    key = repr((config.task, config.workers, config.seed))
+    if key not in _samples:
+        _samples[key] = sum(map(len, split_task(config)[1]))
+    return with_samples(config, _samples[key])
+
+
+def with_steps(config: Config, steps: int) -> Config:
+    """Return a copy of `config` with `steps` steps, and its schedules stretched to match."""
+    return load(config, length_keys(config, steps))
+
+
+def length_keys(config: Config, steps: int) -> dict[str, Any]:
+    """Return the overrides that change `config` to `steps` steps and stretch its schedules."""
+    keys: dict[str, Any] = {"steps": steps}
+    if (schedule := config.lr_schedule) is not None:
+        options = stretch_options(
+            schedule.name, schedule.options, config.steps, steps, config.steps_per_epoch
+        )
+        keys |= {f"lr_schedule.{name}": value for name, value in options.items()}
+    if config.algorithm.name in ("dpa", "dpa_1g"):
+        for name in ("steps", "b_steps"):
+            if isinstance(value := config.algorithm.options.get(name), int) and value > 0:
+                keys[f"algorithm.{name}"] = max(1, round(value * steps / config.steps))
+    return keys

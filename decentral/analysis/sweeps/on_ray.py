@@ -1,0 +1,124 @@
+"""Run the points of a sweep as tasks on a Ray cluster.
+
+Each task runs its point in a temporary directory on its node and returns the files. The driver
+writes them to the directory of the sweep.
+"""
+
+import math
+import tempfile
+import time
+from pathlib import Path
+from typing import Any
+
+import ray
+from ray.exceptions import RayError
+
+from decentral.analysis.sweeps.job import Job, Outcome, record_failure, run
+from decentral.config.schema import RayConfig
+from decentral.engines.cluster.processes.ray_cluster import connect
+from decentral.engines.cluster.shipping import Shipped
+from decentral.engines.inheritance import Inheritance
+from decentral.errors import UserError
+from decentral.records.run_directory import remove, write_atomically
+from decentral.training.freed_memory import keep_freed_memory
+
+
+class Cluster:
+    """Runs jobs as Ray tasks. It has the same interface as `Processes`.
+
+    Args:
+        config: Identifies the Ray cluster.
+        processes: The number of concurrent jobs; None for as many as the cluster's CPUs allow.
+        threads: The number of CPUs and threads per job.
+        uses_gpus: Whether each job reserves a GPU. If `processes` exceeds the number of GPUs, jobs
+            share them.
+
+    Raises:
+        UserError: If jobs need a GPU and the cluster has none. Ray would wait for one forever.
+    """
+
+    def __init__(self, config: RayConfig, processes: int | None, threads: int, uses_gpus: bool):
+        self._uses_gpus = uses_gpus
+        self._processes = processes
+        self._threads = threads
+        self._cluster = connect(config, (processes or 1) * threads)
+        share = 0.0
+        if uses_gpus:
+            if not (gpus := ray.cluster_resources().get("GPU", 0)):
+                self._cluster.close()
+                raise UserError(
+                    "is cuda, but the Ray cluster has no GPU; add a node with one, or set"
+                    " sim.device=cpu",
+                    "sim.device",
+                )
+            share = 1 / math.ceil((processes or 1) / gpus)
+        # With these options, Ray ends a process after its GPU task, which frees the GPU's memory.
+        self._run = ray.remote(num_cpus=threads, num_gpus=share, max_retries=0)(_run)
+        self._driver = Inheritance.of_this_process(config.env or ())
+        self._busy: dict[Any, tuple[Job, float]] = {}  # job and start time, by Ray object ref
+
+    @property
+    def slots(self) -> int:
+        """The maximum number of concurrent jobs."""
+        resources = ray.cluster_resources()
+        fitting = resources.get("CPU", 0) / self._threads
+        if self._uses_gpus:
+            fitting = min(fitting, resources.get("GPU", 0))
+        return self._processes or max(1, int(fitting))
+
+    def start(self, job: Job) -> None:
+        """Submit a job as a Ray task without waiting for it."""
+        shipped = Shipped((job.point, job.driver_task))
+        task = self._run.remote(self._driver, shipped, self._threads)
+        self._busy[task] = job, time.perf_counter()
+
+    def wait(self, timeout_s: float) -> list[Outcome]:
+        """Wait up to `timeout_s` for a job to end. Return its outcome in a list, or `[]`."""
+        done, _ = ray.wait(list(self._busy), timeout=timeout_s)
+        return [self._outcome(task, *self._busy.pop(task)) for task in done]
+
+    def _outcome(self, task: Any, job: Job, started: float) -> Outcome:
+        """Fetch the result of an ended Ray task and write its files to the job's directory.
+
+        `started` is the job's start time according to `time.perf_counter`.
+        """
+        try:
+            error, files = ray.get(task)
+        except RayError as failure:  # its process or its node died
+            error = " ".join(str(failure).split())
+            record_failure(job, error, started)
+            return Outcome(job, error)
+        remove(job.directory)
+        # Write the summary last, because its presence marks the other files as complete.
+        for name in sorted(files, key=lambda name: name == "summary.json"):
+            path = job.directory / name
+            path.parent.mkdir(parents=True, exist_ok=True)
+            write_atomically(path, files[name])
+        return Outcome(job, error)
+
+    def close(self) -> None:
+        for task in self._busy:
+            ray.cancel(task, force=True)
+        self._busy = {}
+        self._cluster.close()
+
+
+def _run(
+    driver: Inheritance, shipped: Shipped, threads: int
+) -> tuple[str | None, dict[str, bytes]]:
+    """Execute one run of a sweep in a temporary directory.
+
+    `shipped` has the run's point and `DriverTask`. Unpickling them may import the user's modules.
+
+    Returns:
+        The error message (None on success), and the contents of the run's files by relative path.
+    """
+    driver.use()
+    point, driver_task = shipped.unpickle()
+    keep_freed_memory()
+    with tempfile.TemporaryDirectory() as scratch:
+        directory = Path(scratch) / "point"
+        error = run(Job(point, directory, driver_task=driver_task), threads)
+        paths = [path for path in directory.rglob("*") if path.is_file()]
+        files = {str(path.relative_to(directory)): path.read_bytes() for path in paths}
+    return error, files

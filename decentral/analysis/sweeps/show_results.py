@@ -1,0 +1,122 @@
+"""Tabulate the results of a sweep for a terminal or a notebook."""
+
+import textwrap
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING
+
+import numpy as np
+from rich.table import Table
+
+from decentral.analysis.reports import tables
+from decentral.analysis.reports.answer import COSTS, cost_text
+from decentral.analysis.reports.tables import headings_of, value_text
+from decentral.analysis.reports.text import text_lines
+from decentral.analysis.results.columns import title
+from decentral.analysis.results.final_results import Results
+from decentral.analysis.results.groups import Group
+from decentral.analysis.results.runs import BEST
+from decentral.analysis.results.scores import Column
+from decentral.records.run_directory import GAP
+from decentral.utils.units import deviation, written
+
+if TYPE_CHECKING:
+    from decentral.analysis.sweeps.comparison import Comparison
+
+METRICS = ("eval_loss", "eval_accuracy", GAP)
+MAX_ROWS = 60
+
+
+def result_lines(comparison: "Comparison", width: int = 100) -> list[str]:
+    """Tabulate the mean and standard deviation over seeds for each group, as lines of text."""
+    results = comparison.results
+    if results is None:
+        return []
+    ranked = {answer.conditions: answer.ranked for answer in results.answers}
+    sections = []
+    for name, members in results.panels:
+        best_first = dict.fromkeys([*ranked.get(name, ()), *members])
+        sections.append((name, [(results.variants[r], results.groups[r]) for r in best_first]))
+    references = [(group.label, group) for group in results.references]
+    if len(sections) == 1:
+        sections[0][1].extend(references)
+    else:
+        sections.append(("one machine with less and more time", references))
+    labelled = [entry for _, entries in sections for entry in entries]
+    columns = _columns(comparison, results)
+    rows = [[label, *(cell(group) for _, cell in columns)] for label, group in labelled[:MAX_ROWS]]
+    budget = comparison.sweep.compare.budget
+    end = "last step" if budget is None else f"after {written(budget.amount, budget.unit, 3)}"
+    end = "best models" if results.main.name.startswith(BEST) else end
+    caption = f"{comparison.sweep.name}: mean ± standard deviation over seeds, {end}"
+    head = ["", *(name for name, _ in columns)]
+    lines = text_lines(tables.Table(caption, head, rows, headings=headings_of(sections)), width)
+    if remarks := _remarks(comparison, len(labelled) - MAX_ROWS):
+        lines += ["", *textwrap.wrap(" ".join(remarks), width)]
+    return lines
+
+
+def _columns(
+    comparison: "Comparison", results: Results
+) -> list[tuple[str, Callable[[Group], str]]]:
+    """Return the title of each column, and the function that formats a group's cell."""
+    compare = comparison.sweep.compare
+    known = {column.name: column for column in results.columns}
+    columns: list[tuple[str, Callable[[Group], str]]] = [
+        (f"best {key.removesuffix('.name').rpartition('.')[2]}", partial(value_text, key=key))
+        for key in sorted(results.picked)
+    ]
+    columns.append(("seeds", lambda group: str(len(group.finished))))
+    if compare.budget is not None:
+        columns.append(("steps", lambda g: f"{np.mean([run.steps for run in g.shown]):,.0f}"))
+    prefix = BEST if results.main.name.startswith(BEST) else ""
+    for name in dict.fromkeys([results.main.name, *(prefix + name for name in METRICS)]):
+        if name in known:
+            columns.append((title(name.removeprefix(BEST)), partial(_spread, known[name])))
+    if compare.one_machine:
+        columns.append(("worth", lambda group: str(results.worths.of(group))))
+    for name, heading in COSTS.items():
+        if compare.budget is None or name != compare.budget.column:
+            columns.append((heading, partial(cost_text, results, name)))
+    return columns
+
+
+def _spread(column: Column, group: Group) -> str:
+    """Format the mean of a metric over the seeds of `group`, with the standard deviation."""
+    if any(run.diverged for run in group.runs):
+        return "diverged"
+    values = [*column.by_seed(group.runs).values()]
+    if not values or not np.isfinite(values).all():
+        return "–"
+    mean, spread = np.mean(values), deviation(values)
+    if column.name == GAP or abs(mean) >= 1e6:
+        return f"{mean:.1e} ±{spread:.0e}" if len(values) > 1 else f"{mean:.1e}"
+    return f"{mean:.3f} ±{spread:.3f}" if len(values) > 1 else f"{mean:.4f}"
+
+
+def _remarks(comparison: "Comparison", omitted: int) -> list[str]:
+    """Return the sentences below the table. `omitted` rows have not fitted into it."""
+    compare, picked = comparison.sweep.compare, comparison.picked
+    remarks = [f"table.csv has {omitted} more rows."] if omitted > 0 else []
+    if compare.pick is not None:
+        remarks.append(f"The best values were picked by {compare.pick.by}.")
+    if edge := sum(bool(choice.at_edge) for choice in picked):
+        remarks.append(
+            f"In {edge} of {len(picked)} rows the best value is the lowest or highest that was"
+            " tried: try more values."
+        )
+    if compare.finalists is not None and compare.finalists.best is not None:
+        remarks.append("Compare only rows with the same seeds; the report has all differences.")
+    if compare.one_machine:
+        remarks.append("Worth: the speed-up over one machine, in time to reach the same loss.")
+    return remarks
+
+
+def failures_table(comparison: "Comparison") -> Table:
+    """Tabulate the failed runs with their errors."""
+    failed = comparison.failed
+    heading = f"{len(failed)} runs failed; the same command runs them again"
+    table = Table("run", "error", title=heading)
+    for place, error in failed.error.items():  # the table has a row for each point
+        table.add_row(comparison.sweep.points[place].label, str(error))
+    return table

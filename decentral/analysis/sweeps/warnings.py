@@ -1,0 +1,102 @@
+"""Warnings about a sweep whose runs are not what its author may expect, or cannot be compared."""
+
+import json
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from decentral.analysis.sweeps.comparison import Comparison
+from decentral.analysis.sweeps.places import has_old_clock
+from decentral.analysis.sweeps.spec import Sweep, unreached_keys
+from decentral.engines.experiment import MIN_LARGE_PARAMETERS
+from decentral.records.budget import read_budget
+from decentral.records.run_directory import read_summary
+
+MAX_CLOSING_SHARE = 0.05  # warn if a final average would cost more than this fraction of the budget
+
+
+def config_warnings(sweep: Sweep) -> Iterator[str]:
+    """Yield the warnings that follow from the resolved configs, before any run starts."""
+    for method, key in unreached_keys(sweep):
+        section = key.partition(".")[0]
+        yield (
+            f"{method}: the grid's {key} does not reach it, because a whole section replaces that"
+            f" key. To use the grid, write dotted keys, as in {{{section}.name: ...}}. To keep one"
+            f" value, set {key} in the method"
+        )
+    if sweep.compare.budget is None or sweep.compare.budget.seconds is None:
+        return
+    first_with: dict[float, tuple[str, str]] = {}  # by the time of one batch
+    for point in sweep.points:
+        config = point.config
+        work = json.dumps([config.task.batch_size, config.task.options.get("model")], default=str)
+        batch_ms = (config.network.compute_ms or 0) / config.gradient.accumulate
+        label, other = first_with.setdefault(batch_ms, (point.label, work))
+        if other != work:
+            yield (
+                f"{label} and {point.label} differ in their batch size or model, but a batch takes"
+                " the same time in both; set network.compute_ms for each"
+            )
+            return
+
+
+def validity_warnings(comparison: Comparison) -> Iterator[str]:
+    """Yield warnings about finished runs whose results do not mean what they seem to."""
+    table = comparison.table
+    paths = [str(run.path) for run in comparison.runs if run.never_averaged]
+    isolated = table.loc[table.directory.isin(paths)]
+    for method, runs in isolated.groupby("method", sort=False):
+        yield (
+            f"{method}: in {len(runs)} runs the workers never averaged, so those runs cannot win;"
+            f" use a period below {runs.step.min():.0f} steps, or a larger budget"
+        )
+    for method, runs in table.groupby("method", sort=False):
+        if diverged := runs.diverged.sum():
+            is_absent = not (comparison.best.method == method).any()
+            remedy = "; it has no result, so try other values, such as a lower rate" * is_absent
+            yield f"{method}: {diverged} of {len(runs)} runs have diverged, and cannot win{remedy}"
+    done = table.directory[table.status == "done"]
+    if 0 < (old := sum(has_old_clock(Path(directory)) for directory in done)) < len(done):
+        yield (
+            f"{old} runs are from a release whose simulated times have been corrected since; to"
+            " compare times, run the sweep in a new directory"
+        )
+    summaries = [read_summary(Path(directory)) for directory in done]
+    large = [each for each in summaries if each.get("parameters", 0) >= MIN_LARGE_PARAMETERS]
+    # Summaries have had `time` since large models have been evaluated on fewer samples.
+    if 0 < (old := sum("time" not in each for each in large)) < len(large):
+        yield (
+            f"{old} runs are from a release whose default of record.train_samples was larger; to"
+            " compare training losses, run the sweep in a new directory"
+        )
+
+
+def result_warnings(comparison: Comparison) -> Iterator[str]:
+    """Yield warnings about failed runs, and about best values at the edge of the grid."""
+    for method, failed in comparison.failed.groupby("method", sort=False):
+        runs = (comparison.table.method == method).sum()
+        yield f"{method}: {len(failed)} of {runs} runs failed, and are not in the final results"
+    at_edge: dict[tuple[str, Any], dict[str, None]] = {}
+    for choice in comparison.picked:
+        for key in choice.at_edge:
+            at_edge.setdefault((key, choice.values[key]), {})[choice.method] = None
+    for (key, value), methods in at_edge.items():
+        yield (
+            f"{', '.join(methods)}: the best {key}, {value:g}, is the lowest or highest that was"
+            " tried, so the grid may be too small; try more values"
+        )
+
+
+def budget_warnings(comparison: Comparison) -> Iterator[str]:
+    """Warn about each method for which a final global average would cost over 5% of the budget.
+
+    The reported loss is that of the averaged model, but the budget does not include that average.
+    """
+    for method, runs in comparison.best.groupby("method", sort=False):
+        records = [read_budget(Path(directory)) for directory in runs.directory]
+        share = max((record.closing_share for record in records if record), default=0.0)
+        if share > MAX_CLOSING_SHARE:
+            yield (
+                f"{method}: its loss is that of the workers' mean model, and collecting that model"
+                f" would cost another {share:.0%} of the budget; use a larger budget"
+            )

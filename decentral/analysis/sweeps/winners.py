@@ -1,0 +1,138 @@
+"""Reports the winner of a sweep, and writes a config that trains it on Ray."""
+
+import shlex
+import textwrap
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from decentral.analysis.reports.answer import held_equal, paragraph, standings
+from decentral.analysis.reports.tables import transient_stages
+from decentral.analysis.reports.text import text_lines
+from decentral.analysis.results import conditions
+from decentral.analysis.results.final_results import Results
+from decentral.analysis.results.groups import Group, by_method
+from decentral.analysis.results.ranking import leaders, rank
+from decentral.analysis.results.verdicts import Answer, Verdict
+from decentral.analysis.sweeps.follow_up import race_advice, seed_advice
+from decentral.config.reading import override, to_yaml
+from decentral.records.run_directory import write_atomically
+
+if TYPE_CHECKING:
+    from decentral.analysis.sweeps.comparison import Comparison
+
+WINNER = "winner.yaml"
+
+
+def write_winners(comparison: "Comparison") -> None:
+    """Write the winner's config to winner.yaml, or to winner-N.yaml for each set of conditions.
+
+    Scripts rely on these files, so they are also written without a winner, with a comment.
+    """
+    for pattern in WINNER, "winner-[0-9]*.yaml":
+        for path in comparison.directory.glob(pattern):
+            path.unlink()
+    if (results := comparison.results) is None:
+        return
+
+    files = _files(results)
+    comments = {}
+    for name, ranked in files.items():
+        if len(leaders(results.groups, ranked, results.criterion)) > 1:
+            comments[name] = "# Not a winner: other configs tie with this one.\n"
+        elif any(each.needs_race and ranked[0] in each.ranked for each in results.answers):
+            best = f"the best {held_equal(results.answers)}"
+            comments[name] = f"# Not a winner: {best}, but the times differ widely.\n"
+    if files and WINNER not in files and len(by_method(results.groups)) == 1:
+        firsts = [ranked[0] for ranked in files.values()]
+        files[WINNER] = rank(results.groups, firsts, results.criterion)
+        comments[WINNER] = "# Not a winner: the best result of all conditions. See winner-N.yaml.\n"
+    for name, ranked in files.items():
+        text = comments.get(name, "") + to_yaml(_config_of(comparison, results.groups[ranked[0]]))
+        write_atomically(comparison.directory / name, text.encode())
+
+
+def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
+    """Yield lines with the best methods, any transient stages, and the commands to go on with."""
+    if (results := comparison.results) is None or not (files := _files(results)):
+        return
+    # If several files have the same config, the last one is winner.yaml.
+    file_of = {ranked[0]: name for name, ranked in files.items()}
+    winners = [each.ranked[0] for each in results.answers if _has_winner(each)]
+    yield ""
+    if headline := paragraph(results):
+        yield from [*textwrap.wrap(headline, width, break_on_hyphens=False), ""]
+    tables = standings(results, is_narrow=True)
+    if not tables and len(results.answers) > 1:
+        yield "No two configs have a result under the same conditions, so there is no winner."
+        return
+    for table in tables:
+        headings = dict(table.headings)
+        for place, each in zip(table.headings, results.answers, strict=False):
+            if _has_winner(each) and each.ranked[0] in file_of:
+                headings[place] += f" ({file_of[each.ranked[0]]})"
+        yield from [*text_lines(replace(table, headings=headings), width), ""]
+    for table in transient_stages(results):
+        yield from [*text_lines(table, width), ""]
+    for row in [row for row in winners if row in file_of][:1]:
+        yield from _training_lines(comparison.directory / file_of[row], results.groups[row])
+    yield from race_advice(comparison.sweep, results)
+    yield from seed_advice(comparison.sweep, results)
+
+
+def _has_winner(answer: Answer) -> bool:
+    return bool(answer.ranked) and not answer.rows_with(Verdict.EQUAL) and not answer.needs_race
+
+
+def _files(results: Results) -> dict[str, list[int]]:
+    """Return the ranked groups of each set of conditions, by the name of its winner's file.
+
+    Scripts rely on the numbers: they are alphabetical, and each value of a task's option has one.
+    """
+    contests = sorted(conditions.contests(results.groups, results.picked, by_model=True))
+    rankings = [rank(results.groups, rows, results.criterion) for _, rows in contests]
+    numbered = [*enumerate(filter(None, rankings), 1)]
+    files = {f"winner-{number}.yaml": ranked for number, ranked in numbered if len(numbered) > 1}
+    if len(won := [answer.ranked for answer in results.answers if answer.ranked]) == 1:
+        files[WINNER] = won[0]
+    return files
+
+
+def _config_of(comparison: "Comparison", group: Group) -> dict[str, Any]:
+    """Return the raw config of `group` as the user would write it, without simulated faults.
+
+    The config of a run has derived keys, such as `steps_per_epoch`, that would be wrong for another
+    number of workers. It is used only if the sweep itself has determined the length of the run.
+    """
+    point = comparison.point_of(group)
+    if point.budget is not None or point.length is not None:
+        raw = group.runs[0].config.model_dump(exclude_defaults=True)
+    else:
+        raw = override(comparison.sweep.base, point.keys)
+    if point.config.topology is None:
+        raw.pop("topology", None)
+    # A stored config must not choose the cluster: see `check_cluster`.
+    changes = {"name": f"{comparison.sweep.name}-winner", "ray.address": None, "faults": None}
+    return _without_nulls(override(raw, changes))
+
+
+def _without_nulls(raw: dict[str, Any]) -> dict[str, Any]:
+    """Return `raw` without null values, and without the section `ray` if that is then empty."""
+    kept = {key: _without_nulls(v) if isinstance(v, dict) else v for key, v in raw.items()}
+    return {key: v for key, v in kept.items() if v is not None and (key, v) != ("ray", {})}
+
+
+def _training_lines(path: Path, group: Group) -> Iterator[str]:
+    """Yield the command that trains the config of `group`, which is stored in `path`."""
+    config = group.runs[0].config
+    command = f"  decentral run {shlex.quote(str(path))}"
+    if config.over is not None:
+        yield "For real sites, see docs/sites.md. Simulate the winner again:"
+        yield command
+        return
+    needs_gpus = config.sim.device == "cuda" and not config.ray.gpus_per_worker
+    length = f"{config.epochs:g} epochs" if config.epochs else f"{config.steps:,} steps"
+    subject = "the winner" if path.name == WINNER else "a winner"
+    yield f"Train {subject} on Ray for {length} (on a cluster, add ray.address=auto):"
+    yield f"{command} engine=ray{' ray.gpus_per_worker=1' * needs_gpus}"

@@ -1,0 +1,61 @@
+"""Consoles, argument types and helpers that several commands share."""
+
+import json
+import sys
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+from rich.console import RenderableType
+from typer import Argument, Option
+
+from decentral.cli.commands.tables import fitted
+from decentral.config.paths import expand_home
+from decentral.records.progress import SafeConsole, print_line, print_message
+from decentral.utils.messages import sent_to
+
+console = SafeConsole()
+errors = SafeConsole(stderr=True)
+print_to_stderr = partial(print_message, errors)  # with --json, standard output must be JSON only
+to_stdout = partial(sent_to, partial(print_line, console))
+
+Words = Annotated[
+    list[str] | None,
+    Argument(
+        metavar="CONFIG [KEY=VALUE ...]",
+        help="A YAML file, followed by overrides such as steps=100; KEY=null removes a key."
+        " docs/config.md lists all keys. With --resume, omit CONFIG.",
+    ),
+]
+AsJson = Annotated[bool, Option("--json", help="Print the complete result as JSON.")]
+
+
+def expanded(path: Path | None) -> Path | None:
+    """Expand `~` in the value of an option, as its callback. Shells do not expand `--out=~/x`."""
+    return None if path is None else expand_home(path)
+
+
+def print_result(as_json: bool, content: Any, *tables: RenderableType) -> None:
+    """Print `content` as JSON if `as_json` is set, and `tables` otherwise."""
+    if as_json:
+        print(json.dumps(content, indent=2))
+    else:
+        parts = (part for each in tables for part in fitted(each, console))
+        console.print(*parts, sep="\n", highlight=False)
+
+
+def parse(words: list[str]) -> tuple[str | None, dict[str, Any]]:
+    """Split command-line arguments into the config's path (None if absent) and its overrides."""
+    from decentral.config.reading import parse_overrides
+
+    find_user_code()
+    # The paths of a sweep's configs contain a "=".
+    config = (
+        words[0] if words and ("=" not in words[0] or expand_home(words[0]).is_file()) else None
+    )
+    return config, parse_overrides(words if config is None else words[1:])
+
+
+def find_user_code() -> None:
+    """Add the working directory to `sys.path`, so that configs can name the user's own code."""
+    sys.path.insert(0, "")

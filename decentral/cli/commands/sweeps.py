@@ -1,0 +1,162 @@
+"""The command compare, which runs a sweep, and watch, which follows runs and sweeps."""
+
+import shlex
+from itertools import count
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from typer import Argument, Option
+
+from decentral.cli.commands.shared import (
+    Words,
+    console,
+    parse,
+    print_result,
+    print_to_stderr,
+    to_stdout,
+)
+from decentral.config.paths import expand_home
+from decentral.errors import UserError
+from decentral.records.progress import print_line, print_message
+from decentral.records.signals import ignoring_closed_output
+from decentral.utils.imports import without_garbage_collection
+from decentral.utils.messages import receiver, sent_to
+
+if TYPE_CHECKING:
+    from decentral.analysis.sweeps.spec import Sweep
+
+app = typer.Typer()
+
+
+@app.command(epilog="Example: decentral compare compare/digits steps=100 compare.seeds=2")
+@ignoring_closed_output()
+def compare(
+    words: Words = None,
+    out: Annotated[Path | None, Option(help="Directory of the sweep; default: runs/NAME.")] = None,
+    resume: Annotated[Path | None, Option(help="Directory of a sweep to continue.")] = None,
+    ray: Annotated[
+        str | None,
+        Option(
+            metavar="ADDRESS",
+            help="Run on the Ray cluster at this address. auto uses the cluster that this machine"
+            " belongs to, and local starts a new cluster on this machine.",
+        ),
+    ] = None,
+    figures: Annotated[bool, Option(help="Also write the figures as PNG and SVG files.")] = True,
+) -> None:
+    """Run a config with each combination of keys and seeds, and report which was best.
+
+    Repeat the command to continue a stopped sweep. The exit code is 1 if any run has failed.
+    """
+    from decentral.config.reading import check_cluster
+
+    config, changes = parse(words or [])
+    if (config is None) == (resume is None):
+        raise UserError(
+            "name a config, or a sweep to continue: decentral compare"
+            " compare/digits, or decentral compare --resume DIR"
+        )
+    if resume is not None:
+        resume = expand_home(resume)
+        if out is not None:
+            raise UserError("already identifies the directory; remove --out", "--resume")
+        if not (resume / "compare.yaml").is_file():
+            raise UserError(f"{resume} holds no sweep: it has no compare.yaml", "--resume")
+        config, out = str(resume / "compare.yaml"), resume
+    if ray is not None:
+        changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
+    with without_garbage_collection():
+        from decentral.analysis.sweeps import driver, show_sweep
+        from decentral.analysis.sweeps.places import OtherSweepError
+        from decentral.analysis.sweeps.show_results import failures_table, result_lines
+        from decentral.analysis.sweeps.spec import read_sweep
+        from decentral.analysis.sweeps.winners import conclusion
+
+    assert config is not None
+    sweep = read_sweep(config, changes, out)
+    if resume is not None and sweep.compare.on == "ray":
+        check_cluster(sweep.points[0].config.ray.address, changes)
+    try:
+        with sent_to(receiver().say, receiver().warn) as received:
+            comparison = driver.conduct(sweep, show_sweep.Terminal(console))
+    except OtherSweepError as error:
+        arguments = [*(words or [])] if resume is None else [config, *(words or [])]
+        arguments += [] if ray is None else ["--ray", ray]
+        arguments += [] if figures else ["--no-figures"]
+        remedies = _remedies(sweep, arguments, is_resumed=resume is not None)
+        raise UserError(f"{error.message}.\n{remedies}") from None
+    except KeyboardInterrupt:
+        print_line(console, "stopped; the same command continues, and keeps the finished runs")
+        raise typer.Exit(130) from None
+    if len(comparison.failed):
+        print_result(False, None, failures_table(comparison))
+    for line in *result_lines(comparison, console.width), *conclusion(comparison, console.width):
+        print_message(console, line)
+    print_line(console, f"written to {comparison.directory}")
+    shown = {f"warning: {warning}" for warning in received.warnings}
+
+    def say_if_new(line: str) -> None:
+        if line not in shown:
+            print_to_stderr(line)
+
+    if comparison.results is not None:
+        page = comparison.report(figures=figures, say=say_if_new)
+        print_line(console, f"report in {page}")
+    if len(comparison.failed):
+        raise typer.Exit(1)
+
+
+def _remedies(sweep: "Sweep", arguments: list[str], is_resumed: bool) -> str:
+    """Return the commands that work if the directory of `sweep` holds another sweep.
+
+    `arguments` are those of the refused command, with a config and without a directory.
+    """
+    from decentral.analysis.sweeps.follow_up import beside, resume_command
+
+    lines = []
+    if not is_resumed and (sweep.directory / "compare.yaml").is_file():
+        lines += ["To continue the stored sweep:", f"  {resume_command(sweep)}"]
+    candidates = (beside(sweep.directory, str(number)) for number in count(2))
+    out = next(path for path in candidates if not path.exists())
+    command = shlex.join(["decentral", "compare", *arguments, "--out", str(out)])
+    return "\n".join([*lines, "To run these settings in a new directory:", f"  {command}"])
+
+
+@app.command(epilog="Example: decentral watch runs/quickstart")
+def watch(
+    directories: Annotated[
+        list[str],
+        Argument(
+            metavar="DIR ...",
+            help="Run directories, a sweep, or the bucket URL of a run with sites. For a folder of"
+            " runs, they are listed.",
+        ),
+    ],
+) -> None:
+    """Follow runs or a sweep from another terminal or machine. Ctrl-C does not stop them."""
+    from decentral.cli.tools.watch import runs_in
+    from decentral.cli.tools.watch import watch as follow
+    from decentral.cli.tools.watch_sweep import watch_sweep
+    from decentral.records.run_directory import is_bucket
+
+    try:
+        if is_bucket(directories[0]):
+            if len(directories) > 1:
+                raise UserError("watch shows one bucket at a time; give a single URL", "DIR")
+            from decentral.cli.tools.watch_sites import watch_sites  # it imports torch
+
+            with to_stdout():
+                watch_sites(directories[0])
+        paths = [*map(expand_home, directories)]
+        sweeps = [path for path in paths if (path / "compare.yaml").is_file()]
+        if sweeps and len(paths) > 1:
+            raise UserError(f"{sweeps[0]} is a sweep; watch it without other directories", "DIR")
+        if sweeps:
+            watch_sweep(paths[0], console)
+        elif len(paths) == 1 and (table := runs_in(paths[0])) is not None:
+            print_result(False, None, table)
+        else:
+            follow(paths, console)
+    except KeyboardInterrupt:
+        raise typer.Exit(130) from None

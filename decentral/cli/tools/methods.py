@@ -1,0 +1,141 @@
+"""The output of `decentral methods`, from the rows of `algorithms.describe`.
+
+`markdown` is for the terminal, with all facts of a method in one place. `page` is docs/methods.md.
+"""
+
+import re
+from textwrap import fill
+
+from decentral.algorithms import PRESETS, typical
+from decentral.algorithms.other_names import OTHER_NAMES
+from decentral.algorithms.selection import CODEC_OPTIONS, choose_algorithm
+from decentral.algorithms.validation import method_errors
+from decentral.config.choices import choices_of
+
+LABELS = {
+    "options": "options",
+    "equation": "equation",
+    "source": "source",
+    "sends": "sends in a step",
+    "requires": "topology must be",
+    "holds": "extra memory",
+}
+
+HEAD = """# Methods
+
+The two tables say when to use each method. [`decentral plan`](plan.md) ranks methods by their
+training time on your network, and `decentral methods NAME` prints what this page says about one.
+
+- x is a worker's model with D parameters, g its stochastic gradient, gamma the learning rate, and W
+  the [mixing matrix](theory.md#one-equation-for-all-methods). H is the period, and Q compresses.
+- At a *global average*, all workers average by all-reduce. They have equal weights, unless you
+  [weigh them by their samples, or draw some of them](config.md#weights-and-partial-participation).
+- For FedAvg, D-PSGD or DIGing, see [the names in other papers](#names-in-other-papers).
+- *Sends* and *extra memory* count floats of a worker. Extra memory stays from step to step, besides
+  the parameters, the gradient and the state of the local optimizer.
+- See [`bits` and `overlap`](slow_links.md), and the [further
+  options](config.md#methods-optimizers-and-learning-rates) that many methods share.
+"""
+WITH_ALL = """## All workers average
+
+These methods need no topology. Most communicate only at global averages.
+
+| method | use it | all-reduce of | extra memory |
+|---|---|---|---|"""
+WITH_NEIGHBOURS = """## Neighbours average
+
+These methods need a doubly stochastic W, unless their section says otherwise.
+
+| method | use it | sends to each neighbour | extra memory |
+|---|---|---|---|"""
+
+IN_OTHER_PAPERS = """## Names in other papers
+
+The numbers are examples.
+
+| in papers | write here | |
+|---|---|---|"""
+
+_ADVICE = re.compile(r"\s*\bTake\s+it\s+(.*?)\.(?=\s|$)", re.DOTALL)
+
+
+def markdown(rows: list[dict[str, str]]) -> str:
+    """Format the methods as Markdown for the terminal, with one section per method."""
+    lines = []
+    for row in map(_with_sending_options, rows):
+        lines += [f"## {row['name']}", "", row["summary"], ""]
+        for key, label in LABELS.items():
+            value = f"`{row[key]}`" if key in ("options", "equation") else row[key]
+            if row[key] not in ("", "nothing"):
+                lines.append(f"- {label}: {value}")
+        lines.append("")
+    return "\n".join(lines)
+
+
+def page(rows: list[dict[str, str]]) -> str:
+    """Generate docs/methods.md: overview tables, and a short section for each method."""
+    with_all = [row for row in rows if row["requires"] == "nothing"]
+    with_neighbours = [row for row in rows if row["requires"] != "nothing"]
+    shown: set[str] = set()  # each equation is shown once; later methods refer to the first
+    lines = [HEAD]
+    for head, group in ((WITH_ALL, with_all), (WITH_NEIGHBOURS, with_neighbours)):
+        lines += [head, *map(_choice, group)] if group else []
+        for row in map(_with_sending_options, group):
+            about = _wrapped(_ADVICE.sub("", row["summary"]))
+            lines += ["", f"### {row['name']}", "", about, ""]
+            lines += [_wrapped(f"- {fact}", "  ") for fact in _facts(row, shown)]
+        lines.append("")
+    lines.append(IN_OTHER_PAPERS)
+    for other in OTHER_NAMES:
+        names, keys = (", ".join(f"`{word}`" for word in part) for part in other[:2])
+        lines.append(f"| {names} | {keys} | {other.note} |")
+    return "\n".join(lines)
+
+
+def _with_sending_options(row: dict[str, str]) -> dict[str, str]:
+    """Return `row` with `bits` and `overlap` among its options, if the method accepts them."""
+    name, options = row["name"], [row["options"]]
+    for option, value, default in ("bits", 2, None), ("overlap", True, False):
+        method = {"name": name, **typical(PRESETS[name]), option: value}
+        if option == "bits" and name in CODEC_OPTIONS:
+            method.pop(CODEC_OPTIONS[name], None)
+        choices = choices_of(workers=4, optimizer={"name": "sgd", "lr": 0.1}, algorithm=method)
+        errors = method_errors(choices, choose_algorithm(choices))
+        is_refused = any(error.startswith(f"algorithm.{option}:") for error in errors)
+        if not is_refused and f"{option}=" not in row["options"]:
+            options.append(f"{option}={default}")
+    return row | {"options": ", ".join(filter(None, options))}
+
+
+def _choice(row: dict[str, str]) -> str:
+    """Format a method's Markdown table row: its name, when to use it, traffic and extra memory."""
+    advice = _ADVICE.search(row["summary"])
+    assert advice is not None, f"{row['name']} does not say when to take it"
+    sends = re.sub(r"all-reduce of | to each neighbour| at a global average", "", row["sends"])
+    sends = sends.replace("within a group; D", "within a group or among all workers")
+    if row["requires"] != "nothing":
+        sends = sends.partition(";")[0]
+    holds = row["holds"].replace("nothing", "")
+    name = row["name"]
+    return f"| [{name}](#{name}) | {' '.join(advice[1].split())} | {sends} | {holds} |"
+
+
+def _facts(row: dict[str, str], shown: set[str]) -> list[str]:
+    """Return a method's bullet points: equation, options, required topology and source.
+
+    `shown` holds the equations that are already on the page. The method's equation is omitted if it
+    is in `shown`, and added to `shown` otherwise.
+    """
+    facts = [] if row["equation"] in shown else [f"`{row['equation']}`"]
+    shown.add(row["equation"])
+    if row["options"]:
+        facts.append(f"options: `{row['options']}`")
+    if row["requires"] not in ("nothing", "doubly stochastic"):
+        facts.append(f"topology must be: {row['requires']}")
+    link = r"[\1](https://arxiv.org/abs/\2)"
+    return [*facts, re.sub(r"(\w[^;:,]*), arXiv ([\d.]+)", link, row["source"])]
+
+
+def _wrapped(text: str, indent: str = "") -> str:
+    """Wrap `text` to 100 columns, prefixing all lines but the first with `indent`."""
+    return fill(text, 100, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)

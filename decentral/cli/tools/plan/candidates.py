@@ -1,0 +1,273 @@
+"""The candidates that a plan compares: methods with their options."""
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import torch
+
+from decentral.algorithms import COMPRESSORS
+from decentral.algorithms.outer_advice import OuterSettings, outer_settings
+from decentral.cli.tools.plan.options import METHODS
+from decentral.config.options import choose
+from decentral.errors import UserError
+from decentral.network.codecs.chunks import encoded_size, split_into_chunks
+from decentral.network.codecs.quantization import BITS, Bits
+from decentral.topology import GENERATORS
+
+PERIODS = (2, 4, 8, 16, 32)
+DILOCO_PERIODS = (32, 128)
+MODEL_BITS = 2  # of methods that send models
+MAX_OVERLAP_PERIOD = 8  # after longer periods, a late correction requires a lower learning rate
+AGA_PERIOD = 4  # first period of gossip_aga, as in its paper for ResNet-50
+MAX_COMPLETE_WORKERS = 16  # the complete graph is a candidate up to this number of workers
+STATIC_UNDIRECTED = ("ring", "torus", "hypercube", "complete")  # for ad_psgd and choco_sgd
+
+# For language models on hosts with slow links.
+HOST_METHODS = ("parallel_sgd", "diloco", "streaming_diloco", "local_sgd")
+HOST_PERIODS = (30, 100, 500)
+FRAGMENTS = 5  # of streaming_diloco; it must divide the period
+DELAYS = (5, 10)
+CODECS = (None, "bfloat16", "int8", "int4")  # from the finest quantization to the coarsest
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A method with its options.
+
+    Attributes:
+        method: The name of the method.
+        topology: The name of a built-in topology or the path of a graph file; None without gossip.
+        period: The number of steps between global averages; for gossip_aga, the first period.
+        fragments: The number of model fragments, which are averaged in turn.
+        delay: The number of steps that workers continue to train while an average is in flight.
+        code: The codec that quantizes messages; None to send them unchanged.
+        outer: The settings of DiLoCo's outer optimizer; None for the method's defaults.
+        bits: The bits per value that are sent; None for exact values.
+        overlap: Whether messages travel while the next gradients are computed.
+        ddp_overlap: For parallel_sgd, whether gradients travel during the backward pass.
+    """
+
+    method: str
+    topology: str | None = None
+    period: int | None = None
+    fragments: int = 1
+    delay: int = 0
+    code: str | None = None
+    outer: OuterSettings | None = None
+    bits: Bits | None = None
+    overlap: bool = False
+    ddp_overlap: bool = False
+
+    def tuned(self, steps: float | None, workers: int) -> "Candidate":
+        """Return a copy whose outer optimizer suits the training's length and number of workers.
+
+        Methods other than diloco are returned unchanged.
+        """
+        if self.method != "diloco" or self.period is None:
+            return self
+        rounds = None if steps is None else steps / self.period
+        return replace(self, outer=outer_settings(rounds, workers))
+
+    @property
+    def options(self) -> dict[str, Any]:
+        """The method's keyword options, as used in a config and by `decentral.wrap`."""
+        name = "initial_period" if self.method == "gossip_aga" else "period"
+        has_period = self.period is not None and self.method != "parallel_sgd"
+        options: dict[str, Any] = {name: self.period} if has_period else {}
+        if self.method == "streaming_diloco":
+            options |= {"fragments": self.fragments, "delay": self.delay}
+        if self.outer is not None:
+            options |= self.outer._asdict()
+        if self.method == "choco_sgd":
+            options |= {
+                "compression": {"name": "rotated", "bits": self.bits},
+                "consensus_step": 1.0,
+            }
+        elif self.bits is not None:
+            options["bits"] = self.bits
+        if self.overlap:
+            options["overlap"] = True
+        return options if self.code is None else {**options, "wire": {"name": self.code}}
+
+    @property
+    def config(self) -> dict[str, Any]:
+        """The `algorithm` and `topology` sections of the candidate's config."""
+        sections: dict[str, Any] = {"algorithm": {"name": self.method, **self.options}}
+        if self.topology is not None:
+            kind = "name" if self.topology in GENERATORS else "file"
+            sections["topology"] = {kind: self.topology}
+        return sections
+
+    @property
+    def network(self) -> dict[str, Any]:
+        """The candidate's overrides of the `network` section, as dotted keys."""
+        return {"network.overlap": True} if self.ddp_overlap else {}
+
+    @property
+    def every(self) -> int:
+        """The number of steps between consecutive global averages; 0 if there are none.
+
+        If the model is averaged in several fragments, this is the period divided by their number.
+        """
+        period = 1 if self.method == "parallel_sgd" else self.period or 0
+        return period // self.fragments
+
+    @property
+    def topology_name(self) -> str:
+        """The topology's name for display; for a graph file, its name without the folder."""
+        return "" if self.topology is None else Path(self.topology).name
+
+    @property
+    def is_ddp(self) -> bool:
+        """Whether the candidate averages exact gradients at every step."""
+        return self.method == "parallel_sgd" and self.bits is None
+
+    @property
+    def precision(self) -> str:
+        """The number of bits as text, such as "2 bits"; empty if `bits` is None."""
+        return "" if self.bits is None else f"{self.bits} bit{'s' * (self.bits > 1)}"
+
+    def sent_bytes(self, shapes: tuple[tuple[int, ...], ...], dtype: torch.dtype, n: int) -> int:
+        """Return the size in which `n` workers send a model with tensors of these `shapes`."""
+        numbers = sum(map(math.prod, shapes))
+        if codec := self.options.get("wire") or self.options.get("compression"):
+            return COMPRESSORS[codec.pop("name")](**codec).size(torch.zeros(numbers, dtype=dtype))
+        if self.bits is not None:
+            return encoded_size(split_into_chunks(shapes, self.bits), n)
+        return numbers * dtype.itemsize
+
+    def __str__(self) -> str:
+        period = "" if self.period is None else f"H={self.period}"
+        parts = self.method, self.topology_name, self.precision, "overlap" * self.overlap, period
+        return " ".join(part for part in parts if part)
+
+
+def quantized(exact: Candidate) -> list[Candidate]:
+    """Return a copy of the parallel_sgd candidate `exact` for each bit width, most bits first."""
+    return [replace(exact, bits=bits) for bits in sorted(BITS, reverse=True)]
+
+
+def faster_forms(plain: Candidate) -> list[Candidate]:
+    """Return the forms of a candidate with `bits` or `overlap`, the most similar to it first."""
+    if plain.is_ddp:
+        return quantized(plain)
+    if plain.method in ("gossip_sgd", "choco_sgd"):
+        return [replace(plain, overlap=True)]
+    if plain.method not in ("local_sgd", "gossip_pga", "diloco"):
+        return []
+    with_bits = replace(plain, bits=MODEL_BITS)
+    is_frequent = plain.topology is not None or (plain.period or 1) <= MAX_OVERLAP_PERIOD
+    may_overlap = is_frequent and plain.method != "diloco"
+    return [with_bits, *[replace(with_bits, overlap=True)] * may_overlap]
+
+
+def candidates(
+    n: int,
+    file: str | None = None,
+    methods: Sequence[str] = (),
+    topologies: Sequence[str] = (),
+    periods: Sequence[int] = (),
+) -> list[Candidate]:
+    """List the combinations of method, topology and period to consider for `n` workers.
+
+    Args:
+        n: The number of workers.
+        file: The cluster's graph file. Its links form a candidate topology too.
+        methods: If not empty, the only methods to consider.
+        topologies: If not empty, the only topologies to consider.
+        periods: If not empty, the only periods to consider.
+
+    Raises:
+        UserError: If a method is unknown, or if no method can use the topologies.
+    """
+    _check(methods, METHODS, "method to plan with", periods)
+    graphs = list(topologies) or _topologies(n, file)
+    undirected = [g for g in graphs if g in STATIC_UNDIRECTED or g not in GENERATORS]
+    options: dict[str, tuple[Sequence[str | None], Sequence[int | None]]] = {
+        "parallel_sgd": ([None], [None]),
+        "local_sgd": ([None], periods or PERIODS),
+        "gossip_sgd": (graphs, [None]),
+        "gossip_pga": (graphs, periods or PERIODS[1:]),
+        "gossip_aga": (graphs, [AGA_PERIOD]),
+        "ad_psgd": (undirected, [None]),
+        "diloco": ([None], periods or DILOCO_PERIODS),
+        "choco_sgd": (undirected, [None]),
+    }
+    result = [
+        Candidate(method, graph, period, bits=MODEL_BITS if method == "choco_sgd" else None)
+        for method in methods or METHODS
+        for graph in options[method][0]
+        for period in options[method][1]
+    ]
+    if not result:
+        raise UserError(
+            f"{', '.join(methods)} cannot use {', '.join(graphs)}; ad_psgd and choco_sgd need a"
+            " static undirected topology, such as ring",
+            "--topology",
+        )
+    return result
+
+
+def candidates_for_hosts(
+    methods: Sequence[str] = (), periods: Sequence[int] = ()
+) -> list[Candidate]:
+    """List the methods and options to consider for training a language model on several hosts.
+
+    If `methods` or `periods` is not empty, only those values are considered.
+
+    Raises:
+        UserError: If a method is unknown, or if no method can use the periods.
+    """
+    _check(methods, HOST_METHODS, "method to plan with for --hosts", periods)
+    result = []
+    for method in methods or HOST_METHODS:
+        if method == "parallel_sgd":
+            result += [Candidate(method, None, 1), *quantized(Candidate(method, None, 1))]
+        elif method != "streaming_diloco":
+            result += [Candidate(method, None, period) for period in periods or HOST_PERIODS]
+        else:
+            result += [
+                Candidate(method, None, period, FRAGMENTS, delay, codec)
+                for period in periods or HOST_PERIODS
+                for delay in DELAYS
+                if period % FRAGMENTS == 0 and delay < period
+                for codec in CODECS
+            ]
+    if not result:
+        raise UserError(
+            f"must be a multiple of {FRAGMENTS} above {min(DELAYS)} for streaming_diloco; got"
+            f" {', '.join(map(str, periods))}",
+            "--period",
+        )
+    return result
+
+
+def _check(methods: Sequence[str], known: Sequence[str], kind: str, periods: Sequence[int]) -> None:
+    """Raise UserError if a method is not in `known`, or if a period is below 1.
+
+    `kind` is the phrase for "method" in the error message.
+    """
+    for method in methods:
+        choose(dict.fromkeys(known), method, "--method", kind)
+    if any(period < 1 for period in periods):
+        raise UserError(f"must be at least 1; got {min(periods)}", "--period")
+
+
+def _topologies(n: int, file: str | None) -> list[str]:
+    """List the topologies to try for `n` workers by default.
+
+    The entries are names of built-in topologies. If the cluster is described by a graph file, its
+    path `file` is the first entry.
+    """
+    names = [] if file is None else [file]
+    names += ["ring", "one_peer_exponential", "exponential"]
+    if any(n % side == 0 for side in range(3, math.isqrt(n) + 1)):
+        names.append("torus")
+    if n >= 8 and n & (n - 1) == 0:
+        names.append("hypercube")
+    if n <= MAX_COMPLETE_WORKERS:
+        names.append("complete")
+    return names

@@ -1,0 +1,353 @@
+"""Estimates a candidate's step time on the simulated clock, and its transient stage from theory.
+
+No model is trained. The clock receives the method's events, with messages of the model's size.
+A real run uses the same clock, so it takes the same simulated time.
+"""
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
+from functools import cache, partial
+
+import numpy as np
+
+from decentral import topology as topologies
+from decentral.cli.tools.plan.candidates import Candidate
+from decentral.cli.tools.plan.cluster import Cluster
+from decentral.cli.tools.plan.options import Work
+from decentral.cli.tools.plan.traffic import events_of
+from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, extra_steps
+from decentral.config.reading import load
+from decentral.engines.clock.backward import early_sending
+from decentral.engines.clock.clock import Clock
+from decentral.engines.clock.event_queue import EventQueue
+from decentral.engines.coordinator.simulated_time import tensor_bytes_of
+from decentral.engines.experiment import Experiment, build
+from decentral.network.comm import Event, all_reduce_bytes
+from decentral.network.matchings import Matchings, rounds
+from decentral.topology import Topology
+from decentral.topology.theory import Transient, c_beta
+from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.model.gradient_buckets import equal_buckets
+
+AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
+# The clock reaches a steady pace after this many steps, or after n if that is fewer.
+SETTLING_STEPS = 64
+# Minimum numbers of gradients and steps over which the time of asynchronous methods is averaged.
+PAIR_GRADIENTS, PAIR_STEPS = 1000, 16
+UNKNOWN_WORK = Work()
+
+StepTime = Callable[..., float]  # names of the cost terms to include -> mean seconds per step
+
+
+@dataclass(frozen=True)
+class Estimate:
+    """The estimated cost of a candidate.
+
+    Attributes:
+        candidate: The method and its options.
+        step_s: The mean duration of a step, once the workers have reached a steady pace.
+        bytes_per_worker_and_step: The mean traffic that a worker sends.
+        terms_s: The seconds per step for computation, gossip bandwidth, all-reduce bandwidth and
+            latency. They sum to `step_s`, unless communication overlaps computation or workers
+            differ in speed.
+        beta: The topology's beta; None if the method does not gossip.
+        transient_steps: The order of magnitude of the steps before linear speed-up; None if there
+            is no theory for the method.
+        work: The length of the training and the kind of data.
+        extra_steps: The factor by which `bits` and `overlap` increase the number of steps.
+        drift_steps: The factor by which drift between the workers' models increases the number of
+            steps; None if it was never measured for the method.
+    """
+
+    candidate: Candidate
+    step_s: float
+    bytes_per_worker_and_step: float
+    terms_s: dict[str, float]
+    beta: float | None
+    transient_steps: Transient | None
+    work: Work
+    extra_steps: float = 1.0
+    drift_steps: float | None = 1.0
+
+    @property
+    def progress_s(self) -> float:
+        """The time that the candidate needs to lower the loss as much as one step of DDP."""
+        return self.discounted_step_s * (self.drift_steps or 1.0)
+
+    @property
+    def seconds_to_loss(self) -> float | None:
+        """The estimated time to reach the loss that DDP has after `work.steps` steps.
+
+        If the user gave epochs per method, this is the time for those epochs instead. It is None if
+        the number of steps that the method needs is unknown.
+        """
+        if self.work.epochs or self.seconds is None:
+            return self.seconds
+        return None if self.drift_steps is None else self.seconds * self.drift_steps
+
+    @property
+    def discounted_step_s(self) -> float:
+        """The step time, scaled up to account for the extra steps of `bits` and `overlap`."""
+        return self.step_s * self.extra_steps
+
+    @property
+    def dominated_by(self) -> str:
+        """The largest part of the step time: compute, neighbours, all_reduce or latency."""
+        return max(self.terms_s, key=lambda term: self.terms_s[term])
+
+    @property
+    def seconds(self) -> float | None:
+        """The duration of the whole training; None if the number of steps is unknown."""
+        work = self.work
+        steps: float | None = work.steps
+        if work.epochs:
+            assert work.samples is not None
+            assert work.batch is not None
+            epochs = work.epochs.get(self.candidate.method)
+            steps = None if epochs is None else epochs * work.samples / work.batch
+        return None if steps is None else steps * self.discounted_step_s
+
+    @property
+    def transient_stage(self) -> float:
+        """The approximate number of steps before linear speed-up; infinite if unknown.
+
+        The value depends on whether the training's data are iid.
+        """
+        stages = self.transient_steps
+        return math.inf if stages is None else getattr(stages, self.work.data)
+
+    @property
+    def too_short(self) -> bool:
+        """Whether the training may end before the method reaches linear speed-up."""
+        return self.work.steps is not None and self.transient_stage > self.work.steps
+
+
+def rank(estimates: Sequence[Estimate]) -> list[Estimate]:
+    """Sort the estimates by their time to reach the same loss, the fastest first.
+
+    Methods for which the user gave a number of epochs come first. Methods whose convergence
+    relative to DDP is unknown come last. DDP comes before all methods that save less than 5% of its
+    time.
+    """
+
+    def key(estimate: Estimate) -> tuple[float, ...]:
+        if estimate.work.epochs and estimate.seconds is not None:
+            return 0, estimate.seconds, estimate.transient_stage
+        bonus = 1 + MAX_SLOWDOWN if estimate.candidate.is_ddp else 1
+        tier = 2 if estimate.drift_steps is None else 1
+        return tier, estimate.progress_s / bonus, estimate.transient_stage
+
+    return sorted(estimates, key=key)
+
+
+def estimate(
+    candidate: Candidate,
+    cluster: Cluster,
+    size: int,
+    work: Work = UNKNOWN_WORK,
+    codec_s: float = 0.0,
+    planned: Experiment | int | None = None,
+) -> Estimate:
+    """Estimate the cost of a candidate on a cluster.
+
+    The period of gossip_aga depends on the loss, so AGA_MEAN_PERIOD is assumed.
+
+    Args:
+        candidate: The method and its options.
+        cluster: The workers and their links.
+        size: The size of the model as the candidate sends it, in bytes.
+        work: The length of the training and the kind of data.
+        codec_s: The codec's time for each average. It applies only if the candidate has `bits`.
+        planned: The user's task and settings, with any method. They determine what is sent during
+            the backward pass. An integer stands for a model of that many bytes before
+            quantization, with equal buckets and default settings. Defaults to `size`.
+
+    Raises:
+        UserError: If the method cannot use the topology.
+    """
+    n = cluster.workers
+    topology = _topology(candidate.topology, n)
+    config = {
+        "workers": n,
+        "steps": 1,
+        "task": {"name": "quadratic", "dim": 1, "samples_per_worker": 1},
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "network": cluster.section | {"codec_ms": codec_s * 1e3},
+        **candidate.config,
+    }
+    experiment = build(load(config, candidate.network), topology)
+    clock = _clock(experiment, cluster, size if planned is None else planned)
+    name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
+    period = AGA_MEAN_PERIOD if candidate.method == "gossip_aga" else candidate.period
+    if isinstance(experiment.algorithm.rule, AsynchronousRule):
+        step_s, sent = _asynchronous(experiment, clock, size)
+    else:
+        step_s, sent = _synchronous(
+            replace(candidate, method=name, period=period), topology, clock, size
+        )
+    latency_s = step_s("latency")  # with the time of the codec, which each exchange brings
+    encoding_s = 0.0
+    if codec_s and candidate.bits:
+        encoding_s = latency_s - estimate(candidate, cluster, size, work).terms_s["latency"]
+    terms = {
+        "compute": step_s("compute") + encoding_s,
+        "neighbours": step_s("latency", "neighbours") - latency_s,
+        "all_reduce": step_s("latency", "everyone", "direct") - latency_s,
+        "latency": latency_s - encoding_s,
+    }
+    beta, norm, graphs = (None, 0.0, 1) if topology is None else _mixing(topology)
+    if candidate.method == "parallel_sgd":
+        transient = Transient(0.0, 0.0)
+    else:
+        transient = topologies.transient_steps(norm, n, period, graphs).get(name)
+    total_s = step_s("compute", "latency", "neighbours", "everyone", "direct")
+    extra, drift = 1.0, None
+    if not experiment.algorithm.rule.asynchronous:
+        drift, total = (
+            extra_steps(each, n, work.data, c_beta(norm, period, graphs)).typical
+            for each in (replace(candidate, bits=None, overlap=False), candidate)
+        )
+        extra = total / drift
+    return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra, drift)
+
+
+def _clock(experiment: Experiment, cluster: Cluster, planned: Experiment | int) -> Clock:
+    """Build the clock of a candidate's `experiment`, with the buckets of the planned model."""
+    if isinstance(planned, int):
+        config, tensor_bytes = experiment.config, equal_buckets(planned)
+    else:
+        config = planned.config.model_copy(update={"network": experiment.config.network})
+        tensor_bytes = tensor_bytes_of(planned)
+    early = (
+        early_sending(config, experiment.algorithm, tensor_bytes) if cluster.send_early else None
+    )
+    compute_s = np.full(cluster.workers, cluster.compute_s)
+    return Clock(compute_s, topology=experiment.topology, early=early, **experiment.clock)
+
+
+def mean_step_s(
+    clock: Clock, events: Callable[[int], Iterable[Event]], first: int, steps: int
+) -> float:
+    """Return the mean duration of `steps` simulated steps, after `first` warm-up steps.
+
+    `events(step)` yields the clock events of a step.
+    """
+    clock.restart()
+    began = 0.0
+    for step in range(first + steps):
+        if step == first:
+            began = clock.time_s
+        for event in events(step):
+            clock.advance(event)
+    return (clock.time_s - began) / steps
+
+
+def _synchronous(
+    candidate: Candidate, topology: Topology | None, clock: Clock, size: int
+) -> tuple[StepTime, float]:
+    """Estimate the step time and traffic of a synchronous method for a model of `size` bytes.
+
+    Returns:
+        A function `step_s(*parts)` that gives the mean seconds per step, counting only the named
+        parts (such as "compute" and "latency"), and the mean bytes that a worker sends per step.
+    """
+    n = len(clock.now)
+    cycle = math.lcm(candidate.period or 1, topology.period if topology else 1)  # events repeat
+    steps = cycle * math.ceil(min(n, SETTLING_STEPS) / cycle)
+
+    def step_s(*parts: str) -> float:
+        def events(step: int) -> Iterator[Event]:
+            for event in events_of(candidate, step, n, size):
+                if event.kind in parts:
+                    yield event
+                elif event.kind != "compute" and "latency" in parts:
+                    yield event._replace(size=0)
+
+        return mean_step_s(clock, events, steps, steps)
+
+    sent = 0
+    for event in (
+        event
+        for step in range(steps, steps + cycle)
+        for event in events_of(candidate, step, n, size)
+    ):
+        if event.kind == "everyone":
+            sent += all_reduce_bytes(event.size, n)
+        elif event.kind == "direct":
+            sent += n * (n - 1) * event.size
+        elif event.kind == "neighbours":
+            assert topology is not None
+            W = topology.matrix(event.step)
+            sent += (W.nnz - np.count_nonzero(W.diagonal())) * event.size
+    return step_s, sent / cycle / n
+
+
+def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[StepTime, float]:
+    """Estimate the step time and traffic of asynchronous gossip for a model of `size` bytes.
+
+    Returns:
+        A function `step_s(*parts)` that gives the mean seconds per step, counting only the named
+        parts (such as "compute" and "latency"), and the mean bytes that a worker sends per step.
+    """
+    rule, topology, n = experiment.algorithm.rule, experiment.topology, experiment.config.workers
+    assert isinstance(rule, AsynchronousRule)
+    assert topology is not None
+    matchings = Matchings(topology.graphs[0], experiment.config.seed)
+    matchings.partners = cache(matchings.partners)  # it repeats the same rounds
+    steps = max(PAIR_STEPS, math.ceil(PAIR_GRADIENTS / n))
+    compute_s_at = cache(lambda m: clock.compute_s_at(m).tolist())
+    one_way_s = cache(clock.link_s)
+
+    @cache
+    def seconds(*parts: str) -> float:
+        bytes_ = size if "neighbours" in parts else 0
+
+        def compute_s(worker: int, step: int) -> float:
+            return compute_s_at(step)[worker] if "compute" in parts else 0.0
+
+        @cache
+        def link_s(i: int, j: int) -> float:
+            if "latency" not in parts:
+                return 0.0
+            return max(one_way_s(i, j, bytes_), one_way_s(j, i, bytes_))
+
+        queue = EventQueue(
+            matchings, rule.exchanges, compute_s, link_s, None, partial(clock.shared_s, size=bytes_)
+        )
+        ends = []
+        for step in range(1, 2 * steps + 1):  # one by one: long lists of events slow Python down
+            queue.run(step)
+            ends.append(queue.time_s)
+        return (ends[-1] - ends[steps - 1]) / steps
+
+    def step_s(*parts: str) -> float:
+        # Asynchronous methods have no global averages.
+        return seconds(*(part for part in parts if part not in ("everyone", "direct")))
+
+    turns = range(rounds(n * steps, n, rule.exchanges))
+    paired = sum(np.count_nonzero(matchings.partners(turn) != np.arange(n)) for turn in turns)
+    return step_s, paired * size / steps / n
+
+
+@cache
+def _topology(topology: str | None, n: int) -> Topology | None:
+    """Build a topology for `n` workers from its name or the path of its graph file."""
+    if topology is None:
+        return None
+    named = topology in topologies.GENERATORS
+    return topologies.build(n, topology if named else None, None if named else topology)
+
+
+@cache
+def _mixing(topology: Topology) -> tuple[float, float, int]:
+    """Compute how fast gossip on `topology` reduces the disagreement between workers.
+
+    Returns:
+        `(beta, rate, graphs)`. `beta` is the fraction of the disagreement left after a step. `rate`
+        is the better of `beta` and its value for graphs in random order, and holds on average over
+        `graphs` consecutive steps.
+    """
+    beta = topologies.beta(topology)
+    at_random = topologies.beta_random(topology) if topology.period > 1 else None
+    return beta, *topologies.better_rate(topology, beta, at_random)

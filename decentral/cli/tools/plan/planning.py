@@ -1,0 +1,314 @@
+"""Make a plan from the options of `decentral plan`."""
+
+import math
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from decentral.algorithms.outer_advice import MAX_ROUNDS
+from decentral.cli.tools.plan.buckets import (
+    BucketEstimate,
+    distinct,
+    estimate_for_bucket,
+    for_buckets,
+)
+from decentral.cli.tools.plan.candidates import (
+    Candidate,
+    candidates,
+    candidates_for_hosts,
+    faster_forms,
+)
+from decentral.cli.tools.plan.cluster import Cluster, count_workers, option_of
+from decentral.cli.tools.plan.estimate import Estimate, estimate, rank
+from decentral.cli.tools.plan.language_models import (
+    HostEstimate,
+    bytes_of_number,
+    clock_of_hosts,
+    estimate_for_hosts,
+    rank_for_hosts,
+    sent_as,
+)
+from decentral.cli.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
+from decentral.cli.tools.plan.search import Found, Search, Target, config_of
+from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, mildest
+from decentral.config.reading import dump, override
+from decentral.config.schema import Config
+from decentral.engines.experiment import DTYPES, build
+from decentral.errors import UserError
+from decentral.training.model.flat_model import trained_parts
+
+# Config keys that a plan sets itself, and the options that control them.
+RESERVED_KEYS = {
+    "algorithm": "--method and --period",
+    "topology": "--topology",
+    "workers": "--workers or --cluster",
+    "network": "--cluster, or the options for links",
+    "steps": "--max-steps",
+    "seed": "--seeds",
+    "record": "--every",
+    "optimizer.lr": "--lr",
+    "dtype": "--dtype",
+}
+# Options that apply both with and without --hosts.
+SHARED_OPTIONS = {
+    "hosts",
+    "parameters",
+    "dtype",
+    "method",
+    "period",
+    "compute_ms",
+    "codec_ms",
+    "latency_ms",
+}
+LATENCY_MS = 10.0  # between hosts
+TOKENS_PER_PARAMETER = 20  # Hoffmann et al. 2022, arXiv 2203.15556
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The result of a plan without --hosts.
+
+    Attributes:
+        cluster: The workers and their links.
+        size: The size of the model, in bytes.
+        codec_s: The time that a worker spends on the codec for each average.
+        work: The length of the training and the kind of data.
+        estimates: The estimates of all candidates, the best first.
+        best: The config of the best candidate, if there is a task.
+        target: The target of the search, if there is one.
+        found: The results of the search, the best first.
+        worker_steps: The steps that the search simulated, summed over all workers.
+    """
+
+    cluster: Cluster
+    size: int
+    codec_s: float
+    work: Work
+    estimates: list[Estimate]
+    best: Config | None = None
+    target: Target | None = None
+    found: list[Found] | None = None
+    worker_steps: int = 0
+
+    def write(self, path: Path) -> None:
+        """Write the best config as YAML. Raises UserError if no candidate reached the target."""
+        if self.best is None:
+            raise UserError(
+                "no candidate reached the target, so there is no config to write; try more"
+                " --max-steps, another --lr or an easier target",
+                "--write",
+            )
+        path.write_text(dump(self.best))
+
+    def json(self) -> dict[str, Any]:
+        """Return the whole plan in JSON types."""
+        candidate = "method", "topology", "period", "bits", "overlap"
+        search = None
+        if self.found is not None and self.target is not None:
+            names = "lr", "time_s", "spread_s", "times_s", "steps", "dropped"
+            found = [_pick(row.candidate, *candidate) | _pick(row, *names) for row in self.found]
+            search = {**self.target._asdict(), "worker_steps": self.worker_steps, "found": found}
+        names = "step_s", "bytes_per_worker_and_step", "terms_s", "dominated_by", "beta"
+        names += "transient_steps", "seconds", "too_short", "seconds_to_loss"
+        return {
+            "workers": self.cluster.workers,
+            "network": self.cluster.section,
+            "message_bytes": self.size,
+            "work": self.work.model_dump(include=set(Work.model_fields)),
+            "estimates": [
+                _pick(e.candidate, *candidate) | _pick(e, *names) for e in self.estimates
+            ],
+            "search": search,
+            "best": self.best.model_dump(exclude_none=True) if self.best is not None else None,
+        }
+
+
+@dataclass(frozen=True)
+class HostPlan:
+    """The result of a plan with --hosts.
+
+    Attributes:
+        estimates: The estimates of all candidates, the best first.
+        buckets: The estimates of selected candidates if the hosts exchange through a bucket.
+    """
+
+    options: PlanOptions
+    cluster: Cluster
+    parameters: float
+    tokens: float
+    steps: float
+    estimates: list[HostEstimate]
+    buckets: list[BucketEstimate]
+
+    def json(self) -> dict[str, Any]:
+        """Return the whole plan in JSON types."""
+        candidate = "method", "period", "fragments", "delay", "code", "outer", "bits"
+        names = "step_s", "seconds", "computing", "bytes_per_gpu", "reported"
+        names += ("seconds_to_loss",)
+        return {
+            **_pick(self.options, "hosts", "gpus_per_host", "wan_gbps", "dtype"),
+            "latency_ms": self.cluster.network["latency_ms"],
+            **_pick(self, "parameters", "tokens", "steps"),
+            "compute_s": self.cluster.compute_s,
+            "estimates": [
+                _pick(e.candidate, *candidate) | _pick(e, *names) for e in self.estimates
+            ],
+            "buckets": [
+                _pick(e.candidate, *candidate)
+                | _pick(e, "every", "seconds", "gigabytes", "price", "requests")
+                for e in self.buckets
+            ],
+        }
+
+
+def _pick(source: object, *names: str) -> dict[str, Any]:
+    """Return the named attributes of `source` as a dict, converting named tuples to dicts."""
+    values = {name: getattr(source, name) for name in names}
+    return {k: v._asdict() if hasattr(v, "_asdict") else v for k, v in values.items()}
+
+
+def plan(options: PlanOptions) -> Plan | HostPlan:
+    """Rank training methods by their estimated time on the cluster that `options` describe.
+
+    With `options.target`, also train in the simulator to find the method that reaches this accuracy
+    or loss first.
+
+    Raises:
+        UserError: If options are missing or contradict each other.
+    """
+    check(options)
+    return _plan(options) if options.hosts is None else _plan_for_hosts(options)
+
+
+def _plan(options: PlanOptions) -> Plan:
+    """Rank methods, topologies and periods for a cluster of workers (the mode without --hosts).
+
+    With a target, also search by training in the simulator.
+    """
+    target = None if options.target is None else Target.parse(options.target)
+    workers = count_workers(options)
+    base = {"workers": workers, "task": {"name": options.task}, "dtype": options.dtype}
+    if not options.send_early:
+        base["ray"] = {"send_early": False}
+    base = override(base, options.changes)
+
+    def config(candidate: Candidate, lr: float, steps: int) -> Config:
+        return config_of(base, candidate, lr, steps, 0, options.every)
+
+    lr = options.lr[0]
+    steps = options.steps or options.max_steps
+    experiment = None
+    if options.parameters is not None:
+        size = round(options.parameters * DTYPES[options.dtype].itemsize)
+        shapes, scale = ((workers, 1024),), options.parameters / (workers * 1024)
+    else:
+        experiment = build(config(Candidate("parallel_sgd"), lr, steps))
+        size = experiment.message_size
+        shapes = tuple(part.shape for part in trained_parts(experiment.task.model).values())
+        scale = 1.0
+    cluster = Cluster.build(options, size)
+    codec_s = options.codec_ms * 1e-3
+    considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
+    if options.ddp_overlap:
+        considered = [replace(each, ddp_overlap=each.is_ddp) for each in considered]
+
+    def estimate_of(candidate: Candidate) -> Estimate:
+        sent = size
+        if candidate.bits is not None:
+            sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
+        return estimate(candidate, cluster, sent, options, codec_s, experiment or size)
+
+    estimates = [estimate_of(each.tuned(options.steps, workers)) for each in considered]
+    waiting = [each for each in estimates if each.step_s > (1 + MAX_SLOWDOWN) * cluster.compute_s]
+    for plain in waiting:
+        forms = [plain, *map(estimate_of, faster_forms(plain.candidate))]
+        if chosen := mildest({n: each.discounted_step_s for n, each in enumerate(forms)}):
+            estimates.append(forms[chosen])
+    ranked = rank(estimates)
+    if options.task is None:
+        return Plan(cluster, size, codec_s, options, ranked)
+    base["network"] = cluster.section | ({"codec_ms": options.codec_ms} if codec_s else {})
+    if target is None:
+        best = config(ranked[0].candidate, lr, steps)
+        return Plan(cluster, size, codec_s, options, ranked, best)
+    found, run_steps = Search(base, target, options).fastest(ranked)
+    best = None
+    if found[0].time_s is not None:
+        best = config(found[0].candidate, found[0].lr, options.max_steps)
+    return Plan(cluster, size, codec_s, options, ranked, best, target, found, run_steps * workers)
+
+
+def _plan_for_hosts(options: PlanOptions) -> HostPlan:
+    """Rank methods for training a language model on several machines (the --hosts mode)."""
+    hosts, parameters = options.hosts, options.parameters
+    assert hosts is not None
+    assert parameters is not None
+    tokens = options.tokens or TOKENS_PER_PARAMETER * parameters
+    steps = tokens / options.tokens_per_step
+    if options.compute_ms is not None:
+        compute_s = options.compute_ms * 1e-3
+    else:  # 2 operations for each parameter and token in the forward pass, and 4 in the backward
+        speed = hosts * options.gpus_per_host * options.gpu_tflops * 1e12 * options.utilization
+        compute_s = 6 * parameters * options.tokens_per_step / speed
+    latency_ms = LATENCY_MS if options.latency_ms is None else options.latency_ms
+    network = {"latency_ms": latency_ms, "bandwidth_gbps": options.wan_gbps}
+    cluster = Cluster(hosts, compute_s, network)
+    considered = [  # longer runs keep the momentum with which the reported losses were reached
+        each.tuned(steps, hosts) if steps <= MAX_ROUNDS * (each.period or 1) else each
+        for each in candidates_for_hosts(options.method, options.period)
+    ]
+    ranked = rank_for_hosts([estimate_for_hosts(c, cluster, options, steps) for c in considered])
+    buckets = [
+        estimate_for_bucket(
+            candidate,
+            clock_of_hosts(cluster),
+            parameters * bytes_of_number(sent_as(candidate, options.dtype)),
+            steps,
+            options.price_per_gb,
+            parameters,
+            bytes_of_number(options.dtype),
+        )
+        for candidate in for_buckets(considered)
+    ]
+    return HostPlan(options, cluster, parameters, tokens, steps, ranked, distinct(buckets))
+
+
+def check(options: PlanOptions) -> None:
+    """Raise UserError if options are missing or inconsistent."""
+    is_for_hosts = options.hosts is not None
+    for name, field in PlanOptions.model_fields.items():
+        if getattr(options, name) == field.default or name in SHARED_OPTIONS:
+            continue
+        if is_for_hosts and name not in HostOptions.model_fields:
+            option = next(iter(options.changes)) if name == "changes" else option_of(name)
+            raise UserError("cannot be used with --hosts; remove one of them", option)
+        if not is_for_hosts and name in HostOptions.model_fields:
+            raise UserError("needs --hosts; add the number of machines", option_of(name))
+    task, epochs, write, size = options.task, options.epochs, options.write, options.parameters
+    size_of_model = "give the size of the model, such as --parameters 1.3e9"
+    bandwidth = "give the bandwidth between the hosts, such as --wan-gbps 1"
+    add_task = "needs a task to train; add --task digits, or your own"
+    key = next(iter(options.changes), None)
+    unknown = [method for method in epochs if method not in METHODS]
+    rules = [
+        (is_for_hosts and size is None, "--parameters", size_of_model),
+        (is_for_hosts and options.wan_gbps is None, "--wan-gbps", bandwidth),
+        (is_for_hosts and options.compute_ms == 0, "--compute-ms", "must be above 0 with --hosts"),
+        (task is None and options.target is not None, "--target", add_task),
+        (task is None and write is not None, "--write", add_task),
+        (task is None and key is not None, "--task", f"{key} is a key of a task's config; add it"),
+        (task is None and size is None, "--parameters", "give 25.5e6, for example, or a --task"),
+        (task is not None and size is not None, "--parameters", "remove it: --task has a model"),
+        (unknown, "--epochs", f"unknown method {unknown}; allowed: {', '.join(METHODS)}"),
+        (epochs and options.samples is None, "--samples", "is needed with --epochs; set it"),
+        (epochs and options.batch is None, "--batch", "is needed with --epochs; set it"),
+        (write is not None and write.exists(), "--write", f"{write} exists; choose another name"),
+        (not all(0 < lr < math.inf for lr in options.lr), "--lr", "must be positive"),
+    ]
+    for is_wrong, option, message in rules:
+        if is_wrong:
+            raise UserError(message, option)
+    for key in options.changes:
+        for reserved, options_to_use in RESERVED_KEYS.items():
+            if f"{key}.".startswith(f"{reserved}."):
+                raise UserError(f"cannot be set here; use {options_to_use}", key)

@@ -1,1 +1,0 @@
-"""Simulated time: how long a run takes on a given network."""

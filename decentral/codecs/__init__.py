@@ -1,1 +1,0 @@
-"""Codecs turn floats into fewer bytes. Averages and sites use them all through encoding.py."""

@@ -1,1 +1,0 @@
-"""The commands of the command line, grouped by subject. cli.py combines them."""

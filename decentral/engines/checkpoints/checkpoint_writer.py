@@ -1,0 +1,393 @@
+"""Writes the checkpoints of a run. checkpoints.py describes their files, and reads them.
+
+Workers continue training as soon as their state is copied. The files are uploaded in the
+background, and a thread completes the checkpoint as soon as they are written. The next checkpoint
+waits for a slow upload, but is postponed during an outage of `checkpoint.path`. Only the checkpoint
+of a stop is uploaded beside an older one.
+"""
+
+import math
+import time
+from collections.abc import Callable
+from concurrent.futures import Future
+from copy import deepcopy
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+from decentral.config.schema import CheckpointConfig
+from decentral.engines.checkpoints import run_archive
+from decentral.engines.checkpoints.checkpoint_folders import CheckpointFolders, Contents
+from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoints, folder_of
+from decentral.engines.checkpoints.state_files import state_bytes
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.engine import Engine
+from decentral.errors import UserError
+from decentral.records.storage import LONG_PAUSES_S, SHORT_PAUSES_S, StorageError, background
+from decentral.training.model.flat_model import dense_buffers
+from decentral.utils.messages import say_once, warn
+from decentral.utils.units import written
+from decentral.utils.version import VERSION
+
+BRIEF_WAIT_S = 1.0  # enough for a small checkpoint on a fast storage
+OUTAGE_S = 10.0  # a storage is considered down if a few small requests take longer
+MAX_WAIT_S = 600.0  # for an older upload, which may hang although the storage answers the driver
+POLL_S = 0.005
+
+
+class _Upload(NamedTuple):
+    """A checkpoint that has begun. `commit` ends when it is complete, or has failed."""
+
+    contents: Contents
+    commit: "Future[None]"
+
+
+class CheckpointWriter:
+    """Adds to `checkpoints`, and keeps the newest `keep` of them.
+
+    If a checkpoint cannot be written or its model is not finite, the run warns and the older
+    checkpoints are kept. If their storage is outside of the run's `directory`, pass that too.
+    Checkpoints then include its records, and require a `Lease`.
+
+    Attributes:
+        failure: The reason for the last failure, until a later checkpoint succeeds.
+        consecutive_failures: The number of failed uploads since the last complete checkpoint.
+        is_postponed: Whether a checkpoint was postponed, and none has begun since.
+        is_shared: Whether all workers see the storage.
+        skipped_steps: The steps whose checkpoints were due, but have not been written. Like
+            `failure`, this omits automatic checkpoints, whose failures cause only one warning.
+    """
+
+    def __init__(self, checkpoints: Checkpoints, keep: int, directory: Path | None = None):
+        self.failure: str | None = None
+        self.consecutive_failures = 0
+        self.is_postponed = False
+        self.is_shared = True
+        self.skipped_steps: set[int] = set()
+        self._checkpoints = checkpoints
+        self._storage = checkpoints.storage
+        self._folders = CheckpointFolders(checkpoints, keep, directory)
+        self._directory = directory
+        self._complete_step: int | None = None  # of the last checkpoint completed or loaded
+        self._has_automatic = False  # whether that checkpoint is an automatic one
+        self._has_warned_of_automatic = False  # since the last complete checkpoint
+        self._failed_step = 0  # of `failure`
+        self._uploads: list[_Upload] = []  # oldest first
+        self._access: Future[None] | None = None  # checks the storage for the next checkpoint
+        self._cleanup: Future[None] | None = None  # removes the files of a failed checkpoint
+
+    @classmethod
+    def of(cls, config: CheckpointConfig, run: Path) -> "CheckpointWriter":
+        """Create the writer for `config.path`, or by default for the run directory `run`."""
+        return cls(Checkpoints.of(config, run), config.keep, run if config.path else None)
+
+    def open(self, resumes: bool, auto_resume: bool, is_needed: bool = True) -> None:
+        """Claim the storage. See `CheckpointFolders.open`."""
+        self._folders.open(resumes, auto_resume, is_needed)
+
+    def check_shared(self, engine: Engine, is_required: bool) -> None:
+        """If a worker cannot see the storage, raise UserError if `is_required`, or else warn."""
+        try:
+            engine.check_storage(self._storage)
+        except UserError as error:
+            if is_required:
+                raise
+            self.is_shared = False
+            warn(
+                "the run saves no automatic checkpoints, and a stop will save the model, but no"
+                f" checkpoint: {error.message}"
+            )
+
+    def resume(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
+        """Continue from the newest intact checkpoint up to `step`. See `Checkpoints.restore`."""
+        self._checkpoints.restore(coordinator, engine, step)
+        self._complete_step = coordinator.step
+        with self._checkpoints.before_training():
+            self._has_automatic = self._checkpoints.is_automatic(folder_of(coordinator.step))
+
+    def close(self) -> None:
+        """Release the storage."""
+        self._folders.close()
+        for upload in list(self._uploads):
+            self._forget(upload)
+
+    @property
+    def is_external(self) -> bool:
+        """Whether the storage is a `checkpoint.path`, which may be down while the run continues."""
+        return self._directory is not None
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a checkpoint has begun, and is not yet known to be complete."""
+        return bool(self._uploads)
+
+    def has_checkpoint(self, step: int) -> bool:
+        """Return whether the newest checkpoint is that of `step`, complete or still uploading."""
+        uploading = [upload.contents.step for upload in self._uploads]
+        return step == self._complete_step or step in uploading
+
+    def describe(self) -> str:
+        """Return where the last checkpoint is, or why it has failed."""
+        if self.failure is not None:
+            return self.failure
+        if self._complete_step is None:
+            return "no checkpoint"
+        return f"checkpoint in {self._storage.at(folder_of(self._complete_step))}"
+
+    # Before a checkpoint. Each wait ends early if `wants_stop` returns True.
+
+    def wait_for_upload(self, engine: Engine, wants_stop: Callable[[], bool]) -> None:
+        """Wait for the previous checkpoint, even during an outage."""
+        self.poll(engine)
+        if self.is_writing and not wants_stop():
+            _announce_wait()
+            self._poll_until(engine, lambda: not self.is_writing or wants_stop(), MAX_WAIT_S)
+        if not wants_stop():
+            self.finish(engine)
+
+    def prepare(
+        self, engine: Engine, wants_stop: Callable[[], bool], wait: bool, is_automatic: bool
+    ) -> str | None:
+        """Finish the previous upload and check the storage, without waiting for an outage to end.
+
+        If `wait` is false, the check continues in the background, and a later call has its result.
+
+        Returns:
+            None if the next checkpoint can begin now, and otherwise the obstacle.
+        """
+        self.poll(engine)
+        if wait:
+            self._wait_while_healthy(engine, wants_stop)
+        if self.is_writing:
+            return f"the previous upload to {self._storage.url} has stalled"
+        if self._access is None:
+            self._access = background(partial(self._check_access, is_automatic))
+        access = self._access
+        if wait:
+            self._poll_until(engine, lambda: access.done() or wants_stop(), OUTAGE_S)
+        if not access.done():
+            return f"{self._storage.url} has not answered"
+        self._access = None
+        try:
+            access.result()
+        except StorageError as error:
+            self._storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
+            return str(error)
+        return None
+
+    def postpone(self, step: int, obstacle: str, is_automatic: bool) -> None:
+        """Note that the checkpoint of `step` cannot begin, and warn."""
+        if is_automatic:  # the next one is due soon enough
+            self._access = None  # its result would be outdated by then
+            self._warn_of_automatic(step, obstacle)
+            return
+        self.is_postponed = True
+        if step not in self.skipped_steps:
+            self.skipped_steps.add(step)
+            warn(f"postponing the checkpoint of step {step}: {obstacle}")
+
+    def _wait_while_healthy(self, engine: Engine, wants_stop: Callable[[], bool]) -> None:
+        """Wait for the previous checkpoint as long as the storage accepts small test files."""
+        deadline = time.monotonic() + MAX_WAIT_S
+        self.finish_soon(engine)
+        while self.is_writing and not wants_stop() and time.monotonic() < deadline:
+            if not self._passes_probe(engine, wants_stop):
+                return
+            _announce_wait()
+            self.finish_soon(engine)
+
+    def _passes_probe(self, engine: Engine, wants_stop: Callable[[], bool]) -> bool:
+        """Write a test file, and return whether that has succeeded within OUTAGE_S."""
+        probe = background(self._probe)
+        self._poll_until(engine, lambda: probe.done() or wants_stop(), OUTAGE_S)
+        return probe.done() and probe.exception() is None
+
+    def _check_access(self, is_automatic: bool) -> None:
+        """Verify the lease. After a failure, also verify that the storage accepts files."""
+        self._wait_for_cleanup()
+        self._folders.verify_lease(is_automatic)
+        if self.failure is not None:
+            self._probe()
+
+    def _probe(self) -> None:
+        try:
+            with self._storage.probe():
+                pass
+        except UserError as error:
+            raise StorageError(error.message) from None
+
+    def _check_room(self, engine: Engine) -> None:
+        """Raise StorageError if an automatic checkpoint would take room that the run needs."""
+        if (free := self._storage.free_bytes()) is None:
+            return
+        experiment = engine.experiment
+        model = experiment.task.model
+        model_bytes = state_bytes([*model.parameters(), *dense_buffers(model).values()])
+        models = 1 if experiment.config.record.metric_for_best_model is None else 2
+        # The next checkpoint, which may be that of a stop, is written before this one is removed.
+        checkpoints = 1 if self._has_automatic else 2
+        needed = checkpoints * engine.checkpoint_bytes() + models * model_bytes
+        if free < needed:
+            raise StorageError(
+                f"checkpoints and the model need {written(needed, 'bytes', 3)}, but"
+                f" {self._storage.url} has only {written(free, 'bytes', 3)} free"
+            )
+
+    # The upload.
+
+    def begin(
+        self,
+        coordinator: Coordinator,
+        engine: Engine,
+        is_prepared: bool = False,
+        is_automatic: bool = False,
+    ) -> None:
+        """Start writing a checkpoint of the current step. Workers may continue once this returns.
+
+        Unless `prepare` has just succeeded, this verifies the lease, and waits during an outage.
+        """
+        if not self.is_shared:
+            self.failure = "no checkpoint without a shared folder, only model.pt"
+            return
+        step = coordinator.step
+        folder = folder_of(step)
+        self.is_postponed = False
+        self._access = None
+        if folder in self._folders.found:  # an older upload may be removing this damaged checkpoint
+            self.finish(engine)
+        try:
+            if not is_prepared:
+                self._wait_for_cleanup()
+                self._folders.verify_lease(is_automatic)
+            if is_automatic:
+                self._check_room(engine)
+            self._folders.begun.add(folder)
+            files = engine.save(self._storage, folder)  # first: it may find a failed worker
+        except StorageError as error:
+            self._report_failure(step, error, is_automatic)
+            return
+        state = {
+            "format": FORMAT,
+            "version": VERSION,
+            "config": coordinator.config.model_dump(mode="json", exclude_none=True),
+            **deepcopy(coordinator.state()),
+        }
+        run_files = self._directory and run_archive.RunFiles(self._directory)
+        contents = Contents(step, state, run_files, is_automatic)
+        commit = background(lambda: self._folders.commit(contents, files.result()))
+        self._uploads.append(_Upload(contents, commit))
+
+    def poll(self, engine: Engine) -> None:
+        """Note the results of the uploads that have ended, without waiting."""
+        if not self._uploads:
+            return
+        engine.watch_saves()
+        for upload in self._uploads[:]:
+            is_overtaken = upload.contents.step < self._folders.committed_step
+            if upload.commit.done() and upload.commit.exception() is None:
+                self._note_success(upload)
+            elif is_overtaken:
+                self._forget(upload)
+                if not upload.contents.is_automatic:
+                    self.skipped_steps.add(upload.contents.step)
+            elif upload.commit.done():
+                try:
+                    upload.commit.result()
+                except StorageError as error:
+                    self._note_failure(upload, error)
+
+    def finish_soon(self, engine: Engine) -> None:
+        """Complete the uploads if that takes at most BRIEF_WAIT_S."""
+        self._poll_until(engine, lambda: not self.is_writing, BRIEF_WAIT_S)
+
+    def finish(self, engine: Engine) -> None:
+        """Wait until all uploads have ended."""
+        if self.is_writing:
+            self._poll_until(engine, lambda: not self.is_writing, math.inf)
+            self._wait_for_cleanup()
+
+    def _poll_until(self, engine: Engine, is_done: Callable[[], bool], timeout_s: float) -> None:
+        deadline = time.monotonic() + timeout_s
+        while not is_done() and time.monotonic() < deadline:
+            time.sleep(POLL_S)
+            self.poll(engine)
+
+    def _note_success(self, upload: _Upload) -> None:
+        step = upload.contents.step
+        self._forget(upload)
+        self._complete_step = step
+        self._has_automatic = upload.contents.is_automatic
+        self._has_warned_of_automatic = False
+        self.skipped_steps.discard(step)
+        if step >= self._failed_step:
+            self.failure = None
+            self.consecutive_failures = 0
+            self._storage.pauses_s = LONG_PAUSES_S
+
+    def _note_failure(self, upload: _Upload, error: Exception) -> None:
+        contents = upload.contents
+        self._forget(upload)
+        self._report_failure(contents.step, error, contents.is_automatic)
+        self._cleanup = background(partial(self._discard, contents, self._cleanup))
+        if not self.is_external:
+            self._wait_for_cleanup()
+
+    def _report_failure(self, step: int, error: Exception, is_automatic: bool) -> None:
+        self._storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
+        if is_automatic:
+            self._warn_of_automatic(step, str(error))
+            return
+        self.consecutive_failures += 1
+        self.skipped_steps.add(step)
+        message = f"no checkpoint {folder_of(step)}: {error}"
+        if self.failure is None or not self.failure.endswith(f": {error}"):
+            warn(message)
+        if step >= self._failed_step:
+            self.failure = message
+            self._failed_step = step
+
+    def _warn_of_automatic(self, step: int, obstacle: str) -> None:
+        if not self._has_warned_of_automatic:
+            self._has_warned_of_automatic = True
+            warn(
+                f"no automatic checkpoint at step {step}: {obstacle}. Training continues, and the"
+                " run keeps trying to save"
+            )
+
+    def _forget(self, upload: _Upload) -> None:
+        self._uploads.remove(upload)
+        if upload.contents.run_files is not None:
+            upload.contents.run_files.close()
+
+    def _wait_for_cleanup(self) -> None:
+        if self._cleanup is not None:
+            self._cleanup.result()
+
+    def _discard(self, contents: Contents, previous_cleanup: "Future[None] | None") -> None:
+        """Remove the files of a failed checkpoint. This runs in a background thread."""
+        if previous_cleanup is not None:
+            previous_cleanup.result()
+        self._folders.discard(contents)
+
+    # The end of a run, when no upload is in progress.
+
+    def make_permanent(self, step: int) -> None:
+        """If `step` has an automatic checkpoint, keep it as one that the user has asked for."""
+        if self._has_automatic and step == self._complete_step:
+            try:
+                self._folders.make_permanent(step)
+            except StorageError as error:
+                warn(f"the checkpoint of step {step} may still count as automatic: {error}")
+            self._has_automatic = False
+
+    def remove_automatic(self) -> bool:
+        """Remove the run's automatic checkpoint, if any. Return whether it has no other one."""
+        if not self._has_automatic:
+            return self._complete_step is None
+        self._has_automatic = False
+        self._complete_step = None
+        return self._folders.remove_automatic()
+
+
+def _announce_wait() -> None:
+    say_once("a checkpoint is due before the last one is written; waiting for it")

@@ -1,0 +1,438 @@
+"""Decides from which checkpoint, and with which config, a run continues."""
+
+import math
+import os
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from decentral.compat import data
+from decentral.config.epochs import (
+    lacks_epoch,
+    schedule_length,
+    schedules_epochs,
+    steps_for_samples,
+    with_samples,
+)
+from decentral.config.keys import changed_keys
+from decentral.config.reading import dump, load
+from decentral.config.scaling import scale_learning_rate
+from decentral.config.schema import Config, ScaleConfig
+from decentral.engines.checkpoints import run_archive, task_file
+from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
+from decentral.engines.checkpoints.model_files import set_aside
+from decentral.engines.coordinator.progress import Epoch, RunProgress
+from decentral.engines.experiment import Experiment, build, split_task
+from decentral.errors import UserError
+from decentral.records import clipping_rule, data_files, run_directory
+from decentral.tasks.sampling.data_order import DataOrder
+from decentral.tasks.task import WithLoss
+from decentral.training.optim.elastic_schedule import shortened_options
+from decentral.training.optim.lr_schedules import check_schedule, length_option, warmup_length
+from decentral.training.optim.own_schedule import without_own_warmup
+from decentral.utils.messages import say, warn, warn_once
+
+# The config keys that may change when a run is resumed.
+MAY_CHANGE = (
+    "workers",
+    "min_workers",
+    "on_worker_failure",
+    "on_not_finite",
+    "steps",
+    "epochs",
+    "steps_per_epoch",
+    "record",
+    "checkpoint",
+    "network",
+    "sim",
+    "ray",
+    "loggers",
+    "name",
+)
+
+
+class Resumed(NamedTuple):
+    """A run that continues from `checkpoint` in `directory`, with `config` instead of `before`."""
+
+    directory: Path
+    checkpoint: Checkpoint
+    before: Config
+    config: Config
+
+    def count_workers(self, config: Config) -> int:
+        """Return the number of workers with which the run has begun."""
+        return _initial_workers(self.checkpoint, config)
+
+    def adopt(self, experiment: Experiment) -> Experiment:
+        """Verify the rebuilt `experiment`, and return it with the rules that the run began with."""
+        if isinstance(experiment.task.model, WithLoss) and data.is_before_0_6(
+            self.checkpoint.format
+        ):
+            config = load(self.config, {"optimizer.train_loss_module": False})
+            experiment = build(config, resumes=True, count_workers=self.count_workers)
+        self._check_workers(experiment)
+        with _as_not_resumable():
+            task_file.check_unchanged(self.directory, experiment)
+        kept = data.kept_extras(experiment, self.checkpoint.format)
+        kept |= data.kept_fragments(experiment, self.checkpoint.format)
+        if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
+            experiment = replace(experiment, config=load(experiment.config, kept))
+        self._announce_schedule(experiment)
+        return replace(experiment, keeps_shards=self.checkpoint.state.get("order") is None)
+
+    @property
+    def keeps_evaluation(self) -> bool:
+        """Whether the run evaluates as it did before the checkpoint. 0.7.0 changed the rules."""
+        is_same = self.before.record.batch_size == self.config.record.batch_size
+        return is_same and not data.is_before_0_7(self.checkpoint.format)
+
+    def finished_summary(self) -> dict[str, Any] | None:
+        """Return the run's summary if it has finished, and the config asks for no further steps."""
+        summary, config = run_directory.read_summary(self.directory), self.config
+        final = summary.get("final")
+        if summary.get("status") != "done" or not isinstance(final, dict):
+            return None
+        patience = config.record.early_stopping_patience
+        stays_stopped = patience is not None and patience <= (
+            self.before.record.early_stopping_patience or 0
+        )
+        has_same_length = (config.steps, config.epochs) == (self.before.steps, self.before.epochs)
+        if final.get("step") == self.checkpoint.step:
+            is_over = _stored_progress(self.checkpoint, config).is_finished(self.checkpoint.step)
+        elif config.epochs is not None and run_directory.PASSES in final:  # workers have changed
+            is_over = has_same_length and "stopped_early" not in summary
+        else:
+            is_over = final.get("step") == config.steps
+        is_over |= "stopped_early" in summary and stays_stopped
+        # A user who deletes the last checkpoint wants to repeat the steps after the previous one.
+        had_no_last = "checkpoint_error" in summary or data.is_before_0_6(self.checkpoint.format)
+        is_whole = had_no_last or self.checkpoint.step == final.get("step")
+        return summary if is_over and is_whole and (self.directory / "model.pt").exists() else None
+
+    def save_moved_files(self) -> None:
+        """Store the new paths of moved data files, so that later resumes find them."""
+        directory, files = self.directory, run_directory.check_format(self.directory)
+        if files and (now := data_files.contents(self.config)).keys() - files.keys():
+            run_directory.write_format(
+                directory, files | now, run_directory.read_directions(directory)
+            )
+            run_directory.write_atomically(directory / "config.yaml", dump(self.config).encode())
+
+    def _check_workers(self, experiment: Experiment) -> None:
+        """Raise UserError if `workers` has changed, and the run does not support that."""
+        if self.config.workers == self.before.workers or self.finished_summary() is not None:
+            return
+        if self.config.over is not None:
+            cause = "a run with `over`"
+        elif experiment.algorithm.rule.asynchronous:
+            cause = f"the asynchronous method {self.config.algorithm.name}"
+        else:
+            return
+        raise UserError(
+            f"{cause} cannot continue with another number of workers; got {self.config.workers}."
+            f" Resume with workers={self.before.workers}, or start a new run",
+            "workers",
+        )
+
+    def _announce_schedule(self, experiment: Experiment) -> None:
+        """Tell the user what added steps mean for the learning rate."""
+        steps, schedule = self.config.steps, self.config.lr_schedule
+        if schedule is None or experiment.make_scheduler is None or steps <= self.before.steps:
+            return
+        if schedule != self.before.lr_schedule:
+            say(f"the learning rate now follows a schedule that ends at step {steps}")
+        rates = check_schedule(experiment.make_scheduler, experiment.make_optimizer, steps)
+        if rates[-1] == 0 or "stretched_from" in schedule.options:
+            warn(
+                "lr_schedule cannot follow the longer run, so added steps may have the"
+                f" learning rate {rates[-1]:.3g}; start a new run, with a longer schedule"
+            )
+
+
+def resumed_run(directory: Path, config: Config) -> Resumed:
+    """Find the run's newest checkpoint. Raise UserError if `config` cannot continue it.
+
+    If `directory` lacks that checkpoint's records, restore them from `checkpoint.path`.
+    """
+    checkpoints = Checkpoints.of(config.checkpoint, directory)
+    storage = checkpoints.storage
+
+    def restore_directory(checkpoint: Checkpoint) -> None:
+        if (archive := checkpoint.files.get(run_archive.ARCHIVE)) is None:
+            return
+        contents = run_archive.read_archive(storage, checkpoint.folder, archive)
+        if run_archive.has_records(directory, contents):
+            return
+        name = checkpoint.run.get("name")
+        if name != directory.resolve().name and not run_archive.is_copy(directory, contents):
+            raise NotResumable(
+                f"{storage.url} holds checkpoints of a run in a directory named {name!r:.80}; use"
+                " one location for each run, or continue that run in a directory of the same name",
+                "checkpoint.path",
+            )
+        if run_archive.has_other_run(directory, contents, config.checkpoint.path):
+            raise NotResumable(
+                f"{directory} holds another run, whose records differ from those in"
+                f" {storage.url}; move that directory away, or use one location for each run",
+                "checkpoint.path",
+            )
+        with tempfile.TemporaryDirectory() as folder:  # a refusal must leave `directory` as it is
+            run_archive.restore(Path(folder), contents, storage, {})
+            resumed = _resumed_from(Path(folder), config, checkpoint)
+        run_directory.write_atomically(directory / "config.yaml", dump(resumed.config).encode())
+        run_archive.restore(directory, contents, storage, run_archive.stored_models(checkpoint.run))
+
+    run_directory.check_format(directory)
+    newest = checkpoints.newest(restore_directory)
+    if not os.path.isfile(directory / "config.yaml"):
+        raise UserError(
+            f"{storage.url} holds checkpoints of a run, but not its records; restore its directory,"
+            " or use one location for each run",
+            "checkpoint.path",
+        )
+    return _resumed_from(directory, config, newest)
+
+
+@contextmanager
+def _as_not_resumable() -> Iterator[None]:
+    """Mark a UserError within the context as a mismatch between the run and its checkpoint."""
+    try:
+        yield
+    except UserError as error:
+        raise NotResumable(error.message, error.key) from None
+
+
+@_as_not_resumable()
+def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resumed:
+    """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
+    files = run_directory.check_format(directory)
+    stored = newest.config
+    # Loading `scale_lr` would apply it again, so it is set aside until the end.
+    unscaled = {key: value for key, value in stored.items() if key != "scale_lr"}
+    before = clipping_rule.load_stored(unscaled or directory / "config.yaml")
+    scale = _stored_scale(stored)
+    config = _with_stored_optimizer(before, config, scale)
+    config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
+    config = _with_stored_keys(before, config, _initial_workers(newest, before))
+    changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
+    changes = {**changes, **data.kept_reading(config.task, newest.format)}
+    changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
+    if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:
+        changes["optimizer.train_loss_module"] = True  # this only confirms the default
+    if changes:
+        config = load(config, changes)
+    _check_unchanged(load(before, changes), config, data_files.check_unchanged(files, config))
+    if schedules_epochs(config) and config.steps_per_epoch != before.steps_per_epoch:
+        message = f"must stay {before.steps_per_epoch}, because lr_schedule counts epochs"
+        raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
+    _check_length(newest, before, config)
+    return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
+
+
+def _initial_workers(checkpoint: Checkpoint, config: Config) -> int:
+    """Return the number of workers with which a run has begun, or else that of `config`."""
+    order = checkpoint.state.get("order")
+    return config.workers if order is None else DataOrder.from_state(order).split
+
+
+def _stored_progress(checkpoint: Checkpoint, config: Config) -> RunProgress:
+    """Return the progress of a run with `config` at `checkpoint`."""
+    state = checkpoint.state
+    order = None if state["order"] is None else DataOrder.from_state(state["order"])
+    progress = RunProgress(config, state["progress"]["epoch"]["data_size"], lambda: order)
+    progress.restore(state["progress"], checkpoint.step)
+    return progress
+
+
+def _check_length(checkpoint: Checkpoint, before: Config, config: Config) -> None:
+    """Raise UserError if `config` ends before `checkpoint`."""
+    step = checkpoint.step
+    progress = _stored_progress(checkpoint, config)
+    # The last step of a run that has grown may pass the planned end.
+    reached = min(_stored_progress(checkpoint, before).position(step), before.steps)
+    is_extended = before.epochs is not None and (config.epochs or 0) >= before.epochs
+    if progress.position(step) > config.steps and not (progress.plan and is_extended):
+        message = f"a resumed run needs at least the {step} steps that it has taken"
+        raise UserError(f"{message}; got {progress.last_step}", "steps")
+    if config.lr_schedule is not None and config.steps < reached:
+        message = f"a resumed run needs at least the {reached} steps that lr_schedule has taken"
+        raise UserError(f"{message}; got {config.steps}", "steps")
+
+
+def _with_stored_epoch(before: Config, config: Config, epoch: Epoch) -> Config:
+    """Keep the run's planned steps if `steps_per_epoch` is just one pass of the new workers."""
+    given = config.steps_per_epoch
+    if not epoch.samples or given in (None, epoch.steps):
+        return config
+    if given != steps_for_samples(config, epoch.data_size):
+        return config
+    kept = {"steps_per_epoch": epoch.steps}
+    if config.record.evaluate_every == given != before.record.evaluate_every:
+        kept["record.evaluate_every"] = epoch.steps
+    if config.checkpoint.every == given != before.checkpoint.every:
+        kept["checkpoint.every"] = epoch.steps
+    return load(config, kept)
+
+
+def _stored_scale(stored: Mapping[str, Any]) -> ScaleConfig | None:
+    """Return the `scale_lr` of the `stored` config. Only a run that began as elastic has one."""
+    if stored.get("scale_lr") is None:
+        return None
+    load(stored)  # raises UserError if it is invalid
+    return ScaleConfig(**stored["scale_lr"])
+
+
+def _with_stored_optimizer(before: Config, config: Config, scale: ScaleConfig | None) -> Config:
+    """Return `config` without `scale_lr`, and undo its scaling for another number of workers.
+
+    The optimizer's state has the options of `before`, which suit the batch in `scale`.
+    """
+    given = config.scale_lr
+    config = config.model_copy(update={"scale_lr": None})
+    if scale is None:
+        if given is not None:
+            warn_once(
+                "this run keeps the learning rate with which it began, so scale_lr does not follow"
+                " the number of present workers"
+            )
+        return config
+    resized = before.model_copy(update={"workers": config.workers, "scale_lr": scale})
+    expected = scale_learning_rate(resized).optimizer
+    changes = changed_keys(expected.model_dump(), config.optimizer.model_dump())
+    changes.pop("train_loss_module", None)  # `_with_stored_keys` sets it
+    if all(_is_close(old, new) for old, new in changes.values()):
+        kept = {"train_loss_module": config.optimizer.train_loss_module}
+        return config.model_copy(update={"optimizer": before.optimizer.model_copy(update=kept)})
+    return config
+
+
+def _is_close(old: Any, new: Any) -> bool:
+    """Return whether two numbers, or lists of numbers, are equal up to rounding."""
+    if isinstance(old, list) and isinstance(new, list):
+        return len(old) == len(new) and all(map(_is_close, old, new))
+    return isinstance(old, float) and isinstance(new, float) and math.isclose(old, new)
+
+
+def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
+    """Return `resumed_run` if there is a checkpoint. Otherwise let the run start from step 0.
+
+    Raises:
+        UserError: If `directory` holds a different run, or a model but no checkpoint.
+    """
+    if Checkpoints.of(config.checkpoint, directory).has_any():
+        return resumed_run(directory, config)
+    return cleared(directory, config)
+
+
+def cleared(directory: Path, config: Config) -> Resumed | None:
+    """Let the run in `directory` start from step 0, unless it has finished without a checkpoint.
+
+    Raises:
+        UserError: If `directory` holds a different run, or a model.
+    """
+    checkpoints = Checkpoints.of(config.checkpoint, directory)
+    if not os.path.isfile(directory / "config.yaml"):
+        return None
+    before = clipping_rule.load_stored(directory / "config.yaml")
+    summary = run_directory.read_summary(directory)
+    rule = clipping_rule.inherited(config, before.gradient.clip_before_average)
+    _check_unchanged(before, load(config, rule) if rule else config, {})
+    could_not_save = "checkpoint_error" in summary
+    if could_not_save and summary.get("status") == "done":
+        missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})
+        completed = _with_stored_keys(before, config, before.workers)
+        resumed = Resumed(directory, missing, before, completed)
+        if resumed.finished_summary() is not None:
+            return resumed
+    elif could_not_save and before.checkpoint.path == config.checkpoint.path:
+        set_aside(directory, "interrupted_")  # the run starts again
+    if (directory / "model.pt").exists() or before.checkpoint.path != config.checkpoint.path:
+        raise UserError(
+            f"{directory} holds the results of a run, but {checkpoints.storage.url} has no"
+            " checkpoint; use another folder",
+            "--out",
+        )
+    for name in ("metrics.jsonl", "config.yaml"):
+        (directory / name).unlink(missing_ok=True)
+    return None
+
+
+def _with_stored_keys(before: Config, config: Config, initial_workers: int) -> Config:
+    """Add the keys that decentral has set in `before`, which a restarted script does not have."""
+    stored: dict[str, Any] = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
+    stored |= clipping_rule.inherited(config, before.gradient.clip_before_average)
+    if config.optimizer.train_loss_module is None:
+        stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
+    if config.record.exact_consensus is None:
+        stored["record.exact_consensus"] = before.record.exact_consensus
+    if config.ray.fragments_per_shard is None:
+        stored["ray.fragments_per_shard"] = before.ray.fragments_per_shard
+    if config.task.name == "table" and "reading" not in config.task.options:
+        stored["task.reading"] = before.task.options.get("reading")
+    if config.lr_schedule != before.lr_schedule:
+        unshortened = before.model_copy(update={"lr_schedule": config.lr_schedule})
+        options = shortened_options(unshortened, initial_workers)
+        stored |= {f"lr_schedule.{name}": value for name, value in options.items()}
+    config = load(config, stored)
+    if lacks_epoch(config):
+        workers = config.workers if config.min_workers is None else initial_workers
+        config = with_samples(config, sum(map(len, split_task(config)[1])), workers)
+    return config
+
+
+def _kept_warmup(before: Config, config: Config) -> dict[str, Any]:
+    """Return the overrides with which a run of another length keeps the steps of its warm-up."""
+    old, new = before.lr_schedule, config.lr_schedule
+    if old is None or new is None:
+        return {}
+    if (ratio := without_own_warmup(new.name, new.options).get("warmup_ratio")) is None:
+        return {}
+    is_resized = old.options.get("warmup_ratio") == ratio and before.steps != config.steps
+    if not (is_resized or "warmup" in old.options):
+        return {}
+    warmup = warmup_length(old.options, schedule_length(before))
+    return {"lr_schedule.warmup": warmup, "lr_schedule.warmup_ratio": None}
+
+
+def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:
+    """Return the override with which a decay that ended with the run still does so."""
+    old, new = before.lr_schedule, config.lr_schedule
+    if old is None or new is None or (option := length_option(old.name, old.options)) is None:
+        return {}
+    old_length, length = schedule_length(before), schedule_length(config)
+    warmup, given = warmup_length(old.options, old_length), new.options.get(option)
+    ended_with_run = old.options[option] + warmup == old_length <= length
+    if ended_with_run and isinstance(given, int) and given + warmup <= length:
+        return {f"lr_schedule.{option}": length - warmup}
+    return {}
+
+
+def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
+    """Raise UserError if the configs differ in a key that a resumed run must keep.
+
+    `same_files` maps each data file's path to the original path with the same content, so that a
+    moved file does not count as a change.
+    """
+    old, new = (
+        data_files.replace(
+            config.model_dump(mode="json", exclude={*MAY_CHANGE, "scale_lr"}),
+            lambda path: same_files.get(path, path),
+        )
+        # Each process has saved its own shard of the model.
+        | {"ray.processes_per_worker": config.ray.processes_per_worker}
+        | {"ray.fsdp": config.ray.uses_fsdp}
+        | {"ray.fragments_per_shard": bool(config.ray.fragments_per_shard)}
+        for config in (before, now)
+    )
+    for key, (kept, given) in changed_keys(old, new).items():
+        if key in ("task.name", "algorithm.name") and data.is_same_object_name(kept, given):
+            continue
+        raise UserError(
+            f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"
+            f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is the"
+            " same. In ray, processes_per_worker, fsdp and fragments_per_shard must stay the same",
+            key,
+        )

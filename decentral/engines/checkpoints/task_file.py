@@ -1,0 +1,74 @@
+"""task.json in a run directory: the fingerprint of a user's task, which a resume must match.
+
+A built-in task follows from its config and its files, which a resumed run compares too.
+"""
+
+import json
+from pathlib import Path
+
+from decentral.engines.experiment import Experiment
+from decentral.errors import UserError
+from decentral.records.run_directory import open_file
+from decentral.tasks.checks.fingerprint import (
+    CAUSES,
+    IN_BATCHES,
+    INITIAL,
+    LAYOUT,
+    data_fingerprint,
+    differences,
+    gaps,
+)
+from decentral.tasks.compiled import with_plain_names
+from decentral.utils.messages import warn
+
+NAME = "task.json"
+
+
+def content(experiment: Experiment) -> bytes | None:
+    """Return the content of the file, or None for a built-in task."""
+    config = experiment.config
+    if ":" not in config.task.name:
+        return None
+    model, data = experiment.fingerprints()["model"], experiment.fingerprints()["data"]
+    # A checkpoint replaces the trained parameters.
+    model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
+    known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
+    return json.dumps(known).encode()
+
+
+def unchecked(experiment: Experiment) -> str:
+    """Return what the fingerprint of a user's task cannot cover, or "" if it covers everything."""
+    is_own = ":" in experiment.config.task.name
+    return "; ".join(gaps(experiment.fingerprints()["data"])) if is_own else ""
+
+
+def check_unchanged(directory: Path, experiment: Experiment) -> None:
+    """Raise UserError if the run in `directory` has trained on another task."""
+    try:
+        with open_file(directory / NAME) as file:
+            stored = json.loads(file.read())
+        # A task may generate its data for the number of workers.
+        data = stored["data"] if stored["workers"] == experiment.config.workers else {}
+        found = experiment.fingerprints()
+        if experiment.was_compiled and "plain_names" not in stored:  # as version 0.7 wrote it
+            stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
+        if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
+            found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
+        names = differences(stored["model"] | data, found["model"] | found["data"])
+        if not data and (other := differences(stored["data"], found["data"])):
+            warn(
+                f"the task has changed in {other:.300}, which is right only if its data"
+                " depend on the number of workers"
+            )
+    except FileNotFoundError:
+        if ":" in experiment.config.task.name:
+            warn(f"cannot verify that the task is unchanged, because the run has no {NAME}")
+        return
+    except (OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError):
+        raise UserError(f"{directory / NAME} is damaged; delete it", "--resume") from None
+    if names is not None:
+        raise UserError(
+            f"the task differs from that of the checkpoint in {names:.300}. {CAUSES}. To continue"
+            f" anyway, delete {directory / NAME}",
+            "--resume",
+        )

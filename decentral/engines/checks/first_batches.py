@@ -1,0 +1,70 @@
+"""Warns if workers read the same batches although they should read different ones."""
+
+import hashlib
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from decentral.engines.experiment import Experiment
+from decentral.network.checksums import digest
+from decentral.tasks import Reader, Stream
+from decentral.tasks.batches.nests import tensors_in
+from decentral.tasks.data import in_memory
+from decentral.utils.generators import forked_generators
+from decentral.utils.messages import muted, warn
+
+BATCHES = 2  # one batch could be equal by chance, or because all samples are equal
+
+
+class FirstBatches(NamedTuple):
+    """Hashes of the `indices` and of the `contents` of a worker's first batches."""
+
+    indices: str
+    contents: str
+
+
+def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstBatches]:
+    """Read the first batches of `workers` in turn, and then rewind the data.
+
+    Workers whose batches cannot be read or show nothing are left out.
+    """
+    config, data = experiment.config, experiment.task.train
+    if ":" not in config.task.name or in_memory(data) or config.task.sampling == "full":
+        return []
+    found = []
+    with forked_generators(), muted():
+        for worker in workers:
+            with suppress(Exception):  # training reports the error, with its step
+                sampler = experiment.sampler([worker])
+                read = Reader(data, sampler)
+                batches = [[*map(digest, tensors_in(read(step)))] for step in range(BATCHES)]
+                indices = sampler.indices(0).sort().values.tolist()
+                if batches[0] != batches[1]:
+                    found.append(FirstBatches(_hash(indices), _hash(batches)))
+    experiment.unread_data.restore()
+    if isinstance(data, Stream):
+        data.begin(config.seed)
+    return found
+
+
+def warn_of_equal_batches(experiment: Experiment, batches: Sequence[FirstBatches]) -> None:
+    """Warn if most workers have read equal `batches` at different indices."""
+    counts = Counter(each.contents for each in set(batches))
+    if 2 * sum(count for count in counts.values() if count > 1) <= len(batches):
+        return
+    if isinstance(experiment.task.train, Stream):
+        remedy = (
+            "Let the stream's function choose the samples by its argument `worker`;"
+            " dist.get_rank() counts only the processes within one worker"
+        )
+    else:
+        remedy = (
+            "If the Dataset has a random generator of its own, each worker has a copy with the same"
+            " seed. Draw from the global generators of torch, NumPy or Python instead"
+        )
+    warn(f"workers read the same batches, so they learn no more than one worker. {remedy}")
+
+
+def _hash(values: object) -> str:
+    return hashlib.sha256(repr(values).encode()).hexdigest()[:16]

@@ -1,0 +1,654 @@
+"""The engine that runs workers as processes on a Ray cluster.
+
+The driver requests the same segments of the run from all workers. If some workers fail meanwhile,
+the remaining workers finish the segments together.
+
+    ray_cluster.py     joins a cluster, or lets local_head.py start one
+    worker_group.py    monitors the workers and replaces failed workers
+    watchdog.py        decides when a live worker counts as hanging
+    ray_processes.py   starts and stops their processes
+    actor.py           one process, as a Ray actor
+    shipping.py        sends that process the definitions of the driver's script
+    model_pieces.py    brings the averaged model to the driver
+    worker.py          the worker in that process: trains, and joins a rendezvous after a failure
+    call_errors.py     decides what an exception of a worker or of Ray means
+    draining.py        finds the nodes that are about to shut down
+    transfers.py       makes the workers write and read checkpoints, through worker_files.py
+    worker_start.py    builds the task and the worker in that process
+    poison_samples.py  finds samples that kill every process that reads them
+"""
+
+import math
+import time
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from functools import partial
+from typing import TYPE_CHECKING, Any, TypeVar
+
+import numpy as np
+import ray
+from torch import Tensor, nn
+
+from decentral.algorithms.early_sending import why_not_early
+from decentral.engines.checks.first_batches import warn_of_equal_batches
+from decentral.engines.checks.trial_loss import trial_loss
+from decentral.engines.cluster import placement
+from decentral.engines.cluster.evaluation_suspects import Position, position_key
+from decentral.engines.cluster.poison_samples import PoisonSamples
+from decentral.engines.cluster.processes.actor import ProcessActor
+from decentral.engines.cluster.processes.call_errors import converting_ray_errors
+from decentral.engines.cluster.processes.capacity import (
+    live_addresses,
+    report_unused_gpus,
+    workers_to_start,
+)
+from decentral.engines.cluster.processes.draining import Drains
+from decentral.engines.cluster.processes.ray_cluster import connect
+from decentral.engines.cluster.processes.ray_processes import Needs
+from decentral.engines.cluster.processes.worker_group import LostWorker, WorkerGroup, needs_of
+from decentral.engines.cluster.processes.worker_handle import WorkerHandle
+from decentral.engines.cluster.shared_evaluation import SharedEvaluation
+from decentral.engines.cluster.shipping import Shipped, StoredTensors
+from decentral.engines.cluster.stream_replay import NEXT_BATCH
+from decentral.engines.cluster.transfers import Transfers
+from decentral.engines.cluster.worker import ClusterWorker
+from decentral.engines.cluster.worker_start import (
+    Start,
+    join,
+    load_task,
+    on_worker,
+    parts_of,
+    try_on_worker,
+    weights_of,
+)
+from decentral.engines.engine import STOP_DELAY_S, Engine
+from decentral.engines.experiment import Experiment, Trial
+from decentral.engines.preflight import tried
+from decentral.errors import UserError, WorkerError
+from decentral.records.failures import Failure
+from decentral.records.storage import Storage, StorageError, Written
+from decentral.tasks import Stream
+from decentral.tasks.sampling.data_order import DataOrder
+from decentral.training.freed_memory import release_freed_memory
+from decentral.training.segment import Report, Segment, joined, of_worker
+from decentral.utils.messages import say
+from decentral.utils.wall_clock import REAL_TIME, WallClock
+
+if TYPE_CHECKING:
+    from typing_extensions import TypeVarTuple, Unpack
+
+    Ts = TypeVarTuple("Ts")
+T = TypeVar("T")
+
+Orders = dict[int, DataOrder]
+
+
+class RayEngine(Engine):
+    """Runs an experiment with one or more Ray actors per worker.
+
+    Args:
+        experiment: The experiment to run. Unless it has a `trial`, the task is tried while the
+            workers load or wait for resources. If they have GPUs, the first worker tries it.
+        clock: Measures the timeouts after which a worker counts as hanging.
+        max_workers: The maximum number of workers at the start. Others join when they can.
+    """
+
+    @converting_ray_errors()
+    def __init__(
+        self, experiment: Experiment, clock: WallClock = REAL_TIME, max_workers: int | None = None
+    ):
+        config = experiment.config
+        self.ahead_s = config.ray.ahead_s
+        self.experiment = experiment
+        self._reports: deque[Report] = deque()  # received, but not yet returned by `run`
+        self._error: WorkerError | None = None  # raised after those reports have been returned
+        self._last_members: tuple[int, ...] = ()  # the workers of those reports, after an error
+        self._sent: dict[int, int] = {}  # bytes, by worker
+        self._sent_before = 0  # bytes sent by workers that have since been replaced
+        self._step = 0  # steps that the workers have finished
+        self._reported = 0  # steps whose reports `run` has returned
+        self._missed_at: list[int] = []  # the steps at which workers failed in the last call
+        self._wants_stop: Callable[[], bool] = lambda: False
+        self._wants_pause: Callable[[], bool] = lambda: False
+        self._is_call_long = False  # whether the current call has taken `STOP_DELAY_S`
+        self._drains = Drains(clock)
+        self._saved_drains = self._drains.nodes  # those that were known at the last checkpoint
+        stays = ray.is_initialized()
+        model_bytes = experiment.parameters * experiment.dtype.itemsize
+        self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
+        try:
+            workers = min(workers_to_start(config), max_workers or config.workers)
+            report_unused_gpus(config.ray, "ray.gpus_per_worker=1")
+            # The type is Any, because Ray replaces a reference by its value in a call.
+            self._parts: Any = ray.put(Shipped(parts_of(experiment)))
+            self._worker_group = WorkerGroup(
+                _needs_of(experiment), workers, self._begin, self._stop_message, stays, clock
+            )
+            self._cluster.callback(self._worker_group.close)
+            self._transfers = Transfers(
+                self._worker_group, self._call_members, config.ray.timeout_s, clock
+            )
+            self._cluster.callback(self._transfers.abandon_saves, "the run has ended")
+            self._start()
+        except BaseException:
+            self.close()
+            raise
+        self._worker_group.while_waiting = self._while_waiting
+        experiment = self.experiment
+        self._poison_samples = PoisonSamples(experiment)
+        call = partial(self._call_members, phase="the evaluation")
+        self._evaluation = SharedEvaluation(
+            experiment,
+            call,
+            lambda: self.machines,
+            self._last_positions,
+            self._is_stopping,
+        )
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The sorted ids of the workers that are training, without those still starting."""
+        return self._last_members or self._worker_group.members
+
+    @property
+    def machines(self) -> dict[int, str]:
+        """The address of each member's machine."""
+        workers = self._worker_group.workers
+        return {worker: workers[worker].node for worker in self.members if worker in workers}
+
+    @property
+    def failures(self) -> list[Failure]:
+        """One entry per recovery from a failure, with its step, cause and duration."""
+        return self._worker_group.failures
+
+    @property
+    def absent(self) -> dict[str, int]:
+        """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join).
+
+        The counts refer to the last step that `run` has reported. Workers may have run ahead of
+        that step, and failures in those later steps are not counted yet.
+        """
+        absent = self._worker_group.absent
+        if later := sum(step >= self._reported for step in self._missed_at):
+            lost = absent["workers_lost"] - later
+            waiting = max(0, absent["workers_waiting"] - later)
+            return {
+                "workers": len(self.members) + later,
+                "workers_lost": lost,
+                "workers_waiting": waiting,
+            }
+        return absent
+
+    @property
+    def stop_reason(self) -> str | None:
+        """The failure because of which the run must end, if healthy workers can still save."""
+        return None if self._error is not None else self._worker_group.stop_reason
+
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether a sample may have killed the other workers, and only one worker is left."""
+        suspicion = self._poison_samples.suspicion or self._evaluation.suspects.suspicion
+        return suspicion is not None and len(self.members) == 1
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether `run` has reports or an error of later segments to deliver."""
+        return bool(self._reports) or self._error is not None
+
+    @property
+    def draining_nodes(self) -> frozenset[str]:
+        """The ids of the run's nodes whose shutdown Ray has announced so far."""
+        return self._drains.nodes
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the driver or Ray's head is on one of the `draining_nodes`."""
+        return self._drains.ends_run
+
+    def can_save_at(self, step: int) -> bool:
+        """Return whether the members hold an intact state of `step`, after a WorkerError."""
+        is_at_step = self._step == step and not self.is_ahead
+        return is_at_step and self._worker_group.can_save
+
+    def defer_stops(self) -> None:
+        """Let healthy workers finish a call despite a fatal failure, so that they can save."""
+        if not self.experiment.algorithm.rule.asynchronous:
+            self._worker_group.defer_stops()
+
+    def stop_when(self, wants_stop: Callable[[], bool]) -> None:
+        """Poll `wants_stop` during long calls, and tell the workers once it returns True."""
+        self._wants_stop = wants_stop
+
+    def pause_when(self, wants_pause: Callable[[], bool]) -> None:
+        """Poll `wants_pause` during long calls for steps, and end the call if it returns True."""
+        self._wants_pause = wants_pause
+
+    def bytes_sent(self) -> int:
+        """Return the total bytes that all workers have sent, including failed workers."""
+        by_worker = self._call_members(ClusterWorker.bytes_sent)
+        self._sent |= {worker: sum(sent) for worker, sent in by_worker.items()}
+        return self._sent_before + sum(self._sent.values())
+
+    def step_seconds(self) -> np.ndarray:
+        """Measure each worker's seconds per local step, [n]. Absent workers get the mean."""
+        by_worker = self._call_members(ClusterWorker.step_seconds, phase="the first step")
+        seconds = {worker: max(times) for worker, times in by_worker.items()}
+        mean = float(np.mean([*seconds.values()]))  # stands in for workers that have not joined
+        return np.array([seconds.get(i, mean) for i in range(self.experiment.config.workers)])
+
+    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+        """Run the step range `segment` on all workers, and return their merged report.
+
+        The later step ranges in `ahead` run in the same remote call. Their reports are queued, and
+        the next calls of this method return them.
+        """
+        if not self._reports and self._error is None:
+            try:
+                self._run_segments([segment, *ahead])
+            except WorkerError as error:
+                self._error = error  # workers may have taken steps that no report covers
+                raise
+        if not self._reports:
+            assert self._error is not None, "a call yields a report or an error"
+            raise self._error
+        self._reported = self._reports[0].stop
+        return self._reports.popleft()
+
+    def _run_segments(self, segments: Sequence[Segment]) -> None:
+        """Run the step ranges in `segments` in one remote call, and queue a report for each range.
+
+        A range gets no report unless all surviving workers finished it. An error in a worker's code
+        is stored for `run` to raise.
+        """
+        began = time.perf_counter()
+        self._evaluation.forget_mean()
+        group = self._worker_group
+        poison = self._poison_samples
+        members, machines, known = self.members, self.machines, len(self.failures)
+        stop = segments[-1].stop
+        if isinstance(self.experiment.task.train, Stream):
+            accumulate = self.experiment.config.gradient.accumulate
+            group.write_note(NEXT_BATCH, str(segments[-1].batches_of(stop, accumulate).start))
+        try:
+            answers = self._call_members(
+                ClusterWorker.run,
+                segments,
+                group.stops.ended,
+                phase="training",
+                earliest_stop=segments[0].start + 1,
+            )
+        except WorkerError as error:
+            if group.members:
+                raise
+            orders = self._orders(segments, members, known)
+            self._note_deaths(group.take_lost(), segments, orders, machines)
+            parts = [str(error), poison.suspicion, self._evaluation.suspects.suspicion]
+            raise WorkerError("; ".join(filter(None, parts))) from None
+        group.end_pause()
+        lost = group.take_lost()
+        self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
+        orders = self._orders(segments, members, known)
+        self._note_deaths(lost, segments, orders, machines)
+        if lost and poison.suspicion and (poison.is_certain or group.stop_reason is not None):
+            group.end_run(poison.suspicion)
+        survivors = {worker: answers[worker] for worker in self.members if worker in answers}
+        if survivors and all(error is None for each in survivors.values() for _, error in each):
+            answers = survivors  # without those that were dropped after an error in their step
+        errors = [
+            error for results in answers.values() for _, error in results if error is not None
+        ]
+        for error in errors[:1]:
+            message = f"worker {error.rank} failed at step {error.step}: {error.reason}"
+            self._error, self._last_members = WorkerError(message), tuple(answers)
+        finished = min(len(reports) for results in answers.values() for reports, _ in results)
+        for number in range(finished):
+            reports = {
+                w: of_worker([r[number] for r, _ in results]) for w, results in answers.items()
+            }
+            report = self._merge_reports(reports, began)
+            if segments[0].order is not None:
+                report = replace(report, order=orders[max(s for s in orders if s <= report.stop)])
+            self._reports.append(report)
+            self._step = report.stop
+
+    def _orders(self, segments: Sequence[Segment], members: Sequence[int], known: int) -> Orders:
+        """Return the data orders that `members` followed in `segments`, by their first steps.
+
+        `known` is the number of failures before these steps.
+        """
+        first, config = segments[0], self.experiment.config
+        order = first.order or DataOrder(tuple(members), config.workers)
+        orders = {first.start: order}
+        for failure in self.failures[known:]:
+            step = max(first.start, failure.step)
+            left = [worker for worker in order.members if worker not in failure.lost]
+            batch = first.batches_of(step, config.gradient.accumulate).start
+            order = orders[step] = order.changed(batch, left)
+        return orders
+
+    def _note_deaths(
+        self,
+        lost: Sequence[LostWorker],
+        segments: Sequence[Segment],
+        orders: Orders,
+        machines: Mapping[int, str],
+    ) -> None:
+        """Check the samples of the `lost` workers that died in `segments` on their `machines`.
+
+        The loss of a whole machine says nothing about the data.
+        """
+        for worker, step, has_died in lost:
+            if has_died and worker in machines and _is_alive(machines[worker]):
+                self._poison_samples.note_death(worker, step, segments, orders)
+
+    def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
+        """Continue the run with the workers in `members`: start missing ones, then reconnect.
+
+        The members listed in `new` are initialized with the mean state of the other members.
+        """
+        self._evaluation.forget_mean()
+        workers = self._worker_group.workers
+        for worker in members:
+            if worker not in workers:
+                self._worker_group.start(worker)
+        self._worker_group.wait_for(members)
+        self._worker_group.keep_states({*members} - {*new})
+        self._sent_before += sum(self._sent.pop(worker, 0) for worker in new)
+        self._worker_group.rendezvous([w for w in members if w in workers], join_rendezvous)
+
+    def renumber(self, members: Sequence[int]) -> None:
+        """Give the started workers the ids in `members`, before the first step of a resume."""
+        spare = [worker for worker in self._worker_group.workers if worker not in members]
+        missing = [worker for worker in members if worker not in self._worker_group.workers]
+        names = dict(zip(spare, missing, strict=False))
+        self._worker_group.rename(names)
+        for worker in names.values():
+            self._begin(self._worker_group.workers[worker])
+        self.regroup(members)
+
+    def replacements(self, absent: Sequence[int]) -> list[int]:
+        """Start any `absent` workers that are not running, and return those ready to join."""
+        if self._error is not None or self.stop_reason is not None:
+            return []
+        workers = self._worker_group.workers
+        for worker in absent:
+            if worker not in workers:
+                self._worker_group.start(worker)
+        return [worker for worker in absent if worker in workers and workers[worker].is_idle]
+
+    def evaluate(
+        self, grace_s: float = math.inf
+    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
+        return self._evaluation.evaluate(grace_s)
+
+    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+        """Return per-worker lists of local model metrics, without averaging the models."""
+        return self._evaluation.evaluate_workers(grace_s)
+
+    def _last_positions(self, worker: int, machine: str) -> list[Position]:
+        """Return what a failed worker's processes were evaluating, unless `machine` is lost."""
+        if not _is_alive(machine):
+            return []
+        processes = range(self.experiment.config.ray.processes_per_worker)
+        notes = [self._worker_group.read_note(position_key(worker, each)) for each in processes]
+        return [Position.decode(note) for note in notes if note]
+
+    def diagnose(self, step: int) -> dict[str, float]:
+        """Return the configured diagnostics of the averaged model after `step` steps."""
+        return self._evaluation.diagnose(step)
+
+    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+        """Return the state_dict of the mean of the workers' models, in the tensors of `into`."""
+        here = ray.util.get_node_ip_address()
+        nearby = [worker for worker, machine in self.machines.items() if machine == here]
+        return self._evaluation.average_model(into, nearby)
+
+    def check_storage(self, storage: Storage) -> None:
+        """Raise UserError if a worker cannot read a test file that is written to `storage`."""
+        with storage.probe() as name:
+            reasons = self.ask(why_unreadable, storage.address, name)
+        for (worker, address), reason in zip(self.machines.items(), reasons, strict=True):
+            if reason is not None:
+                raise UserError(
+                    f"worker {worker} on node {address} does not see the files in {storage.url}"
+                    f" ({reason}); use storage that all nodes share, or set"
+                    " checkpoint.path=s3://bucket/run",
+                    "checkpoint.path",
+                )
+
+    def checkpoint_bytes(self) -> int:
+        """Estimate the size of the files that `save` would write now."""
+        return self._transfers.checkpoint_bytes()
+
+    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
+        """Make each worker start writing its state to `folder` in the background."""
+        files = self._transfers.save(storage, folder)
+        self._saved_drains = self._drains.nodes
+        return files
+
+    def watch_saves(self) -> None:
+        """Fail the futures of `save` whose workers have died or stalled."""
+        workers = self._worker_group.workers
+        try:
+            if any(workers[worker].calls for worker in self._worker_group.members):
+                raise self._error or WorkerError("an error has interrupted the workers")
+            self._transfers.watch_saves()
+        except WorkerError as error:
+            self._error = error  # the caller only warns, but the run must not train any further
+            self._transfers.abandon_saves(str(error))
+
+    def load(
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        sources: Mapping[int, int],
+    ) -> None:
+        """Make each worker w load the state of the worker `sources[w]` from `folder`.
+
+        `files` holds the expected size and hash of each file. Raise StorageError if reading fails.
+        """
+        self._evaluation.forget_mean()
+        self._transfers.load(storage, folder, files, sources)
+
+    def ask(
+        self, function: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
+    ) -> list[T]:
+        """Run `function(worker, *arguments)` on every `ClusterWorker` concurrently.
+
+        Returns:
+            The result of the first process of each member, in the order of the members.
+        """
+        answers = self._worker_group.ask(self.members, on_worker, function, *arguments)
+        return [results[0] for results in answers.values()]
+
+    def close(self) -> None:
+        self._cluster.close()
+
+    # Managing the workers.
+
+    def _start(self) -> None:
+        """Start the first workers, placing neighbours on the same node if possible."""
+        worker_group = self._worker_group
+        experiment = self.experiment
+        algorithm, config = experiment.algorithm, experiment.config.ray
+        self._start_with: Start | None = None
+        count = worker_group.reserve(self._try_on_driver)
+        topology = experiment.topology_of(range(count))
+        for worker in range(count):
+            worker_group.start(worker)
+        self._try_on_driver()
+        expected_loss = ray.put(trial_loss(experiment))
+        worker_group.wait_for(range(count))
+        weights = None
+        if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
+            say("workers have built other initial weights, so they get those of the driver")
+            weights = StoredTensors(weights_of(experiment))
+        release_freed_memory()  # of the trials' copies of the model
+        addresses = [worker_group.workers[worker].node for worker in range(count)]
+        if config.placement != "rank" and len({*addresses}) > 1:
+            chosen = placement.choose_actors(algorithm, topology, addresses)
+            worker_group.rename({place: worker for worker, place in enumerate(chosen)})
+        trial = self.experiment.trial or self._try_on_first_worker()
+        self.experiment = replace(experiment, trial=trial)
+        self._start_with = Start(trial, weights, len({*addresses}), expected_loss)
+        for handle in worker_group.workers.values():
+            self._begin(handle)
+        worker_group.wait_for(range(count))
+        batches = [each for handle in worker_group.workers.values() for each in handle.answers[0]]
+        warn_of_equal_batches(experiment, batches)
+        addresses = [worker_group.workers[worker].node for worker in range(count)]
+        nodes = len({*addresses})
+        line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"
+        if nodes > 1 and topology is not None and algorithm.needs_topology:
+            line += f"; {placement.crossing(topology, addresses)}"
+        say(line)
+        is_hidden = algorithm.overlap or algorithm.rule.overlaps or algorithm.rule.asynchronous
+        if nodes > 1 and not is_hidden and (reason := why_not_early(experiment.config, algorithm)):
+            say(f"messages leave only after the backward pass, because {reason}")
+        if config.gpus_per_worker and config.peer_backend == "gloo" and config.backend == "auto":
+            reason, advice = "some workers share a GPU", ""
+            if config.cpu_workers:
+                reason = "some workers have no GPU"
+            elif config.processes_per_worker > 1:
+                reason = "workers have several processes"
+                advice = "; for RDMA, try ray.backend=nccl"
+            say(f"{reason}, so all exchange through gloo and host memory, not NCCL{advice}")
+        worker_group.rendezvous(range(count), join_rendezvous)
+
+    def _try_on_driver(self) -> None:
+        """Try the task here, unless it has been tried or needs a worker's GPU."""
+        if self.experiment.trial is None and not self.experiment.config.ray.gpus_per_worker:
+            self.experiment = tried(self.experiment)
+
+    def _try_on_first_worker(self) -> Trial:
+        """Try the task on a GPU. Raise UserError if it fails."""
+        while not (answers := self._worker_group.ask([0], try_on_worker, phase="the start")):
+            self._worker_group.wait_for([0])  # its replacement
+        if isinstance(answer := answers[0][0], UserError):
+            raise answer
+        return answer
+
+    def _begin(self, handle: WorkerHandle) -> None:
+        """Send a newly started worker its first remote call, which builds its `ClusterWorker`.
+
+        While worker numbers are not yet assigned to nodes, the call only builds the task.
+        """
+        if self._start_with is not None:
+            handle.call(join, self._parts, self._start_with, handle.worker, bool(self.members))
+        else:
+            handle.call(load_task, self._parts)
+
+    def _call_members(
+        self,
+        method: "Callable[[ClusterWorker, Unpack[Ts]], T]",
+        *arguments: "Unpack[Ts]",
+        phase: str = "the run",
+        earliest_stop: int | None = None,
+        only: int | None = None,
+    ) -> dict[int, list[T]]:
+        """Call a method of `ClusterWorker` on all training workers, and wait for them.
+
+        Args:
+            method: The method to call.
+            *arguments: Its arguments.
+            phase: Names the work in the message about a long wait.
+            earliest_stop: If the call takes steps, the first step count at which it may end.
+            only: The single member to call, if the others have nothing to do.
+
+        Returns:
+            The return values of the processes of each surviving worker.
+        """
+        if self._error is not None and not 0 < len(self.members) == len(self.machines):
+            raise self._error
+        group = self._worker_group
+        if group.server.is_requested:
+            group.rendezvous(self.members, join_rendezvous)
+        on_poll = (lambda: None) if earliest_stop is None else partial(self._pause, earliest_stop)
+        workers = [worker for worker in self.members if only in (None, worker)]
+        return group.ask(
+            workers,
+            on_worker,
+            method,
+            *arguments,
+            phase=phase,
+            on_poll=on_poll,
+            keeps_state=earliest_stop is None,
+        )
+
+    def _is_stopping(self) -> bool:
+        return self._worker_group.stops.is_stopping
+
+    def _while_waiting(self, waited_s: float) -> None:
+        """Look for draining nodes, and forward a stop to the workers if their call is long."""
+        group = self._worker_group
+        self._drains.poll(self.machines.values())
+        group.is_in_a_hurry = self._drains.nodes != self._saved_drains
+        self._is_call_long = waited_s >= STOP_DELAY_S
+        if self._is_call_long and self._wants_stop():
+            group.stops.stop()
+
+    def _pause(self, earliest: int) -> None:
+        """End a long call for steps early, if the run must save or stop. See `decide_stop`."""
+        group = self._worker_group
+        if self._is_call_long and (group.stop_reason is not None or self._wants_pause()):
+            group.stops.pause()
+        group.decide_stop(earliest)
+
+    def _stop_message(self) -> str:
+        """Return the end of the error message for a worker failure that stops the run."""
+        return f"stopped after {self._step} steps"
+
+    def _merge_reports(self, by_worker: Mapping[int, Report], began: float) -> Report:
+        """Merge the workers' reports on the same steps into one report, ordered by worker.
+
+        `began` is the driver's `perf_counter` time of the call. It makes the end time absolute.
+        """
+        self._sent |= {worker: report.bytes_sent for worker, report in by_worker.items()}
+        report = joined([by_worker[worker] for worker in sorted(by_worker)])
+        ended = began + (report.ended or 0.0)
+        sent = self._sent_before + sum(self._sent.values())
+        return replace(report, bytes_sent=sent, ended=ended)
+
+
+def _needs_of(experiment: Experiment) -> Needs:
+    """Return the workers' resource requirements and failure policy.
+
+    For an asynchronous method the policy is always "stop", because its set of workers is fixed.
+    """
+    config = experiment.config
+    needs = replace(needs_of(config), has_nccl_peers=config.ray.peer_backend == "nccl")
+    must_stop = experiment.algorithm.rule.asynchronous
+    return replace(needs, on_failure="stop") if must_stop else needs
+
+
+def _is_alive(machine: str) -> bool:
+    """Return whether Ray confirms that the machine with this address is alive."""
+    try:
+        return machine in live_addresses()
+    except WorkerError:
+        return False
+
+
+# Functions that run in a worker's process.
+
+
+def join_rendezvous(process: ProcessActor) -> None:
+    """Connect this process's `ClusterWorker` to the other workers."""
+    process.state.rendezvous()
+
+
+def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:
+    """Read the driver's test file `name` from the storage at `address`, on a worker's node.
+
+    Return None if the file is there with the expected content, and the reason otherwise.
+    """
+    try:
+        if Storage(address).read(name) == name.encode():
+            return None
+        return "another file is there"
+    except (StorageError, UserError) as error:
+        return str(error)

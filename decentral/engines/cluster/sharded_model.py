@@ -1,0 +1,110 @@
+"""A model that is sharded with FSDP over the processes of one worker."""
+
+from collections.abc import Callable, Iterator
+from typing import Any, TypeVar
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import FSDPModule, fully_shard
+from torch.distributed.tensor import DTensor
+
+from decentral.training.model.flat_model import FlatModel, copy_tensors, distinct_values
+from decentral.training.model.module_copies import cast_module, frozen_base
+
+T = TypeVar("T")
+
+
+class ShardedModel(FlatModel):
+    """A `FlatModel` sharded over the default process group; `x` holds this process's shard.
+
+    All processes must call the methods in the same order.
+    """
+
+    has_collective_passes = True
+
+    def __init__(
+        self,
+        module: nn.Module,
+        dtype: torch.dtype,
+        device: str = "cpu",
+        autocast: str | None = None,
+    ):
+        cast_module(module, dtype, frozen_base(module, autocast)).to(device)
+        mesh = init_device_mesh(device, (dist.get_world_size(),))
+        # Shard the blocks of a deep model separately, so that only one is gathered at a time.
+        for part in reversed([*module.modules()]):
+            if isinstance(part, nn.ModuleList):
+                for block in part:
+                    if _can_shard_separately(block, module):
+                        fully_shard(block, mesh=mesh)
+        self._root = fully_shard(module, mesh=mesh)
+        super().__init__(module, dtype, device, autocast)
+        self.takes_vmap = False
+
+    def __call__(
+        self,
+        parameters: dict[str, Tensor],
+        buffers: dict[str, Tensor],
+        function: Callable[[nn.Module], T],
+    ) -> T:
+        """Load `parameters` and `buffers` into the FSDP module, and return `function(module)`."""
+        self._fill(parameters, buffers)
+        try:
+            return function(self.module)
+        finally:
+            self._root.reshard()  # otherwise the next forward pass would reuse these parameters
+
+    def state_entries(
+        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]
+    ) -> Iterator[tuple[list[str], Any]]:
+        """Yield each value of the full state_dict with its names, gathering one tensor at a time.
+
+        `x` and `buffers` are this process's flat parameter shard and buffers. The result has the
+        module's own counters. Only the first process yields the values that are not sharded. These
+        come last, because their sizes may differ between processes, which must gather together.
+        """
+        self._fill(self.parameters.views(x), self.buffers.views(buffers))
+        unsharded = []
+        for names, value in distinct_values(self.module.state_dict(keep_vars=True)):
+            if isinstance(value, DTensor):
+                yield names, value.full_tensor()
+            else:
+                unsharded.append((names, value))
+        if dist.get_rank() == 0:
+            yield from unsharded
+
+    def sum_shards(self, values: Tensor) -> Tensor:
+        """Sum `values` in place over the processes that share the model, and return it."""
+        dist.all_reduce(values)
+        return values
+
+    def _fill(self, parameters: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
+        """Copy `parameters` and `buffers` into the module."""
+        module = self.module
+        self._root.reshard()  # a direct call of the module leaves its parameters gathered
+        targets = [module.get_parameter(name) for name in parameters]
+        copy_tensors(
+            [*parameters.values(), *buffers.values()],
+            [*targets, *(module.get_buffer(name) for name in buffers)],
+        )
+
+
+def _can_shard_separately(block: nn.Module, root: nn.Module) -> bool:
+    """Return whether `block` can be its own FSDP unit and is not one yet.
+
+    The block must define a forward pass, and share no parameter with the rest of `root`.
+    """
+    if isinstance(block, FSDPModule) or type(block).forward is nn.Module.forward:
+        return False
+    return _parameters_outside(block, root).isdisjoint(block.parameters())
+
+
+def _parameters_outside(block: nn.Module, root: nn.Module) -> set[nn.Parameter]:
+    """Return the parameters that `root` uses outside of `block`."""
+    if root is block:
+        return set()
+    return {*root.parameters(recurse=False)}.union(
+        *(_parameters_outside(block, part) for part in root.children())
+    )

@@ -1,0 +1,93 @@
+"""Writes and reads the checkpoint files of one process of a worker, in the background.
+
+Links to a bucket may differ widely in speed. So no call waits for a transfer: the driver
+(transfers.py) polls, and can tell a slow transfer from a worker that hangs.
+"""
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Any
+
+from decentral.engines.checkpoints import shared_tensors
+from decentral.engines.checkpoints.shared_tensors import Digests
+from decentral.engines.checkpoints.state_files import (
+    apply_state,
+    failing_only_the_checkpoint,
+    start_writing,
+)
+from decentral.records.storage import Storage, StorageError, Written, background
+
+
+class WorkerFiles:
+    """The transfers of the process with the index `process` in the worker `number`."""
+
+    def __init__(self, number: int, process: int):
+        self._number = number
+        self._process = process
+        # Both are by folder, because a stop saves while an older checkpoint is still uploading.
+        self._transfers: dict[str, tuple[Storage, Future[Any], Callable[[Any], None]]] = {}
+        self._errors: dict[str, StorageError] = {}
+
+    def save(
+        self,
+        storage: Storage,
+        folder: str,
+        get_state: Callable[[], Any],
+        shared: Digests,
+        members: Sequence[int],
+        report: Callable[[str], None],
+    ) -> None:
+        """Start writing a state, and a piece of the tensors that are `shared` by all `members`.
+
+        When writing has ended, `report` gets the written files or the error's message, as JSON.
+        """
+        own, common = (self._name(kind, self._number) for kind in ("worker", "shared"))
+        names = [self._name("shared", worker) for worker in members]
+        try:
+            with failing_only_the_checkpoint():
+                state = get_state()
+                contents = {own: state}
+                if shared:
+                    pieces = shared_tensors.split(state, shared, names, common)
+                    contents[own], contents[common] = pieces
+                writing = start_writing(storage, folder, state, contents)
+        except StorageError as error:
+            report(json.dumps(str(error)))
+            return
+
+        def write() -> None:
+            error = writing.exception()
+            report(json.dumps(writing.result() if error is None else str(error)))
+
+        self._transfers[folder] = storage, background(write), lambda _: None
+
+    def load(
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        source: int,
+        apply: Callable[[Any], None],
+    ) -> None:
+        """Start reading the state of the worker `source`. `poll` passes it to `apply`."""
+        name = self._name("worker", source)
+        reading = background(lambda: shared_tensors.read_state(storage, folder, name, files))
+        self._transfers[folder] = storage, reading, lambda state: apply_state(name, state, apply)
+
+    def poll(self, folder: str) -> int | StorageError | None:
+        """Return the bytes transferred so far. At the end, return the error of `load`, or None."""
+        if folder in self._transfers:
+            storage, future, finish = self._transfers[folder]
+            if not future.done():
+                return storage.transferred_bytes
+            del self._transfers[folder]  # frees a state that was read
+            self._errors.pop(folder, None)
+            try:
+                finish(future.result())
+            except StorageError as error:
+                self._errors[folder] = type(error)(str(error))  # without the traceback
+        return self._errors.get(folder)
+
+    def _name(self, kind: str, worker: int) -> str:
+        return f"{kind}-{worker}{f'-{self._process}' if self._process else ''}.pt"

@@ -1,0 +1,178 @@
+"""Builds the model, sampler, gradient function and replica of one worker on a cluster."""
+
+import socket
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+
+import torch
+import torch.distributed as dist
+
+from decentral.algorithms.early_sending import early_message, why_not_early
+from decentral.algorithms.fragments import cut_shard
+from decentral.algorithms.rules.outer_steps import OuterSteps
+from decentral.engines.cluster.asynchronous_peer import PeerReplica
+from decentral.engines.cluster.reader_data import picklable_data
+from decentral.engines.cluster.replicated_model import (
+    ReplicatedGradient,
+    ReplicatedModel,
+    own_shard,
+    stepping_whole_model,
+)
+from decentral.engines.experiment import Experiment
+from decentral.engines.timing import step_seconds
+from decentral.errors import UserError
+from decentral.network.codecs.compilation import GET_COMPILER, has_compiler
+from decentral.network.peer import PeerComm
+from decentral.tasks import Sampler
+from decentral.tasks.sampling.data_order import DataOrder
+from decentral.tasks.snapshot import restoring
+from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.model.flat_model import FlatModel, copy_tensors
+from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES
+from decentral.training.model.module_gradient import ModuleGradient
+from decentral.training.optim.optimizers import factories, needs_whole_parameters
+from decentral.training.optim.parameter_groups import for_model
+from decentral.training.step_sender import StepSender
+from decentral.training.synchronous import SynchronousReplica
+
+
+def build_model(
+    experiment: Experiment, module: torch.nn.Module, device: str, processes: int
+) -> FlatModel:
+    """Move `module` and the loss to `device`. Divide the module among `processes`."""
+    config, kind = experiment.config, FlatModel
+    if processes > 1 and config.ray.fsdp:
+        from decentral.engines.cluster.sharded_model import ShardedModel  # slow to import
+
+        kind = ShardedModel
+    elif processes > 1:
+        kind = ReplicatedModel
+    model = kind(module, experiment.dtype, device, config.gradient.autocast)
+    if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
+        experiment.task.loss.to(device)
+    rule = experiment.algorithm.rule
+    if processes > 1 and isinstance(rule, OuterSteps) and not config.ray.fragments_per_shard:
+        sizes = torch.zeros(len(model.shard.shapes), processes, dtype=torch.int64)
+        sizes[:, dist.get_rank()] = torch.tensor([s.numel() for s in model.shard.shapes.values()])
+        rule.slices = cut_shard(model.sum_shards(sizes), dist.get_rank(), rule.fragments)
+    return model
+
+
+def with_optimizer_for(experiment: Experiment, model: FlatModel) -> Experiment:
+    """Return `experiment` with the optimizer for this process's shard of a replicated `model`."""
+    if not isinstance(model, ReplicatedModel):
+        return experiment
+    chosen = experiment.scaled_config.optimizer
+    module = experiment.task.model
+    if needs_whole_parameters(chosen):
+        make = stepping_whole_model(experiment.make_optimizer, model)
+    else:
+        make = for_model(factories(chosen), chosen, module, lambda p: own_shard(p).numel())
+    return replace(experiment, make_optimizer=make)
+
+
+@dataclass(frozen=True)
+class WorkerParts:
+    """A factory for the components of one worker.
+
+    Attributes:
+        experiment: The experiment to run.
+        number: The worker's number.
+        model: The worker's model.
+        local_rank: The index of this process within the worker, and the number of processes.
+    """
+
+    experiment: Experiment
+    number: int
+    model: FlatModel
+    local_rank: tuple[int, int] = (0, 1)
+
+    @property
+    def _sends_early(self) -> bool:
+        return why_not_early(self.experiment.config, self.experiment.algorithm) is None
+
+    def sampler(
+        self, members: Sequence[int] | None = None, order: DataOrder | None = None
+    ) -> Sampler:
+        """Build this process's sampler. See `Experiment.sampler`."""
+        return self.experiment.sampler([self.number], members, self.local_rank, order)
+
+    def gradient(self, sampler: Sampler, readers: int | None = None) -> ModuleGradient:
+        """Build the gradient function; `readers` overrides the number of prefetch processes."""
+        config = self.experiment.config
+        if config.ray.compile and self.model.x.is_cpu and not has_compiler():
+            raise UserError(
+                f"requires a C++ compiler, but {socket.gethostname()} has none; {GET_COMPILER}",
+                "ray.compile",
+            )
+        kind = ReplicatedGradient if isinstance(self.model, ReplicatedModel) else ModuleGradient
+        return kind(
+            self.model,
+            self.experiment.task,
+            sampler,
+            **config.gradient.model_dump(),
+            processes=self.local_rank[1],
+            compiled=config.ray.compile,
+            readers=config.ray.readers if readers is None else readers,
+            picklable=lambda: picklable_data(self.experiment),
+            releases_early=bool(config.ray.send_early),
+            # Small buckets pay only on the network. Within a machine, they only add messages.
+            bucket_bytes=None if self._sends_early else MAX_BUCKET_BYTES,
+        )
+
+    def replica(
+        self, gradient: ModuleGradient, comm: PeerComm, store: dist.Store | None
+    ) -> SynchronousReplica | PeerReplica:
+        """Build the replica in its initial state. Only asynchronous methods require `store`."""
+        experiment, rule = self.experiment, self.experiment.algorithm.rule
+        number = torch.tensor(self.number, device=self.model.device)
+        if not isinstance(rule, AsynchronousRule):
+            sender = None
+            if early_message(rule) is not None:
+                sender = StepSender(
+                    gradient, self._sends_early, experiment.algorithm.quantized_bits
+                )
+            return experiment.replica(
+                gradient, comm, number, scaling=gradient.scaling, sender=sender
+            )
+        assert experiment.matchings is not None, "set for asynchronous methods"
+        assert store is not None, "set for asynchronous methods"
+        return PeerReplica(
+            gradient,
+            rule,
+            comm,
+            experiment.make_optimizer,
+            experiment.make_scheduler,
+            matchings=experiment.matchings,
+            store=store,
+            average_buffers=experiment.config.buffers == "average",
+            watches_drift=experiment.watches_drift,
+            estimates_consensus=experiment.estimates_consensus,
+            loss_scale=experiment.loss_scale(number),
+        )
+
+    def step_seconds(self) -> float:
+        """Measure the median duration of a local step in seconds, without changing any state."""
+        with self.restoring_state():
+            return step_seconds(
+                self.experiment, self.model, self.gradient(self.sampler(), readers=0)
+            )
+
+    def dry_run(self) -> None:
+        """Compute the gradient of step 0 and discard it, for example to trigger compilation."""
+        gradient = self.gradient(self.sampler())
+        with self.restoring_state(), gradient.restoring_parameters():
+            gradient(0)
+        gradient.free()
+
+    @contextmanager
+    def restoring_state(self) -> Iterator[None]:
+        """On exit, undo the changes that forward and backward passes made to module and loss."""
+        counters = [*self.model.counters().values()]
+        before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
+        module = self.model.module
+        trained = [p for p in module.parameters() if p.requires_grad]  # each pass loads them from x
+        with restoring(trained, model=module, loss=self.experiment.task.loss):
+            yield
+        copy_tensors(before, counters)

@@ -1,0 +1,88 @@
+"""The columns of a record that show how training goes: gradient norm, throughput and memory."""
+
+from dataclasses import astuple, dataclass
+
+import numpy as np
+import torch
+
+from decentral.engines.experiment import Experiment
+from decentral.records.run_directory import GPU_PEAK, GRADIENT_NORM, SAMPLES, TOKENS, Record
+from decentral.training.measurements import mean_of_finite
+from decentral.training.pace import trains
+from decentral.training.segment import Report, Segment
+
+UNKNOWN_S = -1.0
+
+
+@dataclass
+class _Totals:
+    """The work of all workers since the time `began_s`, on the clock of the throughput."""
+
+    began_s: float = 0.0
+    samples: float = 0.0
+    targets: float = 0.0
+    target_loss: float = 0.0
+
+
+class Monitors:
+    """Counts samples and targets between records.
+
+    A simulated run divides them by simulated time, and gives these columns the prefix `sim_`. Its
+    wall-clock time says nothing about a cluster.
+    """
+
+    def __init__(self, experiment: Experiment):
+        self._experiment = experiment
+        self._prefix = "sim_" if experiment.config.engine == "sim" else ""
+        self._totals = _Totals()
+        if self._prefix and experiment.config.sim.device == "cuda":
+            torch.cuda.reset_peak_memory_stats()  # this process may have simulated other runs
+
+    def observe(self, segment: Segment, report: Report, members: tuple[int, ...]) -> None:
+        """Add the steps of `segment` that `report` covers, which the workers `members` took."""
+        config, totals = self._experiment.config, self._totals
+        steps = range(segment.start, report.stop)
+        batches = config.gradient.accumulate if segment.batches is None else segment.batches.count
+        sizes = np.full(len(members), config.task.batch_size)
+        if config.task.sampling == "full":
+            sizes = np.array([*map(len, self._experiment.shards_of(members).values())])
+        taken = np.full(len(members), len(steps))
+        if segment.pace is not None:
+            pace = [segment.pace[worker] for worker in members]
+            taken = sum(trains(pace, step) for step in steps)
+        elif (participation := self._experiment.participation) is not None:
+            taken = sum(participation.drawn(step, members) for step in steps)
+        totals.samples += float((sizes * taken).sum() * batches)
+        if report.targets is not None and report.target_loss is not None:
+            finite = np.isfinite(report.target_loss)
+            counted = finite if finite.any() else ~finite  # as in `mean_of_finite`
+            totals.targets += float(report.targets[counted].sum())
+            totals.target_loss += float(report.target_loss[counted].sum())
+
+    def columns(self, report: Report, record: Record) -> Record:
+        """Return the columns to add to `record` or to replace in it, and begin a new interval."""
+        now_s = float(record[f"{self._prefix}time_s"] or 0.0)
+        totals, self._totals = self._totals, _Totals(now_s)
+        counts_targets = self._experiment.config.gradient.mean_over == "targets"
+        columns: Record = {}
+        if counts_targets:
+            columns["loss"] = totals.target_loss / (totals.targets or 1.0)
+        if report.unclipped_square is not None:
+            columns[GRADIENT_NORM] = mean_of_finite(np.sqrt(report.unclipped_square))
+        if (seconds := now_s - totals.began_s) > 0:
+            columns[self._prefix + SAMPLES] = totals.samples / seconds
+            if counts_targets:
+                columns[self._prefix + TOKENS] = totals.targets / seconds
+        if report.gpu_bytes:
+            columns[self._prefix + GPU_PEAK] = report.gpu_bytes / 1e9
+        return columns
+
+    def state(self) -> list[float]:
+        """Return a JSON-serializable state for `restore`."""
+        return [float(value) for value in astuple(self._totals)]
+
+    def restore(self, state: list[float], now_s: dict[str, float]) -> None:
+        """Continue from `state`. `now_s` has the current `time_s` and `sim_time_s`."""
+        self._totals = _Totals(*state)
+        if self._totals.began_s == UNKNOWN_S:  # a checkpoint of a release without these columns
+            self._totals.began_s = now_s[f"{self._prefix}time_s"]

@@ -1,0 +1,206 @@
+"""The interface of the two engines: simulator/engine.py and cluster/engine.py."""
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
+from typing import Protocol
+
+import numpy as np
+from torch import Tensor, nn
+
+from decentral.engines.clock.clock import Clock
+from decentral.engines.clock.event_heap import EventHeap
+from decentral.engines.experiment import Experiment
+from decentral.records.failures import Failure
+from decentral.records.storage import Storage, Written
+from decentral.training.segment import Report, Segment
+
+STOP_DELAY_S = 1.0  # a call of at most this duration finishes despite a request to stop
+
+
+class Engine(Protocol):
+    """Owns the workers of a run until `close`. Arrays in reports have one entry per member.
+
+    If workers fail during a call, the remaining workers complete it and `members` changes. A
+    WorkerError that names the worker and step is raised if a worker's code fails, or if too few
+    workers are left.
+    """
+
+    experiment: Experiment  # with its `trial`, which an engine may add as it starts
+    ahead_s: float = 0.0  # seconds of future work that `run` should be given in `ahead`
+
+    @property
+    def failures(self) -> list[Failure]:
+        """The worker failures so far, each with the time that the other workers took to recover."""
+        return []
+
+    @property
+    def absent(self) -> dict[str, int]:
+        """The metrics `workers_lost` (failed so far) and `workers_waiting` (yet to join)."""
+        return {}
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The sorted ids of the running workers."""
+        ...
+
+    @property
+    def machines(self) -> dict[int, str]:
+        """The machine of each member. Empty in the simulator."""
+        return {}
+
+    @property
+    def stop_reason(self) -> str | None:
+        """The failure because of which the run must end, after `defer_stops`; otherwise None."""
+
+    @property
+    def is_at_risk(self) -> bool:
+        """Whether a failure may soon end the run, and leave no worker that can save."""
+        return False
+
+    @property
+    def draining_nodes(self) -> frozenset[str]:
+        """The machines of the run whose shutdown has been announced so far."""
+        return frozenset()
+
+    @property
+    def is_shutting_down(self) -> bool:
+        """Whether the run cannot outlive one of the `draining_nodes`, such as the driver's."""
+        return False
+
+    def can_save_at(self, step: int) -> bool:
+        """Return whether the members hold an intact state of `step`, after a WorkerError."""
+        return False
+
+    def defer_stops(self) -> None:
+        """Let healthy workers finish a call despite a fatal failure, so that they can save."""
+
+    def stop_when(self, wants_stop: Callable[[], bool]) -> None:
+        """Poll `wants_stop` during long calls. Once it has returned True, the run must stop.
+
+        `run` may then end before its segment does, after at least one step.
+        """
+
+    def pause_when(self, wants_pause: Callable[[], bool]) -> None:
+        """Poll `wants_pause` in `run`, which then ends early as for a stop. The run continues."""
+
+    @property
+    def is_ahead(self) -> bool:
+        """Whether the workers have run segments from `ahead` that `run` has not reported yet."""
+        return False
+
+    def event_queue(self, clock: Clock) -> EventHeap | None:
+        """Build the queue that orders the events of workers, if the engine needs a special one."""
+
+    def bytes_sent(self) -> int:
+        """Return the total bytes that the workers have sent so far, as in `Report.bytes_sent`."""
+        ...
+
+    def step_seconds(self) -> np.ndarray:
+        """Measure each worker's seconds per local step, shape [n], without changing any state."""
+        ...
+
+    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+        """Run a range of steps on all workers, wait for it to finish, and return its report.
+
+        Args:
+            segment: The range of steps to run.
+            ahead: The ranges that the next calls will run. The engine may start them early, because
+                the caller does not access the workers' state in between.
+        """
+        ...
+
+    def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
+        """Continue with only the workers in `members`, on the topology for these workers.
+
+        Args:
+            members: Sorted worker ids. All other workers leave.
+            new: The members that start from the mean of the other members. This may include an
+                existing worker that lost its state. At least one member must not be new.
+        """
+
+    def renumber(self, members: Sequence[int]) -> None:
+        """Give the workers the ids in `members`, to match a checkpoint that will be loaded.
+
+        Call this before the first step. `members` is sorted, and has at most one id per worker.
+        """
+
+    def replacements(self, absent: Sequence[int]) -> list[int]:
+        """Return the sorted `absent` workers that have started and can join through `regroup`.
+
+        This also starts the remaining absent workers if resources allow, without waiting for them.
+        """
+        return []
+
+    def evaluate(
+        self, grace_s: float = math.inf
+    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+        """Return the averaged model's metrics, and per-worker lists of local model metrics.
+
+        Raises:
+            EvaluationInterrupted: Between two batches, if the evaluation has taken `grace_s`
+                seconds and a stop is requested. See `stop_when`.
+        """
+        ...
+
+    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+        """Return per-worker lists of local model metrics like `evaluate`, without averaging."""
+        ...
+
+    def diagnose(self, step: int) -> dict[str, float]:
+        """Return the configured diagnostics of the averaged model after `step` steps, by column."""
+        ...
+
+    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+        """Return the state_dict of the averaged model, with new tensors on the CPU.
+
+        To save memory, an engine may instead overwrite and return the parameters and buffers of
+        `into`, the module into which the caller will load the result.
+        """
+        ...
+
+    def check_storage(self, storage: Storage) -> None:
+        """Raise UserError if a worker cannot read what the driver writes to this storage."""
+
+    def checkpoint_bytes(self) -> int:
+        """Estimate the size of the files that `save` would write now.
+
+        Raises:
+            StorageError: If the workers' state cannot be saved.
+        """
+        ...
+
+    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
+        """Copy the workers' state, and start writing it to `folder` in the background.
+
+        All workers must be at the same step, and may continue training during the write. An
+        earlier write to another folder continues.
+
+        Returns:
+            A future of the written files, which ends even while the caller is in another method.
+            It raises StorageError if a file could not be written.
+
+        Raises:
+            StorageError: If the workers' state cannot be saved.
+        """
+        ...
+
+    def watch_saves(self) -> None:
+        """Fail the futures of `save` whose workers have died or stalled. Call it while waiting."""
+
+    def load(
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        sources: Mapping[int, int],
+    ) -> None:
+        """Restore each worker w from the files that `save` wrote for the worker `sources[w]`.
+
+        Raises:
+            StorageError: If a file is `Damaged`, cannot be read, or is from another run. The engine
+                is then unusable until another `load` succeeds.
+        """
+
+    def close(self) -> None:
+        """Release the workers and all other resources of the engine. Calling this twice is safe."""

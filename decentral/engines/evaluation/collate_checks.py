@@ -1,0 +1,113 @@
+"""Checks that data and collators which were written for training also suit the evaluation."""
+
+import copy
+import math
+from contextlib import suppress
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.config.user_code import error_with_line
+from decentral.engines.evaluation.own_models import count_test_parts
+from decentral.engines.experiment import Experiment
+from decentral.errors import UserError
+from decentral.tasks import Data, Task, fetch, length
+from decentral.tasks.batches.nests import nodes, tensors_in
+from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
+from decentral.utils.generators import seed_generators
+
+TRIALS = 4  # an augmentation may apply to only some batches
+
+
+def augmentation_warnings(task: Task, data: Data, indices: Tensor) -> list[str]:
+    """Return a warning if `collate` changes the first sample's floats at random, or mixes them."""
+    collator = collator_of(data)
+    if collator is None or task.collate is None or task.test_collate is not None:
+        return []
+
+    def first_rows(samples: list[Any], seed: int) -> list[Tensor]:
+        seed_generators(seed)
+        tensors = tensors_in(collator([*map(copy.deepcopy, samples)]))
+        return [t[0] for t in tensors if t.is_floating_point() and t.shape[:1] == (len(samples),)]
+
+    with suppress(Exception):  # the function may refuse a repeated sample
+        samples = samples_at(data, indices.tolist())
+        alone = first_rows(samples[:1] * len(samples), 0)
+        for seed in range(TRIALS if alone else 0):
+            pairs = zip(alone, first_rows(samples, seed), strict=True)
+            if any(a.shape == b.shape and not a.allclose(b, 1e-3, 1e-5, True) for a, b in pairs):
+                return [
+                    "`collate` mixes or augments samples, also in evaluations; give the Task a"
+                    " `test_collate`, such as torch.utils.data.default_collate"
+                ]
+    return []
+
+
+def validation_warnings(experiment: Experiment) -> list[str]:
+    """Return a warning if the held-out training samples change from one read to the next."""
+    if experiment.validation is None:
+        return []
+    data, indices = experiment.held_out["validation"]
+
+    def read(seed: int) -> list[bytes]:
+        seed_generators(seed)
+        leaves = nodes(samples_at(data, indices[:TRIALS].tolist()))
+        arrays = (leaf.double().numpy() if isinstance(leaf, Tensor) else leaf for leaf in leaves)
+        return [array.tobytes() for array in arrays if hasattr(array, "tobytes")]
+
+    with suppress(Exception):  # the samples may be on another machine
+        if not in_memory(data) and any(read(seed + 1) != read(seed) for seed in range(TRIALS)):
+            return [
+                "task.validation holds out training samples, which are augmented at random; give"
+                " the Task a `validation` set without augmentation instead"
+            ]
+    return []
+
+
+def held_out_sizes(experiment: Experiment) -> list[tuple[Data, Tensor, int]]:
+    """Return the data, samples that are readable here, and size of each evaluated held-out set."""
+    task = experiment.task
+    sets = []
+    if experiment.validation is not None:
+        sets.append((task.evaluated_train, experiment.shards[0], len(experiment.validation)))
+    if task.validation is not None:
+        sets.append((*experiment.held_out["validation"], length(task.validation)))
+    if task.test is not None:
+        total = length(task.test)
+        share = total / count_test_parts(experiment)
+        counts = {total, math.floor(share), math.ceil(share), *map(len, experiment.own_test or ())}
+        samples = torch.arange(total)
+        sets += [(task.test, samples, count) for count in counts]
+    return sets
+
+
+def drops_last(experiment: Experiment, size: int) -> bool:
+    """Return whether `collate` refuses the last batch of the training samples to evaluate.
+
+    Raises:
+        UserError: If it refuses the last batch of held-out samples, none of which may be dropped.
+    """
+    task, train, own = experiment.task, experiment.task.evaluated_train, experiment.shards[0]
+    sets = held_out_sizes(experiment)
+    if task.test_collate is not None and len(own):
+        sets.append((train, own, size))
+    for data, samples, count in sets:
+        if error := _error(data, samples, count % size or size):
+            raise UserError(
+                f"an evaluation has a batch of {count % size or size} samples, on which the"
+                f" collator fails: {error}. Give the Task a `test_collate` for any number of test"
+                " and training samples",
+                "task.name",
+            )
+    return _error(train, own, len(experiment.train_samples) % size) is not None
+
+
+def _error(data: Data, samples: Tensor, count: int) -> str | None:
+    """Collate `count` of the `samples`, and return the error, if any."""
+    try:
+        if count and is_collated(data):
+            fetch(data, samples[torch.arange(count) % len(samples)])
+    except Exception as error:
+        return error_with_line(error)
+    return None

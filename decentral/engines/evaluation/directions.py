@@ -1,0 +1,45 @@
+"""Decides whether higher values of each of a task's metrics are better."""
+
+from collections.abc import Iterator
+
+from decentral.engines.experiment import Experiment
+from decentral.records.directions import Directions, direction_of, metric_of
+
+
+def directions_of(experiment: Experiment) -> Directions:
+    """Return the declared directions, and those that the other metrics' names suggest."""
+    by_name = {name: direction_of(name, {}) for name in experiment.evaluation.names}
+    return {name: each for name, each in by_name.items() if each is not None} | _declared(
+        experiment
+    )
+
+
+def direction_warnings(experiment: Experiment) -> Iterator[str]:
+    """Yield a warning with the assumed directions, if the user has not declared some."""
+    declared = _declared(experiment)
+    assumed = [
+        f"{name}: {'true' if direction_of(name, {}) else 'false'}"
+        for name in experiment.evaluation.names
+        if name not in declared
+    ]
+    if assumed:
+        yield (
+            f"assuming record.greater_is_better={{{', '.join(assumed)}}}, judging only by the"
+            " names; set that key to confirm or correct it"
+        )
+
+
+def _declared(experiment: Experiment) -> dict[str, bool]:
+    """Return the directions that the config states, or else a metric's `higher_is_better`."""
+    plan, record = experiment.evaluation, experiment.config.record
+    declared = {"loss": False, "accuracy": True}
+    for name in plan.metrics:
+        higher = getattr(experiment.task.all_metrics[name], "higher_is_better", None)
+        if higher is not None:
+            declared |= dict.fromkeys(plan.expanded([name]), bool(higher))
+    given = record.greater_is_better
+    if isinstance(given, bool):
+        given = {record.metric_for_best_model or "": given}
+    for name, higher in (given or {}).items():
+        declared[name if name in plan.names else metric_of(name)] = higher
+    return declared

@@ -1,0 +1,597 @@
+"""Tries one batch of the evaluation before a run starts, and derives the `EvaluationPlan`."""
+
+import math
+import warnings
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.overrides import TorchFunctionMode
+
+from decentral.config.user_code import error_with_frames
+from decentral.engines.evaluation.batch_trials import (
+    BatchLoss,
+    with_batch_weights,
+    with_last_batches,
+)
+from decentral.engines.evaluation.class_scores import are_class_scores
+from decentral.engines.evaluation.collate_checks import (
+    augmentation_warnings,
+    drops_last,
+    validation_warnings,
+)
+from decentral.engines.evaluation.outputs import (
+    REMEDY,
+    are_close,
+    as_one_batch,
+    can_join,
+    metric_of_all,
+    on_cpu,
+    prediction_of,
+    small_leaves,
+)
+from decentral.engines.evaluation.scoring import (
+    MAX_PASS_SIZE,
+    EvaluationPlan,
+    Scoring,
+    fresh,
+    gets_aligned,
+    to_cpu,
+    update,
+)
+from decentral.engines.evaluation.single_process import checking_collectives, single_process
+from decentral.engines.experiment import Experiment
+from decentral.errors import UserError
+from decentral.tasks import Data, Task, fetch, length
+from decentral.tasks.batches.collation import Batch, Collated, require_target, size_of, target_of
+from decentral.tasks.batches.nests import moved, tensors_in
+from decentral.tasks.data import is_collated, is_integer
+from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
+from decentral.tasks.own_test import random_parts
+from decentral.tasks.snapshot import restoring
+from decentral.tasks.target_counts import CROSS_ENTROPIES, TargetCounts, loss_factors
+from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
+from decentral.tasks.weights import Alignment, Compared, find_alignment
+from decentral.training.model.flat_model import FlatModel
+from decentral.utils.generators import forked_generators, seed_generators
+
+# A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
+# and still larger batches while none exceeds TINY_TENSOR_BYTES.
+BATCH = 512
+MAX_TENSOR_BYTES = 2**25
+TINY_TENSOR_BYTES = 2**22
+MIN_TRIAL_SAMPLES = 4  # the number of different samples for batch_trials.py
+COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
+
+
+def plan_evaluation(experiment: Experiment, model: FlatModel | None = None) -> EvaluationPlan:
+    """Try the evaluation on `model`, by default a new copy of the task's, and return the plan.
+
+    Raises:
+        UserError: If the loss or a metric fails on a batch of the evaluation.
+    """
+    model = model or experiment.trial_model()
+    with forked_generators(), restoring(loss=experiment.task.loss), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # such as a class that is missing from this batch
+        with model.precision():
+            return _probe(experiment, model)
+
+
+def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) -> None:
+    """Compute the loss of the initial model on one batch of the planned size."""
+    data, samples = _spread_samples(experiment, plan.batch_size)
+    if len(samples):
+        x = model.gather(model.x)
+        with checking_collectives():
+            Scoring(experiment.task, plan, data, samples, False).of_model(model, x, model.b)
+
+
+def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
+    """Return up to `count` evenly spaced samples to evaluate: a set may be sorted by class."""
+    task = experiment.task
+    # Without a test set, this machine may have only the training data of the first worker.
+    data = next(iter(task.held_out.values()), task.evaluated_train)
+    samples = torch.arange(length(data)) if task.held_out else experiment.shards[0]
+    return data, samples[:: max(1, len(samples) // count)][:count]
+
+
+def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
+    """Try the loss and each metric, and choose the batch size."""
+    config, task = experiment.config, experiment.task
+    size = config.record.batch_size or config.task.batch_size
+    data, samples = _spread_samples(experiment, size)
+    if not len(samples):  # a stream without a test set
+        return EvaluationPlan(size)
+    count = max((len(indices) for _, indices in experiment.held_out.values()), default=0)
+    with checking_collectives(), single_process():
+        with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
+            seed_generators(0)
+            trial = _MetricTrial(experiment, model, model.cast(fetch(data, samples)))
+            with _LargestTensor(model, trial.batch) as largest:
+                trial.try_loss(
+                    may_train=not (config.diagnostics and config.diagnostics.of_the_model)
+                )
+        for name in task.all_metrics if count else ():
+            with (
+                _blaming(f"the metric {name} of {config.task.name} fails"),
+                _RefusingOriginals(task),
+            ):
+                trial.try_metric(name, count)
+        is_in_batch = trial.try_joining(
+            lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
+        )
+    plan = trial.plan(size)
+    check_distinct(plan.names)
+    trial_samples = (
+        samples
+        if len(samples) >= MIN_TRIAL_SAMPLES
+        else _spread_samples(experiment, MIN_TRIAL_SAMPLES)[1]
+    )
+
+    def loss_of(numbers: Tensor) -> BatchLoss:
+        with checking_collectives(), single_process():
+            return trial.loss_of(data, trial_samples[numbers % len(trial_samples)])
+
+    if is_collated(data) or task.loss not in CROSS_ENTROPIES:
+        plan = with_batch_weights(plan, loss_of, experiment.is_large, _rounding(model))
+    of_batches = []
+    if not (config.record.batch_size or experiment.is_large or is_in_batch):
+        larger = _batch_size(size, largest.nbytes // len(samples), data)
+        try:
+            with _blaming(f"{config.task.name} fails on {larger} samples of its evaluation"):
+                if _depends_on_batch(experiment, plan, model, min(larger, 2 * size)):
+                    of_batches = _batch_warnings(experiment, size, larger, count)
+                else:
+                    try_batch(experiment, replace(plan, batch_size=larger), model)
+                    plan = replace(plan, batch_size=larger, limits_memory=False)
+        except UserError as error:  # keep the training batch, unless a sample is unreadable
+            if isinstance(error.__cause__, OSError):
+                raise
+    plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
+    may_resize = not (config.record.batch_size or is_in_batch or of_batches)
+    plan = with_last_batches(plan, loss_of, experiment, may_resize)
+    model.module.train()
+    messages = [
+        f"the metric {name} is averaged over batches of {plan.batch_size} samples"
+        f" (record.batch_size), because {reason}. {REMEDY}"
+        for name, reason in trial.averaged.items()
+        if count > plan.batch_size
+    ]
+    if plan.loss_trains:
+        messages.append(
+            "the loss fails in evaluation mode, so it is evaluated in training mode, except for"
+            " layers such as dropout and norms"
+        )
+    messages += augmentation_warnings(task, data, samples) if count else ()
+    messages += [*trial.warnings(), *validation_warnings(experiment), *of_batches]
+    return replace(plan, warnings=(*plan.warnings, *messages))
+
+
+def _depends_on_batch(
+    experiment: Experiment, plan: EvaluationPlan, model: FlatModel, other: int
+) -> bool:
+    """Return whether the loss changes with batches of `other` samples, as contrastive losses do."""
+    count = max(plan.batch_size, other)
+    data, samples = _spread_samples(experiment, count)
+    samples, x = samples[torch.arange(count) % len(samples)], model.gather(model.x)
+
+    def loss(size: int) -> float:
+        scoring = Scoring(experiment.task, replace(plan, batch_size=size), data, samples, False)
+        return scoring.of_model(model, x, model.b)["loss"]
+
+    return not math.isclose(loss(plan.batch_size), loss(other), rel_tol=_rounding(model))
+
+
+def _rounding(model: FlatModel) -> float:
+    """Return the relative difference between two losses that rounding can explain."""
+    return max(1e-4, 2 * torch.finfo(model.base_dtype or model.dtype).eps)
+
+
+def _batch_warnings(experiment: Experiment, size: int, larger: int, count: int) -> list[str]:
+    """Return a warning that the loss is evaluated in batches of `size` instead of `larger`."""
+    samples = max(count, len(experiment.train_samples))  # of the largest evaluated set
+    if (larger := min(larger, samples)) == min(size, samples):
+        return []
+    return [
+        f"the loss depends on its batch or on random numbers, so it is evaluated as a mean over"
+        f" batches of {size} samples, as in training; confirm that with record.batch_size={size}."
+        " For a mean over some of the targets, return decentral.mean_over_targets(total, count)."
+        f" For a loss such as RMSE, which should see as many samples as possible at once, set"
+        f" record.batch_size={larger}"
+    ]
+
+
+def _batch_size(training: int, sample_bytes: int, data: Data) -> int:
+    """Return a small model's batch size, given the bytes per sample of its largest activation."""
+    sample_bytes = max(1, sample_bytes)
+    fits = max(1, min(BATCH, MAX_TENSOR_BYTES // sample_bytes), TINY_TENSOR_BYTES // sample_bytes)
+    size = max(training, 2 ** int(math.log2(fits)))
+    return min(size, COLLATED_BATCH if isinstance(data, Collated) else MAX_PASS_SIZE)
+
+
+@contextmanager
+def _blaming(subject: str) -> Iterator[None]:
+    """Turn any error of the user's code into a UserError that begins with `subject`."""
+    try:
+        yield
+    except Exception as error:
+        reason = error if isinstance(error, UserError) else error_with_frames(error)
+        raise UserError(f"{subject}: {reason}", "task.name") from error
+
+
+class _MetricTrial:
+    """Finds out how each metric can be computed, from one `batch`.
+
+    Attributes:
+        averaged: Maps each metric that can only be averaged over batches to the reason.
+    """
+
+    def __init__(self, experiment: Experiment, model: FlatModel, batch: Batch):
+        self._experiment = experiment
+        self._model = model
+        self._task = experiment.task
+        self._module = model.module
+        self._module.eval()
+        self._device = model.device
+        self._on_cpu: list[str] = []
+        self.batch = batch
+        self.averaged: dict[str, str] = {}
+        self._needs_grad = self._loss_trains = False
+        self._metrics: list[str] = []
+        self._gathered: list[str] = []
+        self._unmergeable: list[str] = []
+        self._kept: tuple[bool, ...] = ()
+        self._output: Any = None
+        self._entries: dict[str, tuple[str, ...]] = {}
+        self._compared: list[Compared] = []
+        self._alignment: Alignment | None = None
+        self._is_sequence = False  # whether the output has scores for each of a sample's targets
+        self._head = 0
+        self._scores_positions = False
+        self._has_doubtful_accuracy = False
+        self._warnings: list[str] = []
+
+    def plan(self, batch_size: int) -> EvaluationPlan:
+        """Return the plan for the metrics that have been tried."""
+        return EvaluationPlan(
+            batch_size,
+            limits_memory=True,
+            needs_grad=self._needs_grad,
+            loss_trains=self._loss_trains,
+            metrics=tuple(self._metrics),
+            gathered=tuple(self._gathered),
+            kept=self._kept,
+            unmergeable=tuple(self._unmergeable),
+            on_cpu=tuple(self._on_cpu),
+            entries=self._entries,
+            alignment=self._alignment,
+            head=self._head,
+            scores_positions=self._scores_positions,
+            has_doubtful_accuracy=self._has_doubtful_accuracy,
+        )
+
+    def warnings(self) -> Iterator[str]:
+        """Yield warnings about results that are left out, or may pair the wrong targets."""
+        yield from self._warnings
+        task, alignment = self._task, self._alignment
+        for name in (name for name in self._metrics if name not in task.take_model):
+            metric = task.all_metrics[name]
+            if metric is top1 and self._target.ndim == 1:
+                continue
+            if metric is top1:
+                is_unclear = not (self._uses_compared_scores or self._has_doubtful_accuracy)
+                yield from self._accuracy_warnings()
+            else:
+                is_unclear = alignment is None and self._is_sequence and gets_aligned(metric)
+                if alignment is not None and alignment.shift and not gets_aligned(metric):
+                    yield (
+                        f"the loss predicts the next token, but the metric {name} gets unshifted"
+                        " targets; it must compare logits[:, :-1] with target[:, 1:]"
+                    )
+            if is_unclear:
+                yield (
+                    f"the metric {name} gets the unchanged targets, but the loss may shift or"
+                    " change them; if so, pass your own function for that metric"
+                )
+
+    def _accuracy_warnings(self) -> Iterator[str]:
+        """Yield a warning if the default accuracy leaves out some of the scores or positions."""
+        calls = self._compared
+        if self._has_heads:
+            yield (
+                f"the loss has {len(calls)} cross entropies, and the accuracy uses the scores of"
+                f" number {len(calls) - self._head}, the last with the largest weight; for other"
+                " scores, pass your own `accuracy` to the Task"
+            )
+        is_partial = len(calls) == 1 and calls[0].target.numel() < self._target.numel()
+        if is_partial and self._is_sequence and self._alignment is None:
+            yield (
+                "the accuracy counts only the positions that the loss's cross entropy gets; to"
+                " count all positions, pass your own `accuracy` to the Task"
+            )
+
+    @property
+    def _has_heads(self) -> bool:
+        """Whether the default accuracy must choose among several cross entropies."""
+        is_open = self._alignment is None and not isinstance(self._output, Tensor)
+        target = target_of(self._task.unpacked(self.batch))
+        has_positions = isinstance(target, Tensor) and target.ndim > 1
+        return is_open and has_positions and len(self._compared) > 1
+
+    @property
+    def _uses_compared_scores(self) -> bool:
+        """Whether the default accuracy pairs scores and targets as a cross entropy has done."""
+        is_known = self._alignment is not None or len(self._compared) == 1 or self._has_heads
+        return is_known and self._target.ndim > 1
+
+    def _check_accuracy(self) -> None:
+        """Mark the default accuracy as doubtful, and warn, unless the loss confirms it."""
+        if self._uses_compared_scores or are_class_scores(
+            self._task, self._module, self.batch, self._output, self._compared
+        ):
+            return
+        self._has_doubtful_accuracy = True
+        self._warnings.append(
+            "the accuracy may be wrong, because the loss does not show that the largest output is"
+            " the predicted class. Comparisons rank by the loss instead; to confirm or correct the"
+            " accuracy, pass your own `accuracy` to the Task"
+        )
+
+    def _main_head(self) -> int:
+        """Return the plan's `head`: the last cross entropy with the largest weight in the loss."""
+        arguments = self._module, self.batch, ["loss"], None, self._loss_trains
+        try:
+            factors = loss_factors(lambda: self._task.evaluate(*arguments)[0, 0])[::-1]
+        except Exception:  # the loss has no gradient in evaluation mode
+            return 0
+        largest = max(factors)
+        return next((i for i, f in enumerate(factors) if math.isclose(f, largest, rel_tol=1e-3)), 0)
+
+    def attempt(self, function: Callable[[], Any]) -> Any:
+        """Call `function` without autograd, or with autograd if it fails without."""
+        try:
+            with torch.set_grad_enabled(self._needs_grad):
+                return function()
+        except RuntimeError:
+            self._needs_grad = True
+        with torch.enable_grad():
+            return function()
+
+    def try_loss(self, may_train: bool) -> None:
+        """Try the loss in evaluation mode, and if that fails and `may_train`, in training mode."""
+        try:
+            self._evaluate(["loss"])
+        except (TypeError, AttributeError, LookupError, ValueError) as error:  # another output
+            self._loss_trains = may_train
+            try:
+                self._evaluate(["loss"])
+            except Exception:
+                raise error from None
+
+    def _evaluate(self, names: list[str]) -> None:
+        arguments = self._module, self.batch, names, None, self._loss_trains, self._alignment
+        self.attempt(lambda: self._task.evaluate(*arguments, head=self._head))
+
+    def loss_of(self, data: Data, samples: Tensor) -> BatchLoss:
+        """Compute the loss of another batch."""
+        seed_generators(0)
+        batch = self._model.cast(fetch(data, samples))
+        self._module.eval()
+        with torch.set_grad_enabled(self._needs_grad):
+            result = self._task.evaluate(
+                self._module, batch, ["loss"], loss_trains=self._loss_trains, follows_count=True
+            )
+        value, targets = result[:, 0].tolist()
+        return BatchLoss(value, targets, size_of(batch), len(samples))
+
+    def _observe_output(self, samples: int) -> None:
+        """Keep the model's output, and find out which targets the loss compares it with."""
+
+        def keep(output: Any, *_: Any) -> None:
+            self._output = output
+
+        with TargetCounts(evaluates=True) as means:
+            arguments = self._module, self.batch, ["loss"], keep, self._loss_trains
+            self.attempt(lambda: self._task.evaluate(*arguments))
+        self._compared = means.compared
+        self._kept = small_leaves(self._output, size_of(self.batch), samples)
+        scores, target = scores_of(self._output), target_of(self._task.unpacked(self.batch))
+        if isinstance(scores, Tensor) and isinstance(target, Tensor) and is_integer(target):
+            self._is_sequence = target.ndim > 1 and scores.shape[:-1] == target.shape
+            if self._is_sequence:
+                self._alignment = find_alignment(scores, target, self._compared)
+
+    def try_joining(self, read: Callable[[Tensor], Batch], size: int) -> bool:
+        """Return whether a sample's output grows with the batch, and if so, gather no outputs.
+
+        In-batch scores, [batch, batch], do so. `read` makes a batch from some of `size` samples.
+        """
+
+        def shapes(indices: Tensor) -> list[torch.Size]:
+            seed_generators(0)
+            output = self.attempt(lambda: self._task.forward(self._module, read(indices)))
+            return [tensor.shape[1:] for tensor in tensors_in(output)]
+
+        # Repeating the samples keeps their padding. A model may squeeze a batch of one.
+        half, needs_grad = torch.arange(max(2, size // 2)) % size, self._needs_grad
+        try:
+            if not self._gathered or shapes(half) == shapes(half.repeat(2)):
+                return False
+        except Exception:  # the model or the collator takes only some sizes
+            self._needs_grad = needs_grad
+            return False
+        self.averaged |= dict.fromkeys(self._gathered, "a sample's output depends on its batch")
+        self._gathered = []
+        return True
+
+    def _checked(self, name: str, result: Any) -> dict[str, float]:
+        """Note the entries of a metric's `result`, and return them. They must be numbers."""
+        entries = entries_of(name, result)
+        if not (entries and all(map(is_scalar, entries.values()))):
+            raise UserError(
+                f"it must return a scalar tensor, a number or a dict of these; got {result!r:.80}"
+            )
+        if isinstance(result, Mapping):
+            self._entries[name] = (*entries,)
+            if others := [key for key, value in result.items() if not is_scalar(value)]:
+                self._warnings.append(
+                    f"only scalars are recorded, so the metric {name} lacks {others}"
+                )
+        return numbers_of(name, result)
+
+    @property
+    def _target(self) -> Any:
+        return require_target(self._task.unpacked(self.batch))
+
+    def try_metric(self, name: str, samples: int) -> None:
+        """Try the metric `name`, which will be computed on sets of up to `samples` samples."""
+        task, metric = self._task, self._task.all_metrics[name]
+        if self._output is None and name not in task.take_model:
+            self._observe_output(samples)
+        if name == "accuracy" and metric is top1:
+            self._head = self._main_head() if self._has_heads else 0
+            try:
+                self._evaluate(["loss", name])
+            except NoAccuracy:
+                return
+            self._check_accuracy()
+            self._scores_positions = self._target.ndim > 1
+        elif name in task.take_model:
+            self._checked(
+                name, self.attempt(lambda: task.compute(self._module, self.batch, [name])[0])
+            )
+            self.averaged[name] = "it calls the model itself"
+        else:
+            self._try_on_enough_samples(name)
+        self._metrics.append(name)
+
+    def _try_on_enough_samples(self, name: str) -> None:
+        """Try a metric of the output. If it fails, add samples: AUC needs every class."""
+        try:
+            self._try_on(name, self._output, self._target)
+        except UserError:
+            raise
+        except Exception:
+            with suppress(Exception):  # if a pass fails too, the metric's error is reported
+                for output, target in self._growing_outputs():
+                    with suppress(Exception):
+                        self._try_on(name, output, target)
+                        return
+            raise
+
+    def _growing_outputs(self) -> Iterator[tuple[Any, Any]]:
+        """Yield the joined outputs and targets of 1, 2, 4, ... and finally all held-out batches."""
+        task, size = self._task, size_of(self.batch)
+        if not (all(self._kept) and can_join(self._output, self._target, size)):
+            return
+        data, samples = max(self._experiment.held_out.values(), key=lambda each: len(each[1]))
+        config = self._experiment.config
+        count = math.ceil(len(samples) / (config.record.batch_size or config.task.batch_size))
+        predictions = []
+        for number, part in enumerate(random_parts(len(samples), count), 1):
+            batch = self._model.cast(fetch(data, samples[part]))
+            with torch.set_grad_enabled(self._needs_grad):
+                output = task.forward(self._module, batch)
+            target = require_target(task.unpacked(batch))
+            predictions.append(
+                prediction_of(output, target, self._kept, 1, task.loss is model_loss)
+            )
+            if number.bit_count() == 1 or number == count:
+                yield moved(as_one_batch(predictions), self._device, self._model.dtype)
+
+    @torch.no_grad()
+    def _try_on(self, name: str, output: Any, target: Any) -> None:
+        """Compute a metric of `output` and `target`, and note how batches are combined for it."""
+        if is_stateful(self._task.all_metrics[name]):
+            if not self._can_merge(name, output, target):
+                self._unmergeable.append(name)
+        elif self._can_gather(name, output, target):
+            self._gathered.append(name)
+        else:
+            self.averaged[name] = "the model's outputs are too large or cannot be joined"
+
+    def _can_gather(self, name: str, output: Any, target: Any) -> bool:
+        """Return whether the metric function `name` works on the gathered part of the output."""
+        try:
+            value = self._task.score(name, output, target)
+        except Exception:
+            if self._device == "cpu":
+                raise
+            value = self._task.score(name, *on_cpu((output, target)))
+            self._on_cpu.append(name)
+        self._checked(name, value)
+        try:
+            is_loss = self._task.loss is model_loss
+            prediction = prediction_of(output, target, self._kept, 1, is_loss)
+            metric_of_all(self._task, name, [prediction] * 2)
+        except Exception:  # the user's function needs a leaf that is not kept
+            return False
+        return can_join(self._output, self._target, size_of(self.batch))
+
+    def _can_merge(self, name: str, output: Any, target: Any) -> bool:
+        """Return whether merged copies of a metric object give the result of a single one."""
+        single, *copies = (fresh(self._task.all_metrics[name], self._device) for _ in range(4))
+        if not isinstance(target, Tensor):  # no other batches can be made from it
+            update(single, output, target, None)
+            self._checked(name, to_cpu(single).compute())
+            return False
+        for shift, copied in enumerate(copies):
+            for state in single, copied:
+                update(state, output, target.roll(shift, 0), self._alignment)
+        single, *copies = map(to_cpu, (single, *copies))  # as the driver gets them
+        expected = self._checked(name, single.compute())
+        try:
+            for copied in copies[1:]:
+                copies[0].merge_state(copied)
+            return are_close(numbers_of(name, copies[0].compute()), expected)
+        except Exception:  # the method is missing, or refuses this kind of state
+            return False
+
+
+class _LargestTensor(TorchFunctionMode):
+    """Measures `nbytes`, the size of the largest input or activation of a pass of `model`."""
+
+    def __init__(self, model: FlatModel, batch: Batch):
+        super().__init__()
+        self.nbytes = max((t.numel() * t.element_size() for t in tensors_in(batch)), default=0)
+        # A view of a weight, such as its transpose, does not grow with the batch.
+        tensors = *model.module.parameters(), *model.module.buffers()
+        self._weights = {tensor.data_ptr() for tensor in tensors if tensor.layout is torch.strided}
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        result = func(*args, **(kwargs or {}))
+        for value in result if isinstance(result, tuple) else (result,):
+            with suppress(RuntimeError):  # a sparse or vmapped tensor has no address
+                if isinstance(value, Tensor) and value.data_ptr() not in self._weights:
+                    self.nbytes = max(self.nbytes, value.nbytes)
+        return result
+
+
+class _RefusingOriginals(TorchFunctionMode):
+    """Raises UserError if a metric uses a parameter of the loss, of which the run trains a copy."""
+
+    def __init__(self, task: Task):
+        super().__init__()
+        self._names: dict[Tensor, str] = {}
+        if isinstance(task.model, WithLoss) and isinstance(task.loss, torch.nn.Module):
+            trained = task.model.loss.get_parameter
+            self._names = {
+                p: n for n, p in task.loss.named_parameters() if trained(n).requires_grad
+            }
+
+    def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        for tensor in self._names.keys() & tensors_in((args, kwargs)) if self._names else ():
+            raise UserError(
+                f"it uses the loss's {self._names[tensor]}, but the run trains a copy of that. Make"
+                " the loss a part of the model, and write both as functions of (model, batch)"
+            )
+        return func(*args, **(kwargs or {}))

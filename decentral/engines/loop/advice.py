@@ -1,0 +1,110 @@
+"""Tells the user about the task and the settings before a run trains. runner.py calls it.
+
+Nothing here changes a run. waiting_advice.py has the advice that depends on measured times.
+"""
+
+from decentral.algorithms import PRESETS
+from decentral.algorithms.adam_advice import short_second_moment
+from decentral.algorithms.outer_advice import against_defaults, discarded_steps
+from decentral.config.epochs import steps_for_samples
+from decentral.engines.checkpoints import task_file
+from decentral.engines.clock.options import unused_all_reduce
+from decentral.engines.experiment import Experiment
+from decentral.tasks.task import model_and_loss
+from decentral.training.optim.optimizers import (
+    adam_beta2,
+    needs_whole_parameters,
+    optimizer_warnings,
+)
+from decentral.training.optim.parameter_groups import describe_split
+from decentral.training.optim.schedule_preview import preview
+from decentral.utils.messages import receiver, say, warn
+
+
+def announce(experiment: Experiment, resumes: bool) -> None:
+    """Tell the user what to know before a run starts or, if it `resumes`, continues."""
+    _about_training(experiment, resumes)
+    _about_method(experiment, resumes)
+    if (resumes or experiment.config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
+        warn(f"cannot verify that every process has the same data: {gaps}")
+
+
+def _about_training(experiment: Experiment, resumes: bool) -> None:
+    """Describe the task, the optimizer and the length of the run."""
+    config = experiment.config
+    if experiment.task.description is not None:
+        say(experiment.task.description)
+    for warning in (*experiment.task.warnings, *optimizer_warnings(config.optimizer)):
+        warn(warning)
+    if experiment.was_compiled and not config.ray.compile:
+        warn(
+            "the model is compiled, but a run trains the plain model; to compile it on"
+            " the workers of a cluster, set ray.compile=true"
+        )
+    loss = model_and_loss(experiment.task.model)[1]
+    if loss is not None and config.optimizer.train_loss_module is None:
+        count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
+        warn(
+            f"the loss has {count:,} parameters, which are trained with the model; set"
+            " optimizer.train_loss_module to true, or to false if they are a fixed network"
+        )
+    for line in describe_split(config.optimizer, experiment.task.model):
+        say(line)
+    has_replicas = config.engine == "ray" and config.ray.processes_per_worker > 1
+    if has_replicas and (names := needs_whole_parameters(config.optimizer).values()):
+        say(
+            f"{' and '.join(names)} needs whole parameters, so each process of a worker holds the"
+            " optimizer's whole state, and a further copy of the parameters and of their gradient"
+        )
+    if config.steps_per_epoch is not None:
+        line = f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}"
+        samples = sum(map(len, experiment.shards))
+        workers = experiment.initial_workers
+        if config.steps_per_epoch != steps_for_samples(config, samples, workers):
+            workers = config.workers
+        say(line if config.min_workers is None else f"with {workers} workers, {line}")
+        needed = steps_for_samples(config, samples, workers)
+        # A resumed run keeps its epoch. progress.py warns if that cannot follow the workers.
+        is_tracked = resumes and not experiment.keeps_shards
+        if needed not in (None, config.steps_per_epoch) and not is_tracked:
+            warn(
+                f"steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
+                f" takes {needed} steps"
+            )
+    if experiment.make_scheduler is not None:
+        preview(experiment.scaled_config, experiment.make_scheduler, experiment.make_optimizer)
+
+
+def _about_method(experiment: Experiment, resumes: bool) -> None:
+    """Point out settings that suit the method badly, or that the method ignores."""
+    config, algorithm = experiment.config, experiment.algorithm
+    steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
+    if steps not in (None, config.steps):
+        warn(
+            f"{config.algorithm.name} turns from fast learning to a slow average over"
+            f" algorithm.steps={steps}, but the run has {config.steps}; set them to the same number"
+        )
+    if warning := discarded_steps(algorithm):
+        warn(warning)
+    model, beta2 = experiment.task.model, adam_beta2(config.optimizer)
+    if warning := short_second_moment(algorithm, config.workers, model, lambda _: beta2):
+        warn(warning)
+    if experiment.estimates_consensus and (algorithm.bits is not None or algorithm.overlap):
+        say("with bits or overlap, the consensus distance is an estimate")
+    if warning := unused_all_reduce(config, algorithm):
+        warn(warning)
+    if experiment.topology is not None and not algorithm.needs_topology:
+        say(
+            f"{config.algorithm.name} does not use the topology; {experiment.topology.name} is only"
+            " for the simulated clock"
+        )
+    if config.participation < 1 and config.engine == "ray":
+        say(
+            "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
+            " sim_time_s count only the drawn workers and a server"
+        )
+    advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
+    if advice and resumes:  # a resumed run cannot change these keys, so warn only in the summary
+        receiver().warnings.append(f"{advice.reason}; set {advice.keys}")
+    elif advice:
+        warn(f"{advice.reason}; set {advice.keys}")

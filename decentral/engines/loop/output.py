@@ -1,0 +1,149 @@
+"""Manage the output of a run: its records, checkpoints, and run directory."""
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from torch import nn
+
+from decentral.config.schema import Config
+from decentral.engines.checkpoints import task_file
+from decentral.engines.checkpoints.best_model import BestModel
+from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
+from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER
+from decentral.engines.checkpoints.model_files import modules_by_file
+from decentral.engines.clock.timeline import Timeline
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.engine import Engine
+from decentral.engines.evaluation.directions import directions_of
+from decentral.engines.experiment import Experiment
+from decentral.records import data_files, run_directory
+from decentral.records.run_directory import Record
+from decentral.records.writer import RecordWriter
+from decentral.utils.messages import say, warn
+
+
+class Output:
+    """The output of a run. Without a run directory `path`, it only keeps the records in memory.
+
+    `resumes_at` is the step of the newest checkpoint from which the run may continue, or None.
+
+    Attributes:
+        checkpoints: Writes the run's checkpoints. None if the run has no directory.
+        is_resumable: Whether the user relies on checkpoints.
+        worker_rows: One row per evaluation; see `read_workers`.
+
+    Raises:
+        UserError: If a logger is misconfigured, the checkpoint storage is not writable, or a new
+            run would overwrite an existing run.
+    """
+
+    def __init__(
+        self, config: Config, path: Path | None, resumes_at: int | None, auto_resume: bool
+    ):
+        self._resumes_at, resumes = resumes_at, resumes_at is not None
+        self.is_resumable = resumes or auto_resume or config.checkpoint.is_periodic
+        self._has_begun_automatic = False  # whether such a checkpoint has begun
+        self._has_begun_other = resumes
+        self.worker_rows: list[dict[str, Any]] = []
+        self.writer = RecordWriter(path)
+        self.best = BestModel(path)
+        self.writer.open_loggers(config)
+        self.checkpoints = path and CheckpointWriter.of(config.checkpoint, path)
+        if path and not resumes:
+            run_directory.check(path)
+        given = config.checkpoint.model_dump(exclude_defaults=True)
+        if not config.checkpoint.is_periodic:
+            given.pop("every", None)
+        keys = [f"checkpoint.{key}" for key in given]
+        keys += ["record.timeline"] if config.record.timeline else []
+        if self.checkpoints is not None:
+            self.checkpoints.open(resumes, auto_resume, self.is_resumable)
+        elif keys:
+            warn(f"nothing is written, despite {' and '.join(keys)}; pass out=DIR")
+
+    def close(self) -> None:
+        if self.checkpoints is not None:
+            self.checkpoints.close()
+
+    def load_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
+        """Verify that the workers see the checkpoints, and load one if the run is resumed."""
+        if self.checkpoints is not None:
+            is_required = self.is_resumable or coordinator.config.checkpoint.path is not None
+            self.checkpoints.check_shared(engine, is_required)
+            if self._resumes_at is not None:
+                self.checkpoints.resume(coordinator, engine, self._resumes_at)
+
+    def start(self, experiment: Experiment, coordinator: Coordinator) -> None:
+        """Prepare the output before the first step."""
+        config, directory = experiment.config, self.writer.directory
+        self.best.start(experiment, coordinator.step)
+        self.best.update_value(experiment)
+        if directory is None:
+            return
+        # Keep the earlier hashes, because a checkpoint may refer to a moved file by its old path.
+        earlier = {} if self._resumes_at is None else run_directory.check_format(directory.path)
+        self._files = earlier | data_files.contents(config)
+        self._marks = data_files.marks(data_files.of_own_code(config))
+        self._directions = directions_of(experiment)
+        split = experiment.shards, experiment.label_counts
+        self.writer.start(config, coordinator.step, *split, self._files, self._directions)
+        if any(record["step"] == coordinator.step for record in self.writer.records[-1:]):
+            coordinator.mark_written()
+        self.worker_rows += run_directory.read_workers(directory.path)
+        self._task = task_file.content(experiment)
+
+    def add(self, record: Record, worker_metrics: dict[str, Any] | None) -> None:
+        """Add a record, and the per-worker metrics if the record includes an evaluation."""
+        self.worker_rows += [] if worker_metrics is None else [worker_metrics]
+        self.writer.add(record, worker_metrics)
+
+    def save_checkpoint(
+        self, coordinator: Coordinator, engine: Engine, is_prepared: bool, is_automatic: bool
+    ) -> None:
+        """Start writing a checkpoint of the current step. See `CheckpointWriter.begin`."""
+        if self.checkpoints is None or self.writer.directory is None:
+            return
+        path = self.writer.directory.path
+        self.writer.save_incidents(coordinator.failures)
+        self._untrack_written_files(path)
+        if self._task is not None:
+            with suppress(OSError):  # writing the checkpoint will report the disk error
+                run_directory.write_atomically(path / task_file.NAME, self._task)
+                self._task = None
+        self.checkpoints.begin(coordinator, engine, is_prepared, is_automatic)
+        self._has_begun_automatic |= is_automatic
+        self._has_begun_other |= not is_automatic
+
+    def remove_automatic_checkpoint(self) -> None:
+        """Remove what automatic checkpoints have added to the files of a finished run."""
+        if self.checkpoints is None or self.writer.directory is None:
+            return
+        is_empty = self.checkpoints.remove_automatic()
+        if is_empty and self._has_begun_automatic and not self._has_begun_other:
+            path = self.writer.directory.path
+            with suppress(OSError):  # the folder is missing, or the user has added files
+                (path / task_file.NAME).unlink(missing_ok=True)
+                (path / DEFAULT_FOLDER).rmdir()
+
+    def _untrack_written_files(self, path: Path) -> None:
+        """Exclude files that changed during training from the input check of `--resume`.
+
+        Such files, for example logs, are outputs of the user's code rather than inputs.
+        """
+        now = data_files.marks(self._marks)
+        written = [file for file, mark in self._marks.items() if now.get(file) != mark]
+        for file in written:
+            say(f"{file} changes during the run, so resuming will not compare it")
+            del self._marks[file], self._files[file]
+        if written:
+            with suppress(OSError):  # writing the checkpoint will report the disk error
+                run_directory.write_format(path, self._files, self._directions)
+
+    def save(self, model: nn.Module, timeline: Timeline | None) -> None:
+        """Write the trained `model`, and the `timeline` if given, to the run directory."""
+        if (directory := self.writer.directory) is not None:
+            if timeline is not None:
+                timeline.write(directory.path / "timeline.json")
+            for name, part in modules_by_file(model).items():
+                directory.save_model(part.state_dict(), name)

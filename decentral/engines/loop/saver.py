@@ -1,0 +1,131 @@
+"""Saves the checkpoints that save_policy.py asks for, whenever training_loop.py pauses."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.engine import Engine
+from decentral.engines.loop.lifecycle import State
+from decentral.engines.loop.output import Output
+from decentral.engines.loop.save_policy import Reason, SavePolicy
+
+
+class Saver:
+    """Begins the checkpoints of a run with a directory, and waits for them where necessary.
+
+    `wants_stop` returns whether a stop has been requested.
+    """
+
+    def __init__(
+        self,
+        coordinator: Coordinator,
+        engine: Engine,
+        output: Output,
+        wants_stop: Callable[[], bool],
+    ):
+        assert output.checkpoints is not None, "the run has a directory"
+        self._coordinator = coordinator
+        self._engine = engine
+        self._output = output
+        self._writer: CheckpointWriter = output.checkpoints
+        self._wants_stop = wants_stop
+        self._times = coordinator.times
+        self._policy = SavePolicy(coordinator, engine, self._writer, output.is_resumable)
+        self._has_evaluated = coordinator.step == 0 and coordinator.evaluates
+
+    def wants_pause(self) -> bool:
+        """Return whether the workers should end their segment early, so that the run can save."""
+        return self._policy.wants_pause()
+
+    def between_steps(self) -> None:
+        """Begin a checkpoint if one is due. Training continues during its upload."""
+        self._policy.observe_risk()
+        if self._begin_if_due(State.TRAINING) is Reason.RISK:
+            with self._pausing():
+                self._writer.finish_soon(self._engine)
+
+    def before_evaluation(self) -> None:
+        """Save a checkpoint if one is due, because an evaluation may fail or take minutes."""
+        self._begin_if_due(State.TRAINING)
+        # An evaluation that has not yet succeeded may kill the processes that write the files.
+        is_risky = not self._has_evaluated
+        self._has_evaluated |= self._coordinator.evaluates
+        with self._pausing():
+            if self._coordinator.is_last_step or self._wants_stop():
+                self._writer.finish(self._engine)
+            elif is_risky and self._writer.is_external:  # the storage may be down
+                self._writer.finish_soon(self._engine)
+            elif is_risky:
+                self._writer.finish(self._engine)
+            else:
+                self._writer.poll(self._engine)
+
+    def at_end(self, state: State) -> None:
+        """Write the last checkpoint of a run that ends in `state`, and wait for its upload."""
+        self._begin_if_due(state)
+        self.finish()
+        while self._begin_if_due(state) is not None:  # the policy repeats a failed attempt
+            self.finish()
+        if state is not State.DONE or self._policy.saves_when_finished:
+            self._writer.make_permanent(self._coordinator.step)
+
+    def poll(self) -> None:
+        """Advance the current upload without waiting."""
+        if self._writer.is_writing:
+            with self._pausing():
+                self._writer.poll(self._engine)
+
+    def finish(self) -> None:
+        """Wait until the current upload has ended."""
+        with self._pausing():
+            self._writer.finish(self._engine)
+
+    @contextmanager
+    def _pausing(self) -> Iterator[None]:
+        """Count the time within the context as a pause for the latest checkpoint."""
+        began = self._times.now()
+        with self._times.counting("checkpoints"):
+            yield
+        self._policy.timer.add_pause(self._times.now() - began)
+
+    def _begin_if_due(self, state: State) -> Reason | None:
+        """Begin or postpone the checkpoint that is due in `state`, if any. Return its reason."""
+        reason = self._policy.reason(state, self._wants_stop())
+        if reason is None:
+            return None
+        if reason is not Reason.RETRY:
+            self._policy.note_due()
+        is_automatic = self._policy.is_automatic(reason)
+        with self._pausing():
+            self._writer.poll(self._engine)
+            if reason in (Reason.STOP, Reason.DRAIN):  # processes may be killed in 30 s
+                self._writer.finish_soon(self._engine)
+                self._begin(reason, is_prepared=False)
+            elif is_automatic and self._writer.is_writing:
+                return None  # training does not wait for the previous upload
+            elif reason.is_final or not self._writer.is_external:
+                self._writer.wait_for_upload(self._engine, self._wants_stop)
+                self._begin(reason, is_prepared=False)
+            else:
+                self._begin_or_postpone(reason)
+        return reason
+
+    def _begin_or_postpone(self, reason: Reason) -> None:
+        """Begin a checkpoint unless the storage is down. Training waits only once per outage."""
+        is_outage_known = reason is Reason.RETRY or self._writer.is_postponed
+        is_automatic = self._policy.is_automatic(reason)
+        obstacle = self._writer.prepare(
+            self._engine, self._wants_stop, wait=not is_outage_known, is_automatic=is_automatic
+        )
+        if obstacle is None:
+            self._begin(reason, is_prepared=True)
+        elif self._wants_stop():  # the request has ended the wait, and this checkpoint is the last
+            self._begin(Reason.STOP, is_prepared=False)
+        elif reason is not Reason.RETRY:
+            self._writer.postpone(self._coordinator.step, obstacle, is_automatic)
+
+    def _begin(self, reason: Reason, is_prepared: bool) -> None:
+        self._policy.note_attempt(reason)
+        is_automatic = self._policy.is_automatic(reason)
+        self._output.save_checkpoint(self._coordinator, self._engine, is_prepared, is_automatic)

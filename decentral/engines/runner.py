@@ -1,0 +1,452 @@
+"""Executes a run from config to result, for `decentral run` and `decentral.run`."""
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import closing, contextmanager, nullcontext
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import torch
+
+from decentral.algorithms.validation import engine_errors, refuse
+from decentral.compat import programs
+from decentral.config.paths import expand_home
+from decentral.config.reading import Source, check_cluster, load
+from decentral.config.schema import Config
+from decentral.engines.checkpoints.best_model import BestModel
+from decentral.engines.checkpoints.checkpoints import Checkpoints, NotResumable
+from decentral.engines.checkpoints.model_files import read_state, set_aside
+from decentral.engines.checkpoints.resuming import Resumed, cleared, resumed_or_cleared, resumed_run
+from decentral.engines.checks.first_batches import first_batches, warn_of_equal_batches
+from decentral.engines.choice_of_engine import describe_place, load_run
+from decentral.engines.clock.options import has_network
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.engine import Engine
+from decentral.engines.evaluation.directions import direction_warnings
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.loop.advice import announce
+from decentral.engines.loop.callbacks import Callback, check_callbacks
+from decentral.engines.loop.output import Output
+from decentral.engines.loop.threads import exclusive_generators
+from decentral.engines.loop.training_loop import TrainingLoop
+from decentral.engines.loop.waiting_advice import advisers
+from decentral.engines.preflight import tried, with_evaluation
+from decentral.engines.simulator.engine import Simulator
+from decentral.engines.simulator.stacked_pass import quiet_fallbacks
+from decentral.errors import UserError, first_line
+from decentral.records import run_directory
+from decentral.records.notebook import default_watcher, result_of
+from decentral.records.progress import Watcher, summary_rows, summary_title
+from decentral.records.signals import Interruptible
+from decentral.records.summary import summary_of
+from decentral.records.time_split import TimeSplit
+from decentral.tasks import length
+from decentral.tasks.task import model_and_loss
+from decentral.training.freed_memory import collect_finished_runs
+from decentral.training.model.module_copies import with_one_dtype
+from decentral.utils.generators import forked_generators
+from decentral.utils.imports import without_garbage_collection
+from decentral.utils.messages import muted, say, sent_to, warn
+from decentral.utils.wall_clock import REAL_TIME
+
+if TYPE_CHECKING:
+    import pandas
+
+
+@dataclass(frozen=True, repr=False)
+class Result:
+    """The result of a run. A notebook displays it as a table with the loss.
+
+    Attributes:
+        config: The config of the run.
+        metrics: One row per record, with the columns of metrics.jsonl.
+        model: The averaged model after the last step. Call `eval()` on it before you predict.
+        summary: The content of summary.json.
+        directory: The run directory, or None if nothing was written.
+        workers: One row per worker and evaluation, with the metrics of that worker's local model.
+        best_model: The best averaged model by `record.metric_for_best_model`, or None.
+        loss_module: The task's loss after the last step if it has trained parameters, or None.
+    """
+
+    config: Config
+    metrics: "pandas.DataFrame"
+    model: torch.nn.Module
+    summary: dict[str, Any]
+    directory: Path | None
+    workers: "pandas.DataFrame"
+    best_model: torch.nn.Module | None = None
+    loss_module: torch.nn.Module | None = None
+
+    def __repr__(self) -> str:
+        rows = [f"  {name}: {value}" for name, value in result_rows(self)]
+        rows += [f"  warning: {warning}" for warning in self.summary.get("warnings", ())]
+        return "\n".join([f"{summary_title(self.summary)}, {self.summary['status']}", *rows])
+
+    def _repr_html_(self) -> str:
+        title = f"{summary_title(self.summary)}, {self.summary['status']}"
+        return result_of(title, result_rows(self), self.metrics.to_dict("records"))
+
+
+def result_rows(result: Result) -> list[tuple[str, str]]:
+    """Format the summary of `result`. A real run has a simulated time only for a given network."""
+    config = result.config
+    return summary_rows(result.summary, config.engine == "sim" or has_network(config))
+
+
+def run(
+    config: Source,
+    *,
+    out: str | Path | None = None,
+    auto_resume: bool = False,
+    callbacks: Sequence[Callback] = (),
+    watcher: Watcher | None = None,
+    **overrides: Any,
+) -> Result:
+    """Train as a config describes, and return the result.
+
+    Args:
+        config: A `Config`, a mapping, or the path of a YAML file.
+        out: The run directory to create. If None, nothing is written.
+        auto_resume: Whether to continue the run in `out` if it has a checkpoint, so that a
+            scheduler can restart the same script.
+        callbacks: Functions that are called with a `Progress` at each record. They may return
+            additional metrics to record, and may stop the run.
+        watcher: Displays the progress. By default, a notebook or a terminal shows a progress bar.
+            Messages and warnings go to stderr.
+        **overrides: Config keys to override, such as `task=moons` or `**{"algorithm.period": 4}`.
+
+    Returns:
+        The metrics, the averaged model and the summary.
+
+    Raises:
+        UserError: If the input is invalid. It is raised before anything starts.
+        WorkerError: If a worker fails.
+        RunError: If the run cannot continue for another reason.
+        KeyboardInterrupt: After Ctrl-C has stopped the run, with a checkpoint in `out`.
+        SystemExit: Likewise after SIGTERM, after a SIGHUP that the script does not handle, or if
+            Ray announces the shutdown of this machine.
+
+    Examples:
+        >>> import decentral
+        >>> config = {
+        ...     "workers": 4,
+        ...     "steps": 30,
+        ...     "engine": "sim",  # or "ray", for a process per worker
+        ...     "task": "digits",
+        ...     "optimizer": {"name": "sgd", "lr": 0.5},
+        ...     "algorithm": {"name": "gossip_pga", "period": 8},
+        ...     "topology": "ring",
+        ... }
+        >>> result = decentral.run(config)
+        >>> result.metrics.step.tolist()
+        [10, 20, 30]
+        >>> result.summary["final"]["eval_accuracy"] > 0.8
+        True
+    """
+    directory = expand_home(out) if out else None
+    checked, warnings = load_run(config, overrides, directory if auto_resume else None)
+    if directory is not None:
+        start = partial(execute, checked, directory, auto_resume=auto_resume, warnings=warnings)
+        return _in_script(start, watcher, callbacks)
+    if auto_resume:
+        raise UserError("requires the run's directory; pass out=DIR", "auto_resume")
+    return execute(checked, None, watcher or default_watcher(), callbacks, warnings=warnings)
+
+
+def resume(
+    directory: str | Path,
+    *,
+    callbacks: Sequence[Callback] = (),
+    watcher: Watcher | None = None,
+    **overrides: Any,
+) -> Result:
+    """Continue a run from its newest undamaged checkpoint, in the same directory.
+
+    A Ray cluster is joined only if an override or the environment variable RAY_ADDRESS names it.
+
+    Args:
+        directory: The run directory.
+        callbacks: As in `run`.
+        watcher: As in `run`.
+        **overrides: Config keys to override. Only keys such as `steps` may change, here or in the
+            run's config.yaml. Also pass the new path of a data file that has moved, as in
+            `**{"task.file": path}`, and any object that cannot be imported, as in `**{"task.name":
+            moons}`.
+
+    Returns:
+        The result of the run, as `run` returns it.
+
+    Raises:
+        UserError: If `directory` is not a run directory, or another key has changed.
+        WorkerError: If a worker fails.
+        RunError: If the run cannot continue for another reason.
+    """
+    return _in_script(partial(continue_run, expand_home(directory), overrides), watcher, callbacks)
+
+
+def _in_script(
+    start: Callable[[Watcher, Sequence[Callback]], Result],
+    watcher: Watcher | None,
+    callbacks: Sequence[Callback],
+) -> Result:
+    """Call `start`. A signal stops the run with a checkpoint, and then reaches the caller."""
+    check_callbacks(callbacks)
+    with Interruptible(watcher or default_watcher(), in_script=True) as guarded:
+        return start(guarded, callbacks and [*callbacks, guarded.last_callback()])
+
+
+def continue_run(
+    directory: Path,
+    overrides: Mapping[str, Any],
+    watcher: Watcher,
+    callbacks: Sequence[Callback] = (),
+) -> Result:
+    """Resume the run in `directory` with its stored config and `overrides`."""
+    if not os.path.isfile(directory / "config.yaml"):
+        raise UserError(
+            f"{directory} is not a run directory: it has no config.yaml. To continue from a"
+            " checkpoint.path, repeat the run with --auto-resume",
+            "--resume",
+        )
+    run_directory.check_format(directory)
+    with sent_to(watcher.say), run_directory.locked(directory):
+        config = load(directory / "config.yaml", overrides)
+        refuse(engine_errors(config))
+        if config.engine == "ray":
+            check_cluster(config.ray.address, overrides)
+        with _hosting_workers(config):
+            resumed = resumed_run(directory, config)
+            return _execute(resumed.config, directory, watcher, callbacks, resumed)
+
+
+def execute(
+    config: Config,
+    out: Path | None,
+    watcher: Watcher,
+    callbacks: Sequence[Callback] = (),
+    auto_resume: bool = False,
+    warnings: Sequence[str] = (),
+) -> Result:
+    """Run a validated config, and write to the run directory `out` unless it is None.
+
+    `warnings` are those of `load_run`.
+    """
+    lock = nullcontext() if out is None else run_directory.locked(out)
+    with sent_to(watcher.say), lock, _hosting_workers(config):
+        if out is None or not auto_resume:
+            return _execute(config, out, watcher, callbacks, None, auto_resume, warnings)
+
+        def start(resumed: Resumed | None) -> Result:
+            effective = config if resumed is None else resumed.config
+            return _execute(effective, out, watcher, callbacks, resumed, auto_resume, warnings)
+
+        try:
+            return start(resumed_or_cleared(out, config))
+        except NotResumable as error:
+            # A checkpoint that the user has not asked for must not keep the run from starting.
+            if Checkpoints.of(config.checkpoint, out).has_permanent():
+                raise
+            refusal = str(error)
+        with exclusive_generators(), muted():
+            # Invalid input must be refused before the old records are removed.
+            build(config, count_workers=_count_initial_workers)
+        finished = cleared(out, config)
+        warn(f"starting from step 0, because the automatic checkpoint is of no use: {refusal}")
+        return start(finished)
+
+
+@contextmanager
+def _hosting_workers(config: Config) -> Iterator[None]:
+    """Reserve the generators for simulated workers, and free their memory afterwards."""
+    if config.engine != "sim":
+        yield
+        return
+    with exclusive_generators():
+        yield
+    collect_finished_runs(is_on_gpu=config.sim.device == "cuda")
+
+
+def _execute(
+    config: Config,
+    out: Path | None,
+    watcher: Watcher,
+    callbacks: Sequence[Callback],
+    resumed: Resumed | None,
+    auto_resume: bool = False,
+    warnings: Sequence[str] = (),
+) -> Result:
+    """Validate the run, start its engine, train, and write the results to `out`, if given."""
+    times = TimeSplit(REAL_TIME.now)
+    check_callbacks(callbacks)
+    count_workers = _count_initial_workers if resumed is None else resumed.count_workers
+    with exclusive_generators():
+        experiment = build(config, resumes=resumed is not None, count_workers=count_workers)
+    if resumed is not None:
+        experiment = resumed.adopt(experiment)
+        if (result := _stored_result(experiment, resumed)) is not None:
+            return result
+    config = experiment.config
+    say(describe_place(config))
+    for warning in warnings:
+        warn(warning)
+    announce(experiment, resumes=resumed is not None)
+    output = Output(config, out, None if resumed is None else resumed.checkpoint.step, auto_resume)
+    output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
+    with (
+        closing(output),
+        quiet_fallbacks(),
+        forked_generators(config.sim.device),
+        closing(_engine(experiment, watcher, resumes=resumed is not None)) as engine,
+    ):
+        experiment = engine.experiment
+        for warning in (*experiment.evaluation.warnings, *direction_warnings(experiment)):
+            warn(warning)
+        on_evaluation = programs.evaluate_of(watcher)
+        coordinator = Coordinator(experiment, engine, on_evaluation, times, advisers(engine))
+        output.load_checkpoint(coordinator, engine)
+        status = "failed"
+        try:
+            output.start(experiment, coordinator)
+            watcher.begin(programs.steps_of(experiment), coordinator.step)
+            if coordinator.step == 0 and output.writer.directory is not None:
+                output.writer.directory.save_initial(*coordinator.initial_record())
+            experiment.unread_data.restore()
+            loop = TrainingLoop(coordinator, engine, output, watcher, callbacks)
+            status, model = loop.run()
+        except BaseException as error:
+            summary = _summary(experiment, coordinator, output, "failed")
+            output.writer.finish(summary | {"error": str(error)})
+            raise
+        finally:
+            watcher.end()
+            output.writer.close_loggers(status)
+    summary = output.writer.finish(_summary(experiment, coordinator, output, status))
+    if loop.exit is not None:
+        raise loop.exit
+    rows = output.writer.records, output.worker_rows
+    return _result(experiment.config, out, summary, model, output.best, *rows)
+
+
+def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
+    """Read the result of a finished run. Return None if it must continue from its checkpoint."""
+    if (summary := resumed.finished_summary()) is None:
+        return None
+    out, step = resumed.directory, summary["final"]["step"]
+    try:
+        model = experiment.module_with(read_state(out, experiment.task.model))
+        rows = run_directory.read(out / "metrics.jsonl"), run_directory.read_workers(out)
+    except Exception as error:  # torch does not document what damaged files raise
+        problem = f"cannot read the results of the finished run: {first_line(error)}"
+        if resumed.checkpoint.step != step:
+            raise UserError(
+                f"{problem}; restore its files, or use another folder", "--resume"
+            ) from None
+        set_aside(out, "previous_")  # for example, the script has saved its own model.pt
+        warn(
+            f"{problem}; restoring them from the checkpoint, and renaming model.pt to"
+            " previous_model.pt"
+        )
+        return None
+    say(f"the run in {out} has already finished")
+    if changed := run_directory.changed_code(out, experiment.config):
+        warn(
+            f"the code of {', '.join(changed)} has changed since then, so these are the results of"
+            f" the old code, which is in {out / run_directory.CODE}. To train the new code, use"
+            " another folder"
+        )
+    resumed.save_moved_files()
+    best = BestModel(out)
+    if experiment.config.record.metric_for_best_model is not None:
+        best.start(with_evaluation(experiment), step)
+    return _result(experiment.config, out, summary, model, best, *rows)
+
+
+def _result(
+    config: Config,
+    out: Path | None,
+    summary: dict[str, Any],
+    model: torch.nn.Module,
+    best: BestModel,
+    records: Sequence[Mapping[str, Any]],
+    worker_rows: Sequence[dict[str, Any]],
+) -> Result:
+    import pandas  # slow to import
+
+    frames = [pandas.DataFrame(row) for row in worker_rows]  # one row per worker in each
+    workers = pandas.concat(frames, ignore_index=True) if frames else pandas.DataFrame()
+    model, loss_module = model_and_loss(with_one_dtype(model))
+    return Result(
+        config,
+        pandas.DataFrame(records),
+        model,
+        summary,
+        out,
+        workers.rename(columns={"workers": "worker"}),
+        None if best.module is None else model_and_loss(with_one_dtype(best.module))[0],
+        loss_module,
+    )
+
+
+def _count_initial_workers(config: Config) -> int:
+    """Return the number of workers with which a new run begins."""
+    if config.engine == "sim" or config.min_workers in (None, config.workers):
+        return config.workers
+    with without_garbage_collection():
+        from decentral.engines.cluster.initial_workers import (
+            count_initial_workers,  # importing ray is slow
+        )
+
+    return count_initial_workers(config)
+
+
+def _engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> Engine:
+    """Try the task, and create the engine that the config selects."""
+    if experiment.config.engine == "sim":
+        experiment = tried(experiment)
+        workers = range(min(2, experiment.config.workers))
+        warn_of_equal_batches(experiment, first_batches(experiment, workers))
+        return Simulator(experiment)
+    with programs.showing_wait(watcher, "starting the workers on Ray"):
+        with without_garbage_collection():
+            from decentral.engines.cluster.engine import RayEngine  # importing ray is slow
+
+        return RayEngine(experiment, max_workers=None if resumes else experiment.initial_workers)
+
+
+def _summary(
+    experiment: Experiment, coordinator: Coordinator, output: Output, status: str
+) -> dict[str, Any]:
+    """Build the content of summary.json."""
+    topology = experiment.topology
+    summary = summary_of(
+        experiment.config,
+        status,
+        time=coordinator.times.seconds(),
+        parameters=experiment.parameters,
+        topology=topology.name if topology else None,
+        final=coordinator.unwritten or next(reversed(output.writer.records), None),
+        failures=coordinator.failures,
+    )
+    if coordinator.passes is not None:
+        summary[run_directory.PASSES] = coordinator.passes
+    if experiment.task.description is not None:
+        summary["data"] = experiment.task.description
+    if (test := experiment.task.test) is not None and experiment.worker_test_size < length(test):
+        summary["test_samples"] = {"worker": experiment.worker_test_size, "total": length(test)}
+    if experiment.evaluation.has_doubtful_accuracy:
+        summary[run_directory.DOUBTFUL_ACCURACY] = True
+    if status == "done" and not coordinator.is_last_step:
+        summary["stopped_early"] = True
+    if output.best.info is not None:
+        summary["best"] = output.best.info
+    if coordinator.not_finite is not None:
+        summary["not_finite"] = coordinator.not_finite
+    if coordinator.evaluation_error is not None:
+        summary["evaluation_error"] = coordinator.evaluation_error
+    if output.checkpoints is not None and output.checkpoints.failure is not None:
+        summary["checkpoint_error"] = output.checkpoints.failure
+    if output.checkpoints is not None and output.checkpoints.skipped_steps:
+        summary["skipped_checkpoints"] = sorted(output.checkpoints.skipped_steps)
+    return summary

@@ -1,0 +1,5 @@
+"""The simulator, which runs all workers in one process. The entry point is engine.py.
+
+The workers' models are the rows of one tensor, and stacked_gradient.py computes all their
+gradients. fast/ has optimizations, and sites/ has workers that exchange through a bucket.
+"""

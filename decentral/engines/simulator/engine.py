@@ -1,0 +1,303 @@
+"""The simulator: all workers in one process, stacked along the first axis of every tensor."""
+
+import logging
+import math
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Future
+from contextlib import contextmanager
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from decentral.engines.checkpoints.state_files import (
+    CHANGED,
+    apply_state,
+    failing_only_the_checkpoint,
+    start_writing,
+    state_bytes,
+)
+from decentral.engines.clock.clock import Clock
+from decentral.engines.clock.event_heap import EventHeap
+from decentral.engines.engine import STOP_DELAY_S, Engine
+from decentral.engines.evaluation.averaged_model import (
+    averaged_buffers,
+    averaged_metrics,
+    mean_of_workers,
+)
+from decentral.engines.evaluation.diagnostics import diagnostics_of
+from decentral.engines.evaluation.own_models import own_metrics
+from decentral.engines.evaluation.scoring import BeforeBatch
+from decentral.engines.experiment import Experiment
+from decentral.engines.simulator.stacked_gradient import StackedGradient
+from decentral.engines.simulator.worker_modules import WorkerModules
+from decentral.engines.timing import step_seconds
+from decentral.errors import EvaluationInterrupted
+from decentral.network.comm import consecutive_groups
+from decentral.network.stacked import StackedComm
+from decentral.records.storage import Storage, Written
+from decentral.tasks.sampling.data_order import DataOrder
+from decentral.tasks.snapshot import restoring
+from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
+from decentral.training.model.module_gradient import ModuleGradient
+from decentral.training.recovery import change_workers, rows_of
+from decentral.training.segment import Report, Segment
+from decentral.training.synchronous import SynchronousReplica
+
+log = logging.getLogger(__name__)
+
+FILE = "workers.pt"  # holds the state of all workers in a checkpoint
+
+
+class Simulator(Engine):
+    """An engine that holds all workers in one replica, [n, D], and mixes by a matrix product."""
+
+    def __init__(self, experiment: Experiment):
+        self.experiment = experiment
+        self._model = experiment.flat_model(experiment.config.sim.device)
+        self._diagnostics = diagnostics_of(experiment, experiment.config.sim.device)
+        self._wants_stop: Callable[[], bool] = lambda: False
+        self._wants_pause: Callable[[], bool] = lambda: False
+        self._members = tuple(range(experiment.config.workers))
+        self.replica = self._replicas(None)
+        if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
+            with self._using_threads(self._step_threads):
+                experiment.algorithm.compile_codec(self.replica.x.device)
+
+    @property
+    def members(self) -> tuple[int, ...]:
+        """The sorted ids of the current workers, one per row of the stacked tensors."""
+        return self._members
+
+    def stop_when(self, wants_stop: Callable[[], bool]) -> None:
+        """Poll `wants_stop` between the steps of a long segment of a synchronous method."""
+        self._wants_stop = wants_stop
+
+    def pause_when(self, wants_pause: Callable[[], bool]) -> None:
+        """Poll `wants_pause` like the function of `stop_when`."""
+        self._wants_pause = wants_pause
+
+    def event_queue(self, clock: Clock) -> EventHeap | None:
+        """Build the queue of the simulated sites, if workers exchange through a bucket."""
+        if self.experiment.config.over is None:
+            return None
+        from decentral.engines.simulator.sites import building
+
+        assert isinstance(self.replica, StackedReplicas)
+        return building.queue_of(self.experiment, self.replica, clock)
+
+    def _replicas(self, modules: WorkerModules | None) -> SynchronousReplica | StackedReplicas:
+        """Build the stacked replica of all current workers, in its initial state.
+
+        `modules` holds existing per-worker modules to reuse, for models that vmap cannot run.
+        """
+        experiment, config = self.experiment, self.experiment.config
+        n = len(self.members)
+        sampler = experiment.sampler(list(self.members), self.members)
+        self._order: DataOrder | None = None  # of the sampler
+        algorithm = experiment.algorithm
+        groups = consecutive_groups(n, algorithm.schedule.groups)
+        self._gradient = gradient = StackedGradient(
+            self._model,
+            experiment.task,
+            sampler,
+            n,
+            **config.gradient.model_dump(),
+            cuda_graph=config.sim.cuda_graph,
+            modules=modules,
+        )
+        self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
+        self._step_threads = gradient.use_threads(self._threads)
+        log.info("threads: %d", self._threads)
+        mixing = experiment.mixing(experiment.topology_of(self.members), self.members)
+        comm = StackedComm(n, mixing, experiment.dtype, config.sim.device, groups)
+        workers = torch.tensor(self.members, device=config.sim.device)
+        if isinstance(algorithm.rule, AsynchronousRule):
+            parts = gradient, algorithm.rule, comm
+            factories = experiment.make_optimizer, experiment.make_scheduler
+            options: dict[str, Any] = {
+                "average_buffers": config.buffers == "average",
+                "watches_drift": experiment.watches_drift,
+                "estimates_consensus": experiment.estimates_consensus,
+            }
+            if config.over is not None:
+                from decentral.engines.simulator.sites import building
+
+                return building.replicas_of(experiment, *parts, *factories, **options)
+            return StackedReplicas(
+                *parts, *factories, **options, loss_scale=experiment.loss_scale(workers)
+            )
+        return experiment.replica(gradient, comm, workers, self.members, scaling=gradient.scaling)
+
+    @contextmanager
+    def _using_threads(self, threads: int | None = None) -> Iterator[None]:
+        """Set torch's number of threads within the context (default: `self._threads`)."""
+        before = torch.get_num_threads()
+        torch.set_num_threads(threads or self._threads)
+        try:
+            yield
+        finally:
+            torch.set_num_threads(before)
+
+    def bytes_sent(self) -> int:
+        return self.replica.comm.bytes_sent
+
+    def step_seconds(self) -> np.ndarray:
+        """Time one worker's local step, and return that number of seconds for each worker."""
+        experiment, device = self.experiment, self.experiment.config.sim.device
+        model = experiment.flat_model(device)
+        options = experiment.config.gradient.model_dump()
+        gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), **options)
+        with self._using_threads(), restoring(loss=experiment.task.loss):
+            return np.full(experiment.config.workers, step_seconds(experiment, model, gradient))
+
+    def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
+        """Run the step range `segment` on all workers and return its report; ignore `ahead`."""
+        if (order := segment.order) is not None and order.has_changed and order != self._order:
+            self._order, members = order, self.members
+            self._gradient.sampler = self.experiment.sampler([*members], members, order=order)
+        self._gradient.begin_segment()
+        segment = segment.of_workers(self.members)
+        began = time.monotonic()
+
+        def stops_before(step: int) -> bool:
+            is_long = time.monotonic() - began >= STOP_DELAY_S
+            return is_long and (self._wants_stop() or self._wants_pause())
+
+        with self._using_threads(self._step_threads):
+            if isinstance(self.replica, SynchronousReplica):
+                return self.replica.run(segment, stops_before)
+            return self.replica.run(segment)
+
+    def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
+        """Continue the run with the workers in `members`, rebuilding the stacked state for them.
+
+        The members listed in `new` are initialized with the mean state of the other members.
+        """
+        assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
+        before = self.members
+        state = self.replica.state_dict()
+        device = self.replica.x.device
+        row_of = {worker: row for row, worker in enumerate(before) if worker not in new}
+        donor = next(iter(row_of.values()))  # new workers copy the counters of this row
+        rows = torch.tensor([row_of.get(worker, donor) for worker in members], device=device)
+        self._members = tuple(members)
+        if (modules := self._gradient.modules) is not None:
+            modules.keep([worker for worker in members if worker not in new])
+        replica = self._replicas(modules)
+        assert isinstance(replica, SynchronousReplica)
+        # Messages that are in flight when workers leave or join are lost.
+        replica.load_state_dict(rows_of(state, rows, len(before)) | {"history": {}})
+        change_workers(
+            replica,
+            replica.comm,
+            torch.tensor([worker in new for worker in members], device=device) if new else None,
+        )
+        self.replica = replica
+
+    def renumber(self, members: Sequence[int]) -> None:
+        """Rebuild the workers in their initial state, with the ids in `members`."""
+        self._members = tuple(members)
+        self.replica = self._replicas(self._gradient.modules)
+
+    def evaluate(
+        self, grace_s: float = math.inf
+    ) -> tuple[dict[str, float], dict[str, list[float]]]:
+        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
+        check_stop = self._stop_check(grace_s)
+        with self._using_threads():
+            mean = self._mean()
+            values = averaged_metrics(
+                self._gradient.model_of(0), self.experiment, *mean, check_stop
+            )
+        return values, self._own_metrics(check_stop)
+
+    def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
+        """Evaluate each worker's local model, and return one list of values per metric."""
+        return self._own_metrics(self._stop_check(grace_s))
+
+    def _stop_check(self, grace_s: float) -> BeforeBatch:
+        """Return a function that lets a stop interrupt an evaluation, from `grace_s` seconds on."""
+        deadline = time.monotonic() + grace_s
+
+        def check_stop(*_: object) -> None:
+            if time.monotonic() >= deadline and self._wants_stop():
+                raise EvaluationInterrupted
+
+        return check_stop
+
+    def _own_metrics(self, check_stop: BeforeBatch) -> dict[str, list[float]]:
+        n = len(self.members)
+        metrics = defaultdict(list)
+        chunk = n if self._gradient.is_uniform else 1
+        with self._using_threads():
+            for row in range(0, n, chunk):
+                model = self._gradient.model_of(row)
+                rows = slice(row, row + chunk)
+                local = self.replica.x[rows], self.replica.buffers[rows], self.members[rows]
+                found = own_metrics(model, self.experiment, *local, check_stop, self.members)
+                for name, values in found.items():
+                    metrics[name] += values
+        return dict(metrics)
+
+    def diagnose(self, step: int) -> dict[str, float]:
+        """Return the configured diagnostics of the averaged model after `step` steps."""
+        assert self._diagnostics is not None, "the config enables diagnostics"
+        with self._using_threads():
+            return self._diagnostics.measure(step, *self._mean(), self.members)
+
+    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+        """Return the state_dict of the averaged model, always with new tensors on the CPU."""
+        first = {name: counter[0] for name, counter in self.replica.counters.items()}
+        return self._gradient.model_of(0).state_dict(*self._mean(), first)
+
+    def checkpoint_bytes(self) -> int:
+        """Return the size of the tensors that `save` would write now."""
+        with failing_only_the_checkpoint():
+            return state_bytes(self._state())
+
+    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
+        """Start writing the state of all workers to one file in `folder`, in the background."""
+        with failing_only_the_checkpoint():
+            state = self._state()
+            return start_writing(storage, folder, state, {FILE: state})
+
+    def _state(self) -> dict[str, Any]:
+        """Return the state of all workers, for a checkpoint."""
+        state = self.replica.state_dict() | {"members": list(self.members)}
+        if (modules := self._gradient.modules) is not None:
+            state[CHANGED] = {worker: modules.changed_tensors(worker) for worker in self.members}
+        return state
+
+    def load(
+        self,
+        storage: Storage,
+        folder: str,
+        files: Mapping[str, Written],
+        sources: Mapping[int, int],
+    ) -> None:
+        """Load the workers' state from `folder`, verified against the checksums in `files`."""
+        apply_state(FILE, storage.load(folder, FILE, files), partial(self._load, sources))
+
+    def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:
+        """Load a checkpoint's `state`, keeping only the rows of the workers' `sources`."""
+        saved, changed = state.pop("members"), state.pop(CHANGED, {})
+        for worker in self.members:
+            if tensors := changed.get(sources[worker]):
+                self._gradient.separate_modules().load_tensors(worker, tensors)
+        if saved != (wanted := [sources[worker] for worker in self.members]):
+            rows = torch.tensor([*map(saved.index, wanted)])
+            state = rows_of(state, rows, len(saved))
+        self.replica.load_state_dict(state)
+
+    def _mean(self) -> tuple[Tensor, Tensor]:
+        """Return the parameters and buffers of the averaged model."""
+        replica = self.replica
+        x, buffers = mean_of_workers(replica, replica.step, self.experiment.parameters)
+        outer_model = replica.common if isinstance(replica, StackedReplicas) else None
+        x, buffers = x[0] if outer_model is None else outer_model, buffers[0]
+        return x, averaged_buffers(self._gradient.model_of(0), self.experiment, x, buffers)

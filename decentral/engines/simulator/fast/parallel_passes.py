@@ -1,0 +1,78 @@
+"""Runs the passes of the simulator in parallel, one thread per pass.
+
+This is for models with convolutions. torch can also use several threads for one convolution, but it
+then sums the gradient in a different order. Two runs with the same seed would differ on machines
+with different numbers of cores.
+"""
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+
+import torch
+from torch import Tensor
+
+from decentral.training.model.flat_model import FlatModel
+from decentral.utils.generators import drawn_since, generator_states
+
+log = logging.getLogger(__name__)
+
+Pass = Callable[[FlatModel], Tensor]
+
+
+class ParallelPasses:
+    """Runs passes in a thread pool, with one copy of the model per thread.
+
+    Threads share the random number generators. If the first passes draw random numbers, all passes
+    therefore run sequentially.
+    """
+
+    def __init__(self, model: FlatModel, threads: int):
+        self._model, self._threads = model, threads
+        self._pool = ThreadPoolExecutor(threads, "passes", torch.set_num_threads, (1,))
+        self._local = threading.local()  # holds each thread's copy of the model
+        self._may_run_parallel: bool | None = None  # None before the first passes
+
+    def __call__(self, passes: Sequence[Pass]) -> list[Tensor]:
+        """Run the passes and return their results in order."""
+        run = {None: self._run_first, True: self._run_parallel, False: self._run_sequentially}[
+            self._may_run_parallel
+        ]
+        before = torch.get_num_threads()
+        # Use 1 thread for the first passes too. Set it here, because MKL's setting is global.
+        torch.set_num_threads(self._threads if self._may_run_parallel is False else 1)
+        try:
+            return run(passes)
+        finally:
+            torch.set_num_threads(before)
+
+    def _run_sequentially(self, passes: Sequence[Pass]) -> list[Tensor]:
+        return [run_pass(self._model) for run_pass in passes]
+
+    def _run_first(self, passes: Sequence[Pass]) -> list[Tensor]:
+        """Run the first passes sequentially, and decide whether later ones may run in parallel."""
+        before = generator_states()
+        results = self._run_sequentially(passes)
+        self._may_run_parallel = drawn_since(before) is None
+        if not self._may_run_parallel:
+            log.info("the model draws random numbers, so its passes run in turn")
+        return results
+
+    def _run_parallel(self, passes: Sequence[Pass]) -> list[Tensor]:
+        """Run `passes` in the thread pool. Raise RuntimeError if they draw random numbers."""
+        before = torch.default_generator.get_state()
+        results = list(self._pool.map(self._run, passes))
+        if not torch.equal(before, torch.default_generator.get_state()):
+            raise RuntimeError(
+                "the model now draws random numbers, whose order is undefined with several"
+                " threads; set sim.threads=1"
+            )
+        return results
+
+    def _run(self, run_pass: Pass) -> Tensor:
+        """Call `run_pass` with this thread's own copy of the model, created on first use."""
+        if not hasattr(self._local, "model"):
+            self._local.model = self._model.copy()
+        with torch.no_grad():
+            return run_pass(self._local.model)

@@ -1,0 +1,61 @@
+"""Chooses the number of workers in one forward and backward pass, for stacked_gradient.py."""
+
+import math
+
+from torch import nn
+
+from decentral.training.model.flat_model import FlatModel
+
+# The number of workers per pass is limited by the total bytes that autograd saves for them, and by
+# the size of the largest saved tensor. A larger pass would hardly be cheaper per worker, and would
+# no longer fit the processor's caches. The limits are constants instead of being measured at the
+# start of a run, because the grouping of workers affects dropout and rounding: two runs with the
+# same seed would differ. benchmarks/simulator/simulator_rate.py compares with half and twice the
+# workers.
+PASS_BYTES = {"cpu": 2**27, "cuda": 2**33}
+TENSOR_BYTES = {"cpu": 5 * 2**22, "cuda": 2**33}
+# A recorded pass has little overhead, so it can be smaller: it takes as many workers as fit into
+# RECORDED_BYTES (the processor's caches), but at least MIN_RECORDED.
+RECORDED_BYTES = 2**23
+MIN_RECORDED = 16
+# Bytes of a pass that justify one thread. With less work, threads mostly wait for each other, and
+# the run takes three times as long if another program needs a core.
+THREAD_BYTES = 2**22
+# Stacked convolutions become one grouped convolution, which is slow with many groups. On an H200,
+# one pass of 64 workers takes a third of the time of four passes of 16
+# (benchmarks/simulator/gpu_rate.py). On a CPU, smaller passes run in parallel, which balances the
+# threads even if a core is busy.
+CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 16, "cuda": 64}
+# If fewer workers with convolutions fit into a pass on a CPU, the grouped convolution costs more
+# than stacking saves: ResNet-20 with batches of 16 is a quarter faster one worker at a time.
+MIN_STACKED_WITH_CONVOLUTIONS = 4
+
+
+def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
+    """Return how many workers to compute together in one vmapped forward and backward pass.
+
+    The maximum is the number of workers whose saved tensors fit into PASS_BYTES and TENSOR_BYTES,
+    and at least 1. It is lower for convolutions and for recorded passes. The workers are then
+    divided evenly among the passes.
+
+    Args:
+        model: The model, with the measured memory of one worker's pass.
+        n: The total number of workers.
+        records: Whether the operations of a pass are recorded once and then replayed.
+    """
+    device = model.device
+    limit = min(
+        PASS_BYTES[device] // max(1, model.pass_bytes),
+        TENSOR_BYTES[device] // max(1, model.tensor_bytes),
+    )
+    if has_convolutions(model):
+        if device == "cpu" and limit < MIN_STACKED_WITH_CONVOLUTIONS:
+            return 1
+        limit = min(limit, CHUNK_WORKERS_WITH_CONVOLUTIONS[device])
+    if records:
+        limit = min(limit, max(MIN_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))
+    return math.ceil(n / math.ceil(n / max(1, limit)))
+
+
+def has_convolutions(model: FlatModel) -> bool:
+    return any(isinstance(m, nn.modules.conv._ConvNd) for m in model.module.modules())

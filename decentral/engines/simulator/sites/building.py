@@ -1,0 +1,49 @@
+"""Builds the simulated sites of a run with `over`, and the queue of their events.
+
+Only such a run loads this package, and with it wrapper/bucket/.
+"""
+
+from typing import Any
+
+from decentral.algorithms.through_bucket import Alone
+from decentral.engines.clock.clock import Clock
+from decentral.engines.clock.event_heap import EventHeap
+from decentral.engines.experiment import Experiment
+from decentral.engines.simulator.sites import format_1_queue
+from decentral.engines.simulator.sites.format_1_stacked import SiteReplicas1
+from decentral.engines.simulator.sites.queue import SiteQueue
+from decentral.engines.simulator.sites.stacked import SiteReplicas
+from decentral.training.asynchronous import StackedReplicas
+from decentral.training.model.flat_model import Layout, trained_parts
+from decentral.training.optim.parameter_groups import places_of_matrices
+from decentral.wrapper.bucket import Bucket
+from decentral.wrapper.bucket.plan import RoundPlan, round_plan_of
+
+
+def replicas_of(experiment: Experiment, *parts: Any, **options: Any) -> StackedReplicas:
+    """Build the sites. `parts` and `options` are the arguments of `StackedReplicas`."""
+    assert experiment.config.over is not None
+    if experiment.config.over.format == 1:
+        return SiteReplicas1(*parts, **options, plan=_round_plan(experiment))
+    return SiteReplicas(*parts, **options, plan=_round_plan(experiment), over=_bucket(experiment))
+
+
+def queue_of(experiment: Experiment, replicas: StackedReplicas, clock: Clock) -> EventHeap:
+    """Build the queue that drives the sites in `replicas`."""
+    if isinstance(replicas, SiteReplicas):
+        sites, steps = (replicas.sites, replicas.stores), experiment.config.steps
+        seconds = clock.compute_s_of, clock.bucket_s
+        return SiteQueue(*sites, steps, *seconds, replicas.lr_at, clock.timeline)
+    plan, bucket = _round_plan(experiment), _bucket(experiment)
+    return format_1_queue.queue_of(plan, bucket, experiment.dtype, clock)
+
+
+def _round_plan(experiment: Experiment) -> RoundPlan:
+    rule, model = experiment.algorithm.rule, experiment.task.model
+    assert isinstance(rule, Alone)
+    return round_plan_of(rule.method, Layout(trained_parts(model)), places_of_matrices(model))
+
+
+def _bucket(experiment: Experiment) -> Bucket:
+    assert experiment.config.over is not None
+    return Bucket("", **experiment.config.over.model_dump(exclude={"format"}))

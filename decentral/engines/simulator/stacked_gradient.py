@@ -1,0 +1,546 @@
+"""Computes the gradients of all simulated workers, in passes that fit the processor's caches."""
+
+import functools
+import logging
+import math
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
+from decentral.engines.simulator.fast.parallel_passes import ParallelPasses
+from decentral.engines.simulator.fast.recorded_pass import (
+    Fixed,
+    RecordedPasses,
+    global_hooks,
+    runs_only_library_code,
+)
+from decentral.engines.simulator.pass_sizes import THREAD_BYTES, has_convolutions, workers_at_once
+from decentral.engines.simulator.stacked_pass import StackedPass
+from decentral.engines.simulator.stacking_check import (
+    Obstacle,
+    Watch,
+    find_obstacle,
+    obstacle_from_error,
+)
+from decentral.engines.simulator.worker_modules import WorkerModules
+from decentral.tasks import FullSampler, Sampler, Task, fetch, read
+from decentral.tasks.data import in_memory, is_collated, least_target, targets
+from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.weights import nonzero
+from decentral.training.measurements import squared_norm
+from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
+from decentral.training.model.gradients import Reduction, gradient_variance
+from decentral.training.model.loss_scaling import LossScaling
+from decentral.training.segment import Batches
+from decentral.utils.generators import seed_torch
+from decentral.utils.messages import warn
+
+log = logging.getLogger(__name__)
+
+Mode = Literal["set", "add", "none"]  # what to do with the gradient of a micro-batch
+NOTHING_FIXED = Fixed()
+# With more passes the GPU is busy even without a CUDA graph, and each pass adds to a graph's
+# memory.
+MAX_PASSES_OF_A_GRAPH = 64
+
+
+class StackedGradient:
+    """The gradients of all n workers, [n, D]. All workers start from the same model.
+
+    One forward and backward pass computes `chunk` workers with `torch.func.vmap`; see
+    `workers_at_once`. A pass has a single worker if the model is large, or under autocast: vmap
+    splits a linear layer into a product and a sum, and autocast would round only the product.
+
+    If stacked passes do not match plain modules (see stacking_check.py), each worker gets a
+    separate module, and a warning gives the reason. interfaces.py describes the attributes.
+
+    Args:
+        model: The model that all workers start from.
+        task: The task that provides the data and the loss.
+        sampler: Draws the workers' batches.
+        n: The number of workers.
+        clip_norm: The maximum norm of each worker's gradient, or None.
+        accumulate: The number of micro-batches per step.
+        autocast: The autocast dtype, or None.
+        cuda_graph: Whether to launch all passes of a micro-batch as one CUDA graph, if possible.
+        modules: The per-worker modules of an earlier gradient of the same model, if it had any.
+        clip_before_average: See `Reduction`.
+        mean_over: See `Reduction`.
+    """
+
+    def __init__(
+        self,
+        model: FlatModel,
+        task: Task,
+        sampler: Sampler,
+        n: int,
+        clip_norm: float | None = None,
+        accumulate: int = 1,
+        autocast: str | None = None,
+        cuda_graph: bool = False,
+        modules: WorkerModules | None = None,
+        clip_before_average: bool = False,
+        mean_over: str = "batches",
+    ):
+        self._model = model
+        self._task = task
+        self.sampler = sampler
+        self._autocast = autocast
+        self._sizes: list[int] | None = None  # the batch size of each worker, if they differ
+        if isinstance(sampler, FullSampler) and len(set(sampler.sizes)) > 1:
+            self._sizes = sampler.sizes
+        self.batches = Batches(accumulate)
+        self.measures = False
+        self.variance: Tensor | None = None
+        self._squared_norms = torch.zeros(n, dtype=torch.float64, device=model.device)
+        self.parameters = model.x.repeat(n, 1)
+        self.reduction = Reduction(self.parameters, clip_norm, clip_before_average, mean_over)
+        self.scaling = LossScaling(self.parameters) if autocast == "float16" else None
+        self.layout = model.parameters
+        self.buffers = model.b.repeat(n, 1)
+        self.value = torch.zeros_like(self.parameters)
+        self._parameters = model.parameters.views(self.parameters)
+        self._gradients = tuple(model.parameters.views(self.value).values())
+        self.counters = {
+            name: counter.expand(n, *counter.shape).clone()
+            for name, counter in model.counters().items()
+        }
+        self._buffers = model.buffers.views(self.buffers) | self.counters
+        self._models = *self._parameters.values(), *self._buffers.values()
+        self._fixed: dict[tuple[int, int, Mode], Fixed] = {}
+        self._convolves = has_convolutions(model)
+        self._only_library_code = runs_only_library_code(task, model.module)
+        records = model.device == "cpu" and not self._convolves and self._only_library_code
+        # If the data is in memory, a recorded pass gets indices, and reads the samples itself.
+        self._passes_read = records and in_memory(task.train)
+        self._stacked = StackedPass(task, tuple(self._buffers), autocast)
+        self._graphs: CudaGraphs | None = None
+        self._parallel: ParallelPasses | None = None
+        self._recorded: RecordedPasses | None = None
+        self._check_next_pass = False
+        self.modules = modules
+        self.chunk = 1  # workers per pass
+        self._snapshot_constants()
+
+        def chunk() -> int:
+            return workers_at_once(model, n, records) if autocast is None else 1
+
+        self._is_collated = is_collated(task.train)
+        if model.takes_vmap is None and self._is_collated:
+            # Without a trial pass, assume that the model has state.
+            self._use_modules(
+                Obstacle("`collate` or nested samples may give batches any shape", True)
+            )
+        if model.takes_vmap is None:
+            first = tuple(tensor[:2] for tensor in self._samples(self._batch(0)))
+            model.takes_vmap = True
+            if obstacle := find_obstacle(model, self._stacked, first, chunk):
+                self._use_modules(obstacle)
+            elif self.scaling is not None:
+                self._use_modules(Obstacle("float16 needs a loss scale for each worker", False))
+            elif autocast is not None:
+                warn("autocast rounds differently under vmap, so workers run one by one")
+        if self.modules is not None:
+            return
+        self._stacked = replace(self._stacked, counts_targets=mean_over == "targets")
+        self.chunk = chunk()
+        log.info(
+            "%d of %d workers at once: each keeps %.3g MB", self.chunk, n, model.pass_bytes / 1e6
+        )
+        if cuda_graph and n <= MAX_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
+            self._graphs = CudaGraphs(model.module)
+        if records and self.chunk > 1:
+            self._recorded = RecordedPasses()
+
+    def begin_segment(self) -> None:
+        """Prepare for the next steps, in case a user callback has changed the model or the loss.
+
+        Recorded passes and CUDA graphs are discarded if the loss, targets or global hooks changed.
+        If the model or loss is user code, the next pass verifies that it still works under vmap.
+        """
+        if self.modules is not None:
+            return
+        if self._constants.changes():
+            self._snapshot_constants()
+            self._only_library_code &= runs_only_library_code(self._task, self._model.module)
+            self._recorded = (
+                RecordedPasses() if self._recorded and self._only_library_code else None
+            )
+            self._graphs = self._graphs and CudaGraphs(self._model.module)
+        self._check_next_pass = not self._only_library_code
+
+    def model_of(self, row: int) -> FlatModel:
+        """Return the model with the integer buffers and Python attributes of the worker in `row`.
+
+        The result is valid until the next call or pass.
+        """
+        model = self._model
+        if self.modules is not None:
+            model = self.modules.model_of(self.sampler.workers[row])
+        for name, counter in self.counters.items():
+            if name not in model.reshaped:
+                model.module.get_buffer(name).copy_(counter[row])
+        return model
+
+    @property
+    def is_uniform(self) -> bool:
+        """Whether all workers share one module and have equal integer buffers."""
+        alike = (bool((counter == counter[:1]).all()) for counter in self.counters.values())
+        return self.modules is None and all(alike)
+
+    def _snapshot_constants(self) -> None:
+        """Snapshot the loss, targets and global hooks, to detect when recordings become stale."""
+        train = self._task.train
+        self._constants = Snapshot(
+            loss=self._task.loss, targets=targets(train), hooks=global_hooks()
+        )
+        if self._passes_read:
+            self._stacked = replace(self._stacked, least_target=least_target(train))
+
+    def separate_modules(self) -> WorkerModules:
+        """Give each worker its own module, to load tensors in which they differ."""
+        if self.modules is None:
+            self._use_modules(Obstacle("training has changed the state of the model", True))
+        assert self.modules is not None
+        return self.modules
+
+    def _use_modules(self, obstacle: Obstacle) -> None:
+        """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
+        note = ". Checkpoints have only its tensors" if obstacle.has_state else ""
+        warn("workers run one by one, each with its own module: %s%s", obstacle.reason, note)
+        self._model.takes_vmap = False
+        self.chunk = 1
+        self._graphs = self._parallel = self._recorded = None
+        counts_targets = self.reduction.targets is not None
+        self.modules = WorkerModules(
+            self._model, self._task, self._autocast, not obstacle.has_state, counts_targets
+        )
+
+    def useful_threads(self, allowed: int) -> int:
+        """Return how many CPU threads the gradient computation can use, at most `allowed`.
+
+        The thread count does not affect the results, unless workers are computed one at a time.
+        """
+        if not self._model.pass_bytes:  # not measured for a model that vmap cannot run
+            return allowed
+        n = len(self.parameters)
+        workers = n if self._convolves else workers_at_once(self._model, n)
+        threads = min(allowed, max(1, round(workers * self._model.pass_bytes / THREAD_BYTES)))
+        return (
+            max(self._max_parallel_passes(threads), self._max_threads_per_pass(threads))
+            if self._convolves
+            else threads
+        )
+
+    def use_threads(self, threads: int) -> int:
+        """Decide how to use `threads` CPU threads, and create a thread pool if that helps.
+
+        For a convolutional model, chunks of workers run in parallel with one thread each, unless a
+        single chunk can use more threads.
+
+        Returns:
+            The value for `torch.set_num_threads` during steps: 1 with a pool, otherwise `threads`.
+        """
+        parallel = self._max_parallel_passes(threads)
+        if parallel == 1 or parallel < self._max_threads_per_pass(threads):
+            return threads
+        self._parallel = ParallelPasses(self._model, parallel)
+        # The rest of a step is short, and threads slow it down if another program needs a core.
+        return 1
+
+    def _max_parallel_passes(self, threads: int) -> int:
+        """Return the number of passes that can run in parallel on `threads` threads."""
+        if self._model.device != "cpu" or not self._convolves or self.modules is not None:
+            return 1
+        return min(threads, math.ceil(len(self.parameters) / self.chunk))
+
+    def _max_threads_per_pass(self, threads: int) -> int:
+        """Return the maximum number of threads, up to `threads`, for one pass with convolutions.
+
+        The number must divide the workers of the pass. Otherwise torch would sum the gradients in a
+        different order.
+        """
+        return next(t for t in range(threads, 0, -1) if self.chunk % t == 0)
+
+    def __call__(self, step: int) -> Tensor:
+        """Compute all workers' gradients at `step` into `self.value`. Return the losses, [n]."""
+        self.parameters.grad = self.value
+        if self.measures:
+            self._squared_norms.zero_()
+        losses = [self._pass(micro, mode) for micro, mode in self._micros(step)]
+        if self.scaling is not None:
+            self.scaling.unscale_(self.value, self._model.sum_shards)
+        if self.measures:
+            self.variance = gradient_variance(self._squared_norms, self.value, len(losses))
+        self.reduction.finish_(self.value, len(losses))
+        return self.reduction.mean_loss(losses)
+
+    def for_workers(self, rows: Sequence[int], steps: Sequence[int]) -> Tensor:
+        """Compute the gradients of the workers in `rows` only, each at its step in `steps`.
+
+        Only these rows of `value` change. Returns the losses of these workers, [k].
+        """
+        per_micro = zip(*(self._micros(step) for step in steps), strict=True)
+        losses = [
+            self._pass([micro for micro, _ in micros], micros[0][1], rows) for micros in per_micro
+        ]
+        gradient = self.value[rows]
+        self.reduction.finish_(gradient, len(losses))
+        self.value[rows] = gradient
+        return self.reduction.mean_loss(losses)
+
+    def losses(self, step: int) -> Tensor:
+        """Return each worker's loss on its batches of `step`, [n], without computing gradients."""
+        losses = [self._pass(micro, "none") for micro, _ in self._micros(step)]
+        if self.reduction.targets is not None:
+            self.reduction.targets.copy_(torch.stack(losses)[..., 1].sum(0))
+        return self.reduction.mean_loss(losses)
+
+    def _micros(self, step: int) -> list[tuple[int, Mode]]:
+        """List `(micro-batch number, mode)` for `step`: "set" for the first, then "add".
+
+        The mode says whether the micro-batch's gradient overwrites or adds to the stored gradient.
+        """
+        micros = self.batches.of(step)
+        return [(micro, "set" if micro == micros.start else "add") for micro in micros]
+
+    def _pass(
+        self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None = None
+    ) -> Tensor:
+        """Run the forward and backward pass of one micro-batch, and return each worker's loss.
+
+        Args:
+            micro: The micro-batch number, or one number per worker in `rows`.
+            mode: Whether to "set" or "add" the gradients to `self.value`. "none" skips them.
+            rows: The indices of the workers to compute, or None for all workers.
+        """
+        if self._sizes is None and not self._is_collated:
+            return self._pass_of_one_size(micro, mode, rows)
+        # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
+        rows = range(len(self.parameters)) if rows is None else rows
+        micros = [micro] * len(rows) if isinstance(micro, int) else micro
+        by_size: dict[int, list[int]] = {}
+        for place, row in enumerate(rows):
+            key = place if self._is_collated or self._sizes is None else self._sizes[row]
+            by_size.setdefault(key, []).append(place)
+        losses: dict[int, Tensor] = {}
+        for places in by_size.values():
+            group_micros = [micros[p] for p in places]
+            group_rows = [rows[p] for p in places]
+            losses.update(
+                zip(places, self._pass_of_one_size(group_micros, mode, group_rows), strict=True)
+            )
+        return torch.stack([losses[place] for place in range(len(rows))])
+
+    def _pass_of_one_size(
+        self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
+    ) -> Tensor:
+        """Load and compute micro-batch `micro` for workers with equal batch sizes; return losses.
+
+        `rows` selects the workers (None: all). `mode` says whether to set, add or skip the
+        gradients.
+        """
+        batch = self._batch(micro, rows)
+        if (
+            self._check_next_pass
+            and (losses := self._checked_passes(batch, micro, mode, rows)) is not None
+        ):
+            return losses
+        if self.modules is None:
+            return self._stacked_passes(batch, micro, mode, rows)
+        return self._module_passes(self.modules, self._samples(batch), micro, mode, rows)
+
+    def _checked_passes(
+        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
+    ) -> Tensor | None:
+        """Compute `batch` with vmap, and verify that vmap is still valid for the model.
+
+        Return the losses if it is. If the pass raises an error or has Python side effects, undo it,
+        switch to per-worker modules, and return None. The arguments are those of `_stacked_passes`.
+        """
+        changing = self.buffers, self._squared_norms, *self.counters.values()
+        changing += () if self.reduction.targets is None else (self.reduction.targets,)
+        before = [tensor.clone() for tensor in changing]
+        watch = Watch(self._model, self._task)
+        self._check_next_pass = False
+        losses = failure = None
+        try:
+            losses = self._stacked_passes(batch, micro, mode, rows)
+        except Exception as error:  # an error of the model itself recurs with plain modules
+            failure = obstacle_from_error(error)
+        if obstacle := watch.obstacle() or failure:
+            copy_tensors(before, changing)
+            self._use_modules(obstacle)
+            return None
+        return losses
+
+    def _module_passes(
+        self,
+        modules: WorkerModules,
+        batch: Tensors,
+        micro: int | Sequence[int],
+        mode: Mode,
+        rows: Sequence[int] | None,
+    ) -> Tensor:
+        """Compute `batch` one worker at a time, each on its own module, and return the losses.
+
+        The micro-batch number `micro` determines the random seeds. `rows` selects the workers
+        (None: all). `mode` says whether to set, add or skip the gradients.
+        """
+        losses = []
+        for place, row in enumerate(range(len(self.parameters)) if rows is None else rows):
+            where = slice(row, row + 1)
+            seed = self.sampler.seed(micro if isinstance(micro, int) else micro[place], row)
+            inputs = _rows(self._models, where), _rows(batch, slice(place, place + 1))
+            scale = None if self.scaling is None else self.scaling.scale[row]
+            results = modules(self.sampler.workers[row], *inputs, seed, mode != "none", scale)
+            losses.append(self._store_results(results, where, mode))
+        return torch.cat(losses)
+
+    def _stacked_passes(
+        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
+    ) -> Tensor:
+        """Compute `batch` on the module that all workers share, and return the losses.
+
+        The micro-batch number `micro` determines the random seed. `rows` selects the workers (None:
+        all). `mode` says whether to set, add or skip the gradients.
+        """
+        first = micro if isinstance(micro, int) else max(micro)
+        row = 0 if self._sizes is None or rows is None else rows[0]  # a seed for each batch size
+        seed_torch(self.sampler.seed(first, row), self._model.device)
+        if self._graphs is None or rows is not None:
+            return self._passes(batch, mode, rows)
+        return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
+
+    def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
+        """Split `batch` into chunks of workers, compute each chunk, and return all losses.
+
+        `rows` selects the workers (None: all). `mode` says whether to set, add or skip the
+        gradients.
+        """
+        count = batch[0].shape[0]
+        if count <= self.chunk and self._parallel is None:
+            return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
+        passes = []
+        for start in range(0, count, self.chunk):
+            taken = slice(start, start + self.chunk)
+            workers = start if rows is None else rows[taken]
+            passes.append(functools.partial(self._one_pass, _rows(batch, taken), mode, workers))
+        if self._parallel is not None:
+            return torch.cat(self._parallel(passes))
+        return torch.cat([each(self._model) for each in passes])
+
+    def _one_pass(
+        self, batch: Tensors, mode: Mode, workers: int | Sequence[int], model: FlatModel
+    ) -> Tensor:
+        """Run the forward and backward pass of one chunk of workers, and return their losses.
+
+        Args:
+            batch: The batch of these workers.
+            mode: Whether to set, add or skip the gradients.
+            workers: The indices of the workers, or the first index of a consecutive chunk.
+            model: The copy of the model that belongs to the current thread.
+        """
+        if isinstance(workers, int):
+            where, others = slice(workers, workers + self.chunk), batch
+            fixed = self._fixed_of(where, mode)
+        else:
+            where, others = workers, (*_rows(self._models, workers), *batch)
+            fixed = NOTHING_FIXED
+        compute = functools.partial(self._compute, model, mode != "none")
+        if self._recorded is None or mode == "none":
+            results = fixed.call(compute, others)
+        else:
+            results = self._recorded(compute, fixed, others)
+        return self._store_results(results, where, mode, has_gradients=bool(fixed.places))
+
+    def _store_results(
+        self,
+        results: Tensors,
+        where: slice | Sequence[int],
+        mode: Mode,
+        has_gradients: bool = False,
+    ) -> Tensor:
+        """Store a pass's buffers and gradients for the workers in `where`; return the losses.
+
+        `results` is `(losses, *buffers, *gradients)`. `mode` says whether to set, add or skip the
+        gradients. `has_gradients` means that the pass has already set them.
+        """
+        loss, first = results[0], 1 + len(self._buffers)
+        after, parts = results[1:first], results[first:]
+        targets = self.reduction.targets
+        if targets is not None and mode != "none":
+            targets[where] = loss[:, 1] if mode == "set" else targets[where] + loss[:, 1]
+        if targets is not None and mode == "add":
+            share = (loss[:, 1] / nonzero(targets[where])).to(self.value.dtype)
+            for view, part in zip(self._gradients, parts, strict=True):
+                view[where] = view[where].lerp(part, share.view(-1, *[1] * (part.dim() - 1)))
+        elif mode != "none" and not has_gradients:
+            for view, part in zip(self._gradients, parts, strict=True):
+                view[where] = part if mode == "set" else view[where] + part
+        if self.measures:
+            for part in parts:
+                self._squared_norms[where] += squared_norm(part.reshape(len(part), -1))
+        for view, buffer in zip(self._buffers.values(), after, strict=True):
+            view[where] = buffer
+        return loss.clone()
+
+    def _fixed_of(self, where: slice, mode: Mode) -> Fixed:
+        """Return cached views of the parameters and buffers of the workers in `where`.
+
+        If `mode` is "set", the result also holds views of their gradients, as output tensors.
+        """
+        key = where.start, where.stop, mode
+        if key not in self._fixed:
+            places = _rows(self._gradients, where) if mode == "set" else ()
+            self._fixed[key] = Fixed(_rows(self._models, where), places)
+        return self._fixed[key]
+
+    def _compute(self, model: FlatModel, differentiates: bool, *tensors: Tensor) -> Tensors:
+        """Run one pass on `tensors`, which are `(*parameters, *buffers, *batch)`.
+
+        Return `(losses, *new_buffers, *gradients)`. Gradients are included only if
+        `differentiates`.
+        """
+        models, batch = tensors[: len(self._models)], tensors[len(self._models) :]
+        return self._stacked(model, models, self._samples(batch), self.chunk > 1, differentiates)
+
+    def _batch(
+        self, micro: int | Sequence[int], rows: Sequence[int] | None = None
+    ) -> tuple[Tensor, ...]:
+        """Load micro-batch number `micro`, stacked over the workers.
+
+        `micro` may also hold one number per worker in `rows`. If passes can be recorded and the
+        data is in memory, only the sample indices are returned, and `_samples` fetches the samples
+        later.
+        """
+
+        def drawn(draw: Callable[[int], Tensor]) -> Tensor:
+            """Return the draws of the sampler method `draw`, with one row per selected worker."""
+            if isinstance(micro, int):
+                return draw(micro)
+            assert rows is not None, "a list of micro-batches comes with a list of workers"
+            by_micro = {m: draw(m) for m in sorted(set(micro))}
+            return torch.stack([by_micro[m][row] for m, row in zip(micro, rows, strict=True)])
+
+        sampler = self.sampler
+        indices = drawn(sampler.indices)
+        if self._sizes is not None and rows is not None:
+            indices = indices[:, : self._sizes[rows[0]]].contiguous()
+        if self._passes_read:
+            return (indices,)
+        seeds = functools.partial(drawn, sampler.sample_seeds)
+        return self._model.cast(read(self._task.train, indices, seeds))
+
+    def _samples(self, batch: Tensors) -> Tensors:
+        """Fetch the training samples if `batch` holds only indices; otherwise return `batch`."""
+        return self._model.cast(fetch(self._task.train, *batch)) if self._passes_read else batch
+
+
+def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:
+    """Index each tensor with `where` along its first axis, the worker axis."""
+    return tuple(tensor[where] for tensor in tensors)

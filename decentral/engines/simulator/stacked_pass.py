@@ -1,0 +1,153 @@
+"""A forward and backward pass of several workers at once, through one module."""
+
+import functools
+import math
+import warnings
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import saved_tensors_hooks
+from torch.func import vmap
+
+from decentral.engines.simulator.fast.stacked_layers import StackedLayers
+from decentral.tasks import Task
+from decentral.tasks.target_counts import loss_and_count
+from decentral.training.model.flat_model import FlatModel, Tensors
+from decentral.training.model.gradients import lower_precision
+
+Named = dict[str, Tensor]
+
+
+@contextmanager
+def quiet_fallbacks() -> Iterator[None]:
+    """Hide torch's warning that vmap loops over an operation, which a user cannot act on.
+
+    Unlike `warnings.catch_warnings`, this keeps the filters that other code adds meanwhile.
+    """
+    warnings.filterwarnings("ignore", "There is a performance drop .* batching rule")
+    added = warnings.filters[0]
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the user has reset the filters
+            warnings.filters.remove(added)  # pyright: ignore
+
+
+@dataclass
+class StackedPass:
+    """A pass over several workers with `torch.func.vmap`, or over a single worker without vmap.
+
+    The first axis of every tensor indexes the workers. The argument `models` of the methods holds
+    the trainable parameters, the floating-point buffers and the other buffers, in this order.
+
+    Attributes:
+        task: The task that computes the loss.
+        buffers: The names of both kinds of buffers.
+        autocast: The autocast dtype for passes without vmap, or None.
+        least_target: A lower bound of the targets; see `StackedLayers`.
+        randomness: Whether workers draw "different" or the "same" random numbers.
+        counts_targets: Whether a loss is the pair (loss, number of targets), float64 [2].
+    """
+
+    task: Task
+    buffers: tuple[str, ...]
+    autocast: str | None = None
+    least_target: float = -math.inf
+    randomness: Literal["different", "same"] = "different"
+    counts_targets: bool = False
+
+    def __call__(
+        self, model: FlatModel, models: Tensors, batch: Tensors, vmaps: bool, differentiates: bool
+    ) -> Tensors:
+        """Run a forward pass, and optionally a backward pass, for several workers at once.
+
+        Args:
+            model: The module to run.
+            models: The parameters followed by the buffers, each stacked over the workers.
+            batch: The batch, stacked over the workers.
+            vmaps: Whether to use vmap. Without vmap, there must be a single worker.
+            differentiates: Whether to compute gradients.
+
+        Returns:
+            `(losses, *new_buffers, *gradients)`, each stacked over the workers.
+        """
+        parameters, buffers = self._split_by_name(model, models, differentiates)
+        with torch.set_grad_enabled(differentiates):
+            losses = self.vmapped if vmaps else self._single
+            loss, assigned = losses(model, parameters, buffers, batch)
+            total = (loss[:, 0] if self.counts_targets else loss).sum()
+        gradients = ()
+        if differentiates:
+            gradients = torch.autograd.grad(total, [*parameters.values()], materialize_grads=True)
+        return loss.detach(), *(new.detach() for new in (buffers | assigned).values()), *gradients
+
+    def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
+        """Run a vmapped forward pass, and return the bytes of each storage that autograd saves.
+
+        `models` holds the parameters followed by the buffers, each stacked over the workers.
+        """
+        saved: list[weakref.ref[Tensor]] = []  # weak, because autograd frees some of them early
+
+        def save(tensor: Tensor) -> Tensor:
+            tensor = tensor.detach()  # an operation that saves its output would keep itself alive
+            saved.append(weakref.ref(tensor))
+            return tensor
+
+        with torch.enable_grad(), saved_tensors_hooks(save, lambda tensor: tensor):
+            results = self.vmapped(model, *self._split_by_name(model, models, True), batch)
+        blocks = [t.untyped_storage() for t in (ref() for ref in saved) if t is not None]
+        del results  # kept the saved tensors alive until here
+        return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
+
+    def vmapped(self, model: FlatModel, *arguments: Any) -> tuple[Tensor, Named]:
+        """Compute several workers' losses with vmap. Return the losses and reassigned buffers.
+
+        `arguments` are the named parameters, the named buffers and the batch, stacked over workers.
+        """
+        vmapped = vmap(functools.partial(self._loss, model), randomness=self.randomness)
+        with StackedLayers(self.least_target):
+            return vmapped(*arguments)
+
+    def _single(
+        self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
+    ) -> tuple[Tensor, Named]:
+        """Return the loss and the reassigned buffers of a single worker, computed without vmap.
+
+        All inputs and results have a leading worker axis of size 1.
+        """
+        local = [{name: view[0] for name, view in views.items()} for views in (parameters, buffers)]
+        with lower_precision(self.autocast, model.device):
+            loss, assigned = self._loss(model, local[0], local[1], tuple(t[0] for t in batch))
+        return loss.unsqueeze(0), {name: new.unsqueeze(0) for name, new in assigned.items()}
+
+    def _loss(
+        self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
+    ) -> tuple[Tensor, Named]:
+        """Return the loss of one worker, and the buffers that the pass has reassigned."""
+
+        def compute(module: torch.nn.Module) -> tuple[Tensor, Named]:
+            if self.counts_targets:
+                loss = loss_and_count(lambda: self.task.compute(module, batch)[0])
+            else:
+                loss = self.task.compute(module, batch)[0]
+            return loss, model.assigned_buffers(buffers)
+
+        return model(parameters, buffers, compute)
+
+    def _split_by_name(
+        self, model: FlatModel, models: Tensors, differentiates: bool
+    ) -> tuple[Named, Named]:
+        """Split the tuple `models` into a dict of parameters and a dict of cloned buffers.
+
+        The parameters are detached, and require gradients if `differentiates` is true.
+        """
+        names = model.parameters.shapes
+        leaves = (t.detach().requires_grad_(differentiates) for t in models[: len(names)])
+        # Copy, because under vmap BatchNorm does not update non-contiguous buffers.
+        copies = (tensor.clone() for tensor in models[len(names) :])
+        return dict(zip(names, leaves, strict=True)), dict(zip(self.buffers, copies, strict=True))

@@ -1,0 +1,282 @@
+"""Checks that stacked workers compute what plain modules compute, before the simulator stacks them.
+
+vmap and functional_call silently differ from a plain loop for some models. No list of such models
+is complete, so the first gradient of two workers is computed both ways.
+"""
+
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+from torch.nn.attention import SDPBackend, sdpa_kernel
+from torch.overrides import TorchFunctionMode
+from torch.utils.checkpoint import CheckpointError
+
+from decentral.engines.simulator.stacked_pass import StackedPass
+from decentral.errors import first_line
+from decentral.tasks import Task
+from decentral.tasks.snapshot import Snapshot, restoring
+from decentral.training.model.flat_model import FlatModel, Tensors
+from decentral.training.model.module_copies import copy_module, hooks_of
+from decentral.training.model.module_pass import ModulePass
+from decentral.utils.generators import drawn_since, generator_states, seed_generators
+
+SEED = 0
+# Scale of the noise added to the workers' parameters. Without noise both workers would be equal,
+# and a zero-initialized layer would hide the gradients of all layers before it.
+NOISE = 1e-3
+# Relative differences that count as rounding error, in float64 and in all other dtypes.
+TOLERANCE_FLOAT64, TOLERANCE = 1e-10, 1e-4
+# A true gradient may be zero, so this share of the largest gradient norm is added to each norm.
+FLOOR = 1e-2
+
+DROPOUTS = (
+    *(getattr(functional, f"dropout{kind}") for kind in ("", "1d", "2d", "3d")),
+    functional.alpha_dropout,
+    functional.feature_alpha_dropout,
+    torch.dropout,
+)
+# The position of `dropout_p` among the arguments of each attention function.
+ATTENTIONS = {
+    functional.scaled_dot_product_attention: 4,
+    functional.multi_head_attention_forward: 10,
+}
+DRAW_LIKE = (torch.rand_like, torch.randn_like, torch.randint_like)
+
+
+class Obstacle(NamedTuple):
+    """The reason why workers cannot be stacked.
+
+    Attributes:
+        reason: The explanation for the warning.
+        has_state: Whether a pass modifies Python objects.
+    """
+
+    reason: str
+    has_state: bool = False
+
+
+class Watch:
+    """Detects side effects of passes, since its creation, that stacked workers would share."""
+
+    def __init__(self, model: FlatModel, task: Task):
+        ignored = ModulePass(model, task).tensors
+        self._generators = generator_states()
+        self._snapshot = Snapshot(ignored, model=model.module, loss=task.loss)
+
+    def obstacle(self) -> Obstacle | None:
+        """Return a side effect since this object was created that rules out vmap, or None.
+
+        Changed Python attributes of the model or the loss count, and are restored. So do random
+        numbers drawn from Python or NumPy, whose generators are not restored.
+        """
+        if changes := self._snapshot.changes():
+            self._snapshot.restore()
+            return Obstacle(f"a pass changes {changes[0]}", has_state=True)
+        if library := drawn_since(self._generators, ("Python", "NumPy")):
+            return Obstacle(f"a pass draws random numbers from {library}")
+        return None
+
+
+def find_obstacle(
+    model: FlatModel, stacked: StackedPass, batch: Tensors, chunk: Callable[[], int]
+) -> Obstacle | None:
+    """Return why the workers cannot be computed together with vmap, or None if they can.
+
+    The stacked pass is compared with an ordinary pass per worker. As a side effect, the measured
+    memory of a pass is stored in `model`.
+
+    Args:
+        model: The model to check.
+        stacked: The stacked pass to check.
+        batch: The first batch of two workers, or of the only worker.
+        chunk: Returns the number of workers per pass, once the memory sizes are measured.
+    """
+    with restoring(loss=stacked.task.loss):
+        # A copy, because a stacked pass that fails may leave its tensors in the module.
+        trial = _Trial(model.copy(model.module.parameters()), stacked, batch)
+        try:
+            expected, obstacle = trial.plain()
+        except CheckpointError:
+            # `_SameDraws` does not reach the forward pass that a backward pass repeats.
+            return trial.plain(nullcontext)[1] or Obstacle("the model checkpoints activations")
+        return obstacle or _compare(model, trial, expected, chunk)
+
+
+def obstacle_from_error(error: Exception) -> Obstacle:
+    """Turn an `error` from a vmapped pass into a reason to compute workers one by one."""
+    return Obstacle(f"a stacked pass fails: {first_line(error)}")
+
+
+def _compare(
+    model: FlatModel, trial: "_Trial", expected: Tensors, chunk: Callable[[], int]
+) -> Obstacle | None:
+    """Run `trial` as a stacked pass; return why it differs from `expected`, or None if equal.
+
+    `expected` holds the results of ordinary per-worker passes. The memory of a pass is measured and
+    stored in `model` first; `chunk` then returns the number of workers per pass.
+    """
+    if hooked := [name for name, p in model.module.named_parameters() if any(hooks_of(p))]:
+        return Obstacle(f"the parameter {hooked[0]} has a hook")
+    if model.base_dtype is not None:
+        return Obstacle(f"the frozen parameters are {model.base_dtype}")
+    tolerance = TOLERANCE_FLOAT64 if model.dtype == torch.float64 else TOLERANCE
+    try:
+        trial.measure(model)
+        vmaps = chunk() > 1
+        different = trial.first_difference(trial.stacked(vmaps), expected, tolerance)
+        if different is not None and model.dtype != torch.float64:
+            # Rounding may be the cause, for example if it flips a ReLU. float64 rules that out.
+            trial = trial.in_float64()
+            expected, _ = trial.plain()
+            different = trial.first_difference(trial.stacked(vmaps), expected, tolerance)
+    except Exception as error:  # any error is due to stacking, because the plain pass worked
+        return obstacle_from_error(error)
+    if different is None:
+        return None
+    again, obstacle = trial.plain()
+    if obstacle is not None:  # an obstacle that appears only in some passes
+        return obstacle
+    if trial.first_difference(again, expected, tolerance) is not None:
+        return Obstacle(
+            "the same pass gives two results. It seems to use a global variable or generator, which"
+            " all simulated workers share; move that into the model"
+        )
+    return Obstacle(f"stacked workers get another {different} than plain modules")
+
+
+class _Trial:
+    """The first pass of a few workers, which can be computed stacked or with plain modules."""
+
+    def __init__(self, model: FlatModel, stacked: StackedPass, batch: Tensors):
+        self.model, self._stacked, self._batch = model, stacked, model.cast(batch)
+        workers = len(batch[0])
+        rng = torch.Generator(model.device).manual_seed(SEED)
+        noise = model.x.new_empty(workers, len(model.x)).uniform_(-NOISE, NOISE, generator=rng)
+        x = noise.add_(model.x)
+        buffers = model.buffers.views(model.b) | model.counters()
+        self._parameters = tuple(model.parameters.views(x).values())
+        self._buffers = tuple(b.expand(workers, *b.shape) for b in buffers.values())
+        self._names = [
+            "loss",
+            *(f"buffer {name}" for name in buffers),
+            *(f"gradient of {name}" for name in model.parameters.shapes),
+        ]
+
+    def in_float64(self) -> "_Trial":
+        """Return a copy of this trial that computes in float64, without autocast."""
+        model = FlatModel(copy_module(self.model.module), torch.float64, self.model.device)
+        return _Trial(model, replace(self._stacked, autocast=None), self._batch)
+
+    def plain(self, draws: Callable[[], Any] | None = None) -> tuple[Tensors, Obstacle | None]:
+        """Compute reference results with an ordinary forward and backward pass per worker.
+
+        Each pass runs in the context `draws()`, by default `_SameDraws`.
+
+        Returns:
+            `(losses, *buffers, *gradients)` and None. If a pass has a side effect that rules out
+            vmap, an empty tuple and a description of the side effect.
+        """
+        task = self._stacked.task
+        model = self.model.copy()
+        results = []
+        module = ModulePass(model, task, self._stacked.autocast)
+        # Each pass sets this seed too, so the watch detects only actual draws.
+        seed_generators(SEED, model.device)
+        watch = Watch(model, task)
+        for worker in range(len(self._batch[0])):
+            models, batch = self._copy_inputs(slice(worker, worker + 1))
+            with (draws or _SameDraws)():
+                results.append(module.of_row(models, batch, SEED, True))
+            if obstacle := watch.obstacle():
+                return (), obstacle
+            after = zip(model.parameters.shapes, self._parameters, models, strict=False)
+            if changed := [name for name, old, new in after if not old[worker].equal(new[0])]:
+                return (), Obstacle(f"a pass changes the parameter {changed[0]}")
+        return tuple(map(torch.cat, zip(*results, strict=True))), None
+
+    def measure(self, model: FlatModel) -> None:
+        """Measure the memory of one worker's pass, and store the sizes in `model`."""
+        models, batch = self._copy_inputs(slice(1))
+        kept = self._stacked.kept_bytes(self.model, models, batch)
+        model.pass_bytes = sum(kept) + model.x.nbytes
+        model.tensor_bytes = max([model.x.nbytes, *kept])
+        model.sample_bytes = -(-sum(kept) // batch[0].shape[1])
+
+    def stacked(self, vmaps: bool) -> Tensors:
+        """Return `(losses, *buffers, *gradients)` as the simulator's stacked pass computes them.
+
+        If `vmaps` is true, all workers run in one vmapped pass. Otherwise they run one by one.
+        """
+        workers = len(self._batch[0])
+        results = []
+        stacked = replace(self._stacked, randomness="same")
+        for rows in [slice(workers)] if vmaps else [slice(i, i + 1) for i in range(workers)]:
+            seed_generators(SEED, self.model.device)
+            with _SameDraws():
+                results.append(stacked(self.model, *self._copy_inputs(rows), vmaps, True))
+        return tuple(map(torch.cat, zip(*results, strict=True)))
+
+    def first_difference(self, results: Tensors, expected: Tensors, tolerance: float) -> str | None:
+        """Return the name of the first result that differs by more than rounding, or None."""
+        first = 1 + len(self._buffers)  # index of the first gradient
+        sizes = [_norm(tensor) for tensor in expected]
+        floor = FLOOR * max(sizes[first:])
+        for place, (name, one, other) in enumerate(
+            zip(self._names, results, expected, strict=True)
+        ):
+            if not one.is_floating_point():
+                is_same = torch.equal(one, other)
+            else:
+                size = sizes[place] + (floor if place >= first else NOISE)
+                is_same = _norm(one - other) <= tolerance * size
+                is_same &= torch.equal(one.isfinite(), other.isfinite())
+            if not is_same:
+                return name
+        return None
+
+    def _copy_inputs(self, rows: slice) -> tuple[Tensors, Tensors]:
+        """Return clones of `(*parameters, *buffers)` and of the batch for the workers in `rows`."""
+        models = *self._parameters, *self._buffers  # cloned, because a pass may modify them
+        return tuple(t[rows].clone() for t in models), tuple(t[rows].clone() for t in self._batch)
+
+
+def _norm(tensor: Tensor) -> float:
+    """Return the norm of the finite elements of a float tensor, or 0 for other dtypes."""
+    if not tensor.is_floating_point():
+        return 0.0
+    return torch.linalg.vector_norm(tensor.nan_to_num(0.0, 0.0, 0.0), dtype=torch.float64).item()
+
+
+class _SameDraws(TorchFunctionMode):
+    """A context in which stacked and plain passes draw the same random numbers.
+
+    The number that an element gets depends on the memory layout, which differs between the two.
+    Dropout is therefore disabled, and other noise is drawn into a contiguous tensor.
+    """
+
+    def __torch_function__(
+        self,
+        func: Callable[..., Any],
+        types: Sequence[type],
+        args: tuple[Any, ...] = (),
+        kwargs: dict[str, Any] | None = None,
+    ) -> Any:
+        """Call `func` with dropout disabled, and with contiguous outputs for `rand*_like`."""
+        options = dict(kwargs or {})
+        if func in DROPOUTS and args:
+            return args[0]
+        if func in DRAW_LIKE:
+            options["memory_format"] = torch.contiguous_format
+        elif (place := ATTENTIONS.get(func)) is not None:
+            if len(args) > place:
+                args = *args[:place], 0.0, *args[place + 1 :]
+            else:
+                options["dropout_p"] = 0.0
+            with sdpa_kernel(SDPBackend.MATH):  # the default dropout-free kernel warns under vmap
+                return func(*args, **options)
+        return func(*args, **options)

@@ -1,0 +1,109 @@
+"""One module per simulated worker: the fallback for models that cannot be stacked."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager
+
+from torch import Tensor
+
+from decentral.tasks import Task
+from decentral.tasks.snapshot import Snapshot
+from decentral.training.model.changed_tensors import ChangedTensors
+from decentral.training.model.flat_model import FlatModel, Tensors
+from decentral.training.model.module_pass import ModulePass
+from decentral.utils.states import copy_to_host
+
+
+class WorkerModules:
+    """Gives each worker separate Python attributes of the model and the loss, as on a cluster.
+
+    The modules share the tensors that are overwritten before each pass, so they need little memory.
+    All workers call the user's single loss object, because a callback may modify it. Attributes
+    that the loss modifies itself are saved and restored per worker.
+
+    Args:
+        model: The model to copy for each worker.
+        task: The task that computes the loss.
+        autocast: The autocast dtype, or None.
+        shares_frozen: Whether the modules also share their frozen parameters.
+        counts_targets: See `ModulePass`.
+    """
+
+    def __init__(
+        self,
+        model: FlatModel,
+        task: Task,
+        autocast: str | None,
+        shares_frozen: bool,
+        counts_targets: bool = False,
+    ):
+        self._counts_targets = counts_targets
+        self._model, self._task, self._autocast = model, task, autocast
+        frozen = model.module.parameters() if shares_frozen else ()
+        self._shared = [*ModulePass(model, task).tensors, *frozen]
+        self._passes: dict[int, ModulePass] = {}  # by worker
+        self._losses: dict[int, Snapshot] = {}  # the state of each worker's loss
+        self._changed = ChangedTensors(model.module, task.loss)
+        self._initial_loss = Snapshot(loss=task.loss)
+        self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
+
+    def __call__(
+        self,
+        worker: int,
+        models: Tensors,
+        batch: Tensors,
+        seed: int,
+        differentiates: bool,
+        scale: Tensor | None,
+    ) -> Tensors:
+        """Run one pass on the module of `worker`, and return `(loss, *buffers, *gradients)`.
+
+        `models` holds the worker's parameters followed by its buffers. All tensors have a leading
+        axis of size 1. Gradients are computed only if `differentiates` is true, and multiplied by
+        the loss `scale`.
+        """
+        with self._changing_loss(worker):
+            return self._pass_of(worker).of_row(models, batch, seed, differentiates, scale)
+
+    def changed_tensors(self, worker: int) -> dict[str, Tensor]:
+        """Return copies of the tensors that the passes of `worker` have changed."""
+        return copy_to_host(self._changed.state_dict(self.model_of(worker).module, self._task.loss))
+
+    def load_tensors(self, worker: int, tensors: Mapping[str, Tensor]) -> None:
+        """Load the result of `changed_tensors`."""
+        with self._changing_loss(worker):
+            self._changed.load_state_dict(self.model_of(worker).module, self._task.loss, tensors)
+
+    @contextmanager
+    def _changing_loss(self, worker: int) -> Iterator[None]:
+        """Give the shared loss the state of `worker`, and keep its changes for that worker."""
+        self._restore_loss_state(worker)
+        before = Snapshot(loss=self._task.loss)
+        yield
+        self._per_worker_names.update(before.changes())
+        if self._per_worker_names:
+            self._losses[worker] = Snapshot(loss=self._task.loss)
+
+    def model_of(self, worker: int) -> FlatModel:
+        """Return the model of `worker`, and load that worker's state into the shared loss."""
+        self._restore_loss_state(worker)
+        return self._pass_of(worker).model
+
+    def keep(self, workers: Sequence[int]) -> None:
+        """Discard the state of all but `workers`. A worker that rejoins starts afresh."""
+        for by_worker in (self._passes, self._losses):
+            for worker in by_worker.keys() - {*workers}:
+                del by_worker[worker]
+
+    def _pass_of(self, worker: int) -> ModulePass:
+        """Return the object that runs passes on `worker`'s own module, creating it on first use."""
+        if worker not in self._passes:
+            model = self._model.copy(self._shared)
+            self._passes[worker] = ModulePass(
+                model, self._task, self._autocast, counts_targets=self._counts_targets
+            )
+        return self._passes[worker]
+
+    def _restore_loss_state(self, worker: int) -> None:
+        """Set the attributes of the shared loss object to the values that `worker` last left."""
+        if self._per_worker_names:
+            self._losses.get(worker, self._initial_loss).restore(self._per_worker_names)

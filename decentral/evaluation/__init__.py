@@ -1,1 +1,0 @@
-"""Evaluation of models during a run: loss, accuracy, sharpness and gradient norms."""

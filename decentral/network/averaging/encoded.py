@@ -1,0 +1,174 @@
+"""Averages encoded tensors, over all workers or with neighbours.
+
+A worker that cannot contribute sends a *marker*: a quantized message whose bytes are all equal.
+Receivers check that once for a message, instead of waiting for the GPU after each decoded part.
+"""
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Protocol
+
+import torch
+from torch import Tensor
+
+from decentral.errors import PeerError
+from decentral.network.codecs.encoding import (
+    Codec,
+    Compressor,
+    Encoding,
+    Mean,
+    Whole,
+    encoding_for_mean,
+    ordered_mean,
+)
+from decentral.network.comm import Comm, Pending, is_finite
+
+MAX_MAGNITUDE = 1e15  # of a value; above it, the quantizer's norms may overflow
+NOT_FINITE = 255  # the marker that decodes to NaN
+REPLACED = 1  # decodes to almost 0: the sender's weights no longer belong to the anchor
+
+
+class Exchanges(Protocol):
+    """The part of `Comm` that a mean over all workers requires."""
+
+    n: int
+
+    @property
+    def failure(self) -> PeerError | None:
+        """The error of a failed exchange, or None."""
+        ...
+
+    def start_scatter(self, messages: Tensor, step: int) -> Pending:
+        """Start sending message j to worker j. The result holds one message from each worker."""
+        ...
+
+    def start_gather(self, message: Tensor, step: int) -> Pending:
+        """Start an all-gather of `message`. The result holds the message of every worker."""
+        ...
+
+
+@dataclass
+class Stages:
+    """An exchange of one stage, or of two if there is a `reduce`. Calling it returns its result.
+
+    Attributes:
+        messages: What each stage so far sends. A checkpoint needs nothing else.
+        start: Starts sending the last of the messages in a step, and returns a function that waits.
+        reduce: Turns the result of the first stage into the message of the second.
+        wait: Waits for the current stage. None until that stage has started.
+    """
+
+    messages: list[Tensor]
+    start: Callable[[list[Tensor], int], Callable[[], Any]]
+    reduce: Callable[[Any], Tensor] | None = None
+    wait: Callable[[], Any] | None = None
+
+    def send(self, step: int) -> "Stages":
+        """Start the current stage, unless it has started."""
+        self.wait = self.wait or self.start(self.messages, step)
+        return self
+
+    def advance(self) -> "Stages":
+        """Finish the first of two stages, and prepare the second."""
+        if self.reduce is not None and len(self.messages) == 1:
+            self.messages.append(self.reduce(self()))
+        return self
+
+    def run(self, step: int) -> Any:
+        """Run all remaining stages, and return the result."""
+        return self.send(step).advance().send(step)()
+
+    def __call__(self) -> Any:
+        wait, self.wait = self.wait, None
+        assert wait is not None, "`send` comes first"
+        return wait()
+
+
+def mean_stages(
+    encoding: Encoding, messages: list[Tensor], comm: Exchanges, reduce: Callable[[Tensor], Tensor]
+) -> Stages:
+    """Return the stages of a mean: a scatter and `reduce` if there are pieces, then a gather."""
+
+    def start(messages: list[Tensor], step: int) -> Pending:
+        scatters = encoding.pieces is not None and len(messages) == 1
+        return (comm.start_scatter if scatters else comm.start_gather)(messages[-1], step)
+
+    return Stages(messages, start, None if encoding.pieces is None else reduce)
+
+
+def average_in_stages(flat: Tensor, parts: Sequence[Codec], comm: Exchanges) -> Iterator[None]:
+    """Replace the `parts` of `flat`, [..., D], by their encoded mean, unless an exchange fails.
+
+    This generator yields after it has started each stage, so that the caller can compute.
+    """
+    encoding = encoding_for_mean(parts, comm.n)
+    reduce = partial(encoding.reduce, mean=ordered_mean)
+    stages = mean_stages(encoding, [encoding.encode(flat)], comm, reduce).send(0)
+    yield
+    stages.advance().send(0)
+    yield
+    received = stages()
+    if comm.failure is None:
+        encoding.write(encoding.means(received, ordered_mean), flat)
+
+
+def finite_means(
+    encoding: Encoding, message: Tensor, comm: Comm, step: int, weights: Tensor | None = None
+) -> Iterator[Tensor]:
+    """Average the workers' `message`s that are not marked. Yield the mean of each part."""
+
+    def mean(received: Tensor) -> Mean:
+        return weighted_mean(comm, weights, bool(has_marker(received, NOT_FINITE).any()))
+
+    received = mean_stages(encoding, [message], comm, lambda r: encoding.reduce(r, mean(r))).run(
+        step
+    )
+    return encoding.means(received, ordered_mean if encoding.pieces else mean(received))
+
+
+def weighted_mean(comm: Comm, weights: Tensor | None, masks: bool) -> Mean:
+    """Return a mean with `weights`, [n, 1]. If it `masks`, it leaves out non-finite workers."""
+
+    def mean(values: Tensor) -> Tensor:
+        result = (comm.mean_of if masks else ordered_mean)(
+            values if weights is None else values * weights
+        )
+        if weights is None or not masks:
+            return result
+        finite = is_finite(values).unsqueeze(-1)
+        return result * finite.sum(-2) / (weights * finite).sum(-2)
+
+    return mean
+
+
+def is_unsound(x: Tensor) -> Tensor:
+    """Return whether each worker's `x` is not finite, or too large to quantize, bool [...]."""
+    return ~(torch.maximum(x.amax(dim=-1), -x.amin(dim=-1)).double() < MAX_MAGNITUDE)
+
+
+def marked_(message: Tensor, workers: Tensor, marker: int) -> Tensor:
+    """Overwrite the messages of `workers`, bool [...], with `marker`, and return `message`."""
+    chosen = workers.to(torch.uint8).unsqueeze(-1)
+    message.view(*workers.shape, -1).bitwise_and_(chosen - 1).bitwise_or_(chosen * marker)
+    return message
+
+
+def has_marker(messages: Tensor, marker: int) -> Tensor:
+    """Return which `messages`, [..., B], have been overwritten with `marker`.
+
+    The last three bytes suffice, because an ordinary message ends with a finite scale.
+    """
+    return (messages[..., -3:] == marker).all(dim=-1)
+
+
+def start_change(comm: Comm, v: Tensor, step: int, codec: Compressor, key: Tensor) -> Pending:
+    """Start gossiping `v` with `codec`. The result is sum_j W(step)_ij (Q(v_j) - Q(v_i))."""
+    whole = Whole(codec, v, key)
+    wait = comm.start_gossip(whole.encode(v), step)
+
+    def finish() -> Tensor:
+        local, mixed = wait()(whole.decode)
+        return mixed - local
+
+    return finish

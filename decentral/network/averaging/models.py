@@ -1,0 +1,245 @@
+"""Averages of the workers' models that can be applied immediately, or after further local steps.
+
+With `bits`, a worker sends its quantized difference from the *anchor*, the model of the last global
+average. All workers know the anchor, so any worker can decode any message:
+
+    q_i = Q(x_i - anchor)
+    with neighbours:    x_i <- x_i + sum_j W_ij q_j - q_i
+    with everyone:      m = Q(mean_j q_j);   anchor <- anchor + m;   x_i <- anchor
+    the same, later:    x_i <- x_i + m - q_i
+
+Without `bits`, q_i is x_i itself, and m is the exact mean. The corrections W q - q and mean q - q
+add up to zero over the workers. So the mean model always contains every local step, and an average
+in flight can be dropped without losing any.
+
+A worker whose weights a script has replaced sends a marker as q_i = 0, and ignores corrections. All
+workers see the marker in the next global average, and take an exact one instead, as the new anchor.
+"""
+
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+from decentral.network.averaging.encoded import (
+    NOT_FINITE,
+    REPLACED,
+    Stages,
+    finite_means,
+    has_marker,
+    is_unsound,
+    marked_,
+    mean_stages,
+    weighted_mean,
+)
+from decentral.network.checksums import is_equal
+from decentral.network.codecs.chunks import model_encoding, split_model
+from decentral.network.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
+from decentral.network.codecs.quantization import Bits
+from decentral.network.comm import Averaging, Comm, Mix, Pending, is_finite
+
+MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
+
+
+class Models(NamedTuple):
+    """The tensors that an average reads and writes, and the connection that it uses."""
+
+    x: Tensor  # [..., D]
+    anchor: Tensor  # like x, or empty
+    state: dict[str, Tensor]  # of the step rule
+    is_replaced: Tensor  # bool [...]: whether a script has replaced x
+    shapes: tuple[torch.Size, ...]  # of the tensors in x
+    weights: Tensor | None  # of all workers in a global mean, float32 [n, 1]
+    comm: Comm
+    step: int
+    key: Callable[[], Tensor]  # returns random bits for a codec
+    start_exact: Callable[[Tensor, Averaging, int], Pending]  # an average without a codec
+
+
+class ModelAverage(ABC):
+    """One kind of average. It has no state: the `Stages` of its `exchange` hold the messages."""
+
+    @abstractmethod
+    def encode(self, models: Models) -> Tensor:
+        """Return the message of the first stage, which shares no memory with the model."""
+
+    def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
+        """Return the exchange of `messages`, by default with the neighbours."""
+        return Stages(messages, lambda sent, step: models.comm.start_gossip(sent[-1], step))
+
+    @abstractmethod
+    def apply(self, models: Models, sent: Tensor, received: Any) -> None:
+        """Update the model, given the first stage's message and the last stage's result."""
+
+    def run(self, models: Models) -> None:
+        """Run all stages now. If an exchange fails, the model stays unchanged."""
+        if models.comm.n > 1 and models.x.numel():
+            received = self.exchange(models, [sent := self.encode(models)]).run(models.step)
+            if models.comm.failure is None:
+                self.apply(models, sent, received)
+
+
+@dataclass
+class Exact(ModelAverage):
+    """An average of whole models without a codec."""
+
+    averaging: Averaging
+
+    def encode(self, models: Models) -> Tensor:
+        if not models.anchor.numel():  # only a message in flight can be outdated
+            models.is_replaced.zero_()
+        return models.x.clone()
+
+    def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
+        return Stages(
+            messages, lambda sent, step: models.start_exact(sent[0], self.averaging, step)
+        )
+
+    def apply(self, models: Models, sent: Tensor, received: Tensor) -> None:
+        _correct_whole(models, sent, received)
+        if self.averaging is Averaging.EVERYONE and models.anchor.numel():
+            models.anchor.copy_(received)
+
+
+@dataclass
+class WireGossip(ModelAverage):
+    """Gossip of whole models that are encoded with `wire`."""
+
+    wire: Compressor
+
+    def encode(self, models: Models) -> Tensor:
+        models.is_replaced.zero_()
+        return Whole(self.wire, models.x, models.key()).encode(models.x).clone()
+
+    def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
+        _correct_whole(models, *received(Whole(self.wire, models.x).decode))
+
+
+@dataclass
+class QuantizedGossip(ModelAverage):
+    """Gossip of quantized differences from the anchor.
+
+    The quantization error stays in the model and is sent later, so the codec must contract.
+    """
+
+    bits: Bits
+
+    def encode(self, models: Models) -> Tensor:
+        return _encode_difference(models, model_encoding(self.bits, models.shapes, False, models.x))
+
+    def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
+        encoding, x = model_encoding(self.bits, models.shapes, False, models.x), models.x
+        dtype = torch.promote_types(x.dtype, torch.float32)
+        markers = received(lambda m: has_marker(m, NOT_FINITE).unsqueeze(-1).to(dtype), False)
+        masks, is_replaced = _any(torch.cat(markers), models.is_replaced)
+        if is_replaced:
+            return
+        for part, decode in zip(encoding.parts, encoding.decoders(), strict=True):
+            local, mixed = received(lambda m, decode=decode: decode(m).to(dtype), masks)
+            model = encoding.read(part, models.anchor) + mixed if masks else None
+            part.write(_corrected(encoding.read(part, x), local, mixed, model), x)
+
+
+@dataclass
+class QuantizedMean(ModelAverage):
+    """A global average of quantized differences from the anchor.
+
+    If it `is_late`, each worker keeps its newer steps and its quantization error. Otherwise all
+    workers adopt the new anchor, which discards that error, so the codec must be unbiased.
+    """
+
+    bits: Bits
+    is_late: bool
+
+    def encode(self, models: Models) -> Tensor:
+        return _encode_difference(models, self._encoding(models, unbiased=not self.is_late))
+
+    def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
+        return mean_stages(
+            self._encoding(models), messages, models.comm, partial(self._reduce, models)
+        )
+
+    def _reduce(self, models: Models, received: Tensor) -> Tensor:
+        masks, is_exact = _any(has_marker(received, NOT_FINITE), has_marker(received, REPLACED))
+        if is_exact:
+            return torch.full_like(received[..., 0, :], REPLACED)
+        mean = weighted_mean(models.comm, models.weights, masks)
+        return self._encoding(models).reduce(received, mean)
+
+    def apply(self, models: Models, sent: Tensor, received: Tensor) -> None:
+        encoding, x, anchor = self._encoding(models), models.x, models.anchor
+        not_finite = has_marker(sent if encoding.pieces else received, NOT_FINITE)
+        masks, is_exact, is_replaced = _any(
+            not_finite, has_marker(received, REPLACED), models.is_replaced
+        )
+        if is_exact:
+            x.copy_(anchor.copy_(models.start_exact(x, Averaging.EVERYONE, models.step)()))
+            models.is_replaced.zero_()
+            return
+        means = encoding.means(received, weighted_mean(models.comm, models.weights, masks))
+        local = encoding.decode(sent)
+        for part, mean in zip(encoding.parts, means, strict=True):
+            part.write(encoding.read(part, anchor) + mean, anchor)
+            if self.is_late and not is_replaced:
+                model = encoding.read(part, anchor) if masks else None
+                part.write(_corrected(encoding.read(part, x), next(local), mean, model), x)
+        if not self.is_late:
+            x.copy_(anchor)
+
+    def _encoding(self, models: Models, unbiased: bool = True) -> Encoding:
+        return model_encoding(self.bits, models.shapes, unbiased, models.x, models.comm.n)
+
+
+def mean_model(models: Models, bits: Bits, step: int) -> Tensor:
+    """Return anchor + m as a new tensor, [D] or [1, D], without counting the traffic."""
+    comm, anchor, unsound = models.comm, models.anchor, is_unsound(models.x)
+    model = (anchor if anchor.dim() == 1 else anchor[:1]).clone()
+    parts = split_model(bits, models.shapes, True)
+    with comm.uncounted():
+        for first in range(0, len(parts), MEAN_PARTS):
+            encoding = encoding_for_mean(parts[first : first + MEAN_PARTS], comm.n)
+            message = _encode_difference(models, encoding, unsound)
+            means = finite_means(encoding, message, comm, step, models.weights)
+            for part, m in zip(encoding.parts, means, strict=True):
+                part.write(encoding.read(part, model) + m, model)
+    return model
+
+
+def make_equal_(v: Tensor, comm: Comm, step: int) -> Tensor:
+    """Replace `v`, [..., D], by its mean over all workers unless it is equal on all. Return `v`.
+
+    Workers first compare a checksum, so equal tensors are not sent. The traffic is not counted.
+    """
+    if not is_equal(v, comm, step):
+        v.copy_(comm.mean(v, step, counted=False))
+    return v
+
+
+def _encode_difference(models: Models, encoding: Encoding, unsound: Tensor | None = None) -> Tensor:
+    """Encode x - anchor, or a marker."""
+    x, anchor = models.x, models.anchor
+    differences = (encoding.read(part, x) - encoding.read(part, anchor) for part in encoding.parts)
+    message = marked_(encoding.encode_parts(differences), models.is_replaced, REPLACED)
+    return marked_(message, is_unsound(x) if unsound is None else unsound, NOT_FINITE)
+
+
+def _correct_whole(models: Models, sent: Tensor, average: Tensor) -> None:
+    """Add the effect of an average of whole models to x."""
+    masks, is_replaced = _any(~is_finite(sent), models.is_replaced)
+    if not is_replaced:
+        models.x.copy_(_corrected(models.x, sent, average, average if masks else None))
+
+
+def _any(*flags: Tensor) -> list[bool]:
+    """Return whether each tensor has a true element, after a single wait for the GPU."""
+    return torch.stack([flag.any() for flag in flags]).tolist()
+
+
+def _corrected(x: Tensor, sent: Tensor, average: Tensor, model: Tensor | None) -> Tensor:
+    """Return x - sent + average, or `model`, if given, where a worker's `sent` is not finite."""
+    corrected = (x.to(torch.promote_types(x.dtype, torch.float32)) - sent).add_(average)
+    return corrected if model is None else torch.where(is_finite(sent)[..., None], corrected, model)

@@ -1,1 +1,0 @@
-"""Local optimizers and learning-rate schedules, by the names that configs use."""

@@ -1,1 +1,0 @@
-"""The engine-independent parts of `decentral run`: coordinator, segment planning, checkpoints."""

@@ -1,1 +1,0 @@
-"""The simulator, which runs all workers in one process. The entry point is engine.py."""

@@ -1,0 +1,338 @@
+"""Samples and reads the workers' batches.
+
+A batch depends only on (seed, worker, step), and on the changes of the workers (data_order.py).
+This holds even if a Dataset draws random numbers: the generators of torch, NumPy and Python are
+seeded before each worker's samples are read.
+"""
+
+import atexit
+import itertools
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+import torch
+from torch import Tensor
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import DataLoader, Dataset
+from torch.utils.data._utils import worker as loader_worker
+
+from decentral.errors import UserError, set_existing
+from decentral.tasks.batches.collation import Batch
+from decentral.tasks.batches.nests import pinned, stack
+from decentral.tasks.data import Data, fetch, in_memory, is_collated
+from decentral.tasks.stream import MAX_SAMPLES, Stream
+from decentral.utils.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
+from decentral.utils.generators import seed_generators
+
+# These keep draws independent of other uses of the same seed.
+_STREAM = int.from_bytes(b"batches", "little")
+_DROPOUT = int.from_bytes(b"dropout", "little")
+_SAMPLES = int.from_bytes(b"samples", "little")
+PREFETCH_BATCHES = 2  # per reader process
+MAX_CACHED_BLOCKS = 4  # blocks of steps; asynchronous workers may be at very different steps
+
+
+class Sampler:
+    """Draws batch indices from the shards of a set of workers.
+
+    Args:
+        shards: the sample indices of each worker, int64 [m_i].
+        batch_size: the number of samples in one worker's batch.
+        seed: the seed of the run.
+        sampling: "shuffle" visits the shard in a new random order in every epoch; a batch may span
+            two epochs. "replacement" draws each sample independently.
+        workers: the workers to draw batches for.
+        local_rank: (r, s) for rank r of the s processes that share a worker. This process takes
+            every s-th sample of a batch, starting at sample r.
+
+    Raises:
+        UserError: if a worker has no samples.
+    """
+
+    def __init__(
+        self,
+        shards: Sequence[Tensor] | Mapping[int, Tensor],
+        batch_size: int,
+        seed: int,
+        sampling: Literal["shuffle", "replacement"],
+        workers: Sequence[int],
+        local_rank: tuple[int, int] = (0, 1),
+    ):
+        self.sampling = sampling
+        self.batch_size = batch_size
+        self._set_seeds(seed, workers, local_rank)
+        # Workers with shards of the same size are always at the same position in an epoch.
+        self._groups = [
+            _Group(
+                rows=torch.tensor(members),
+                samples=torch.stack([shards[workers[row]] for row in members]),
+                key=hash64(_STREAM, seed, torch.tensor([workers[row] for row in members])),
+            )
+            for members in _rows_by_size(shards, workers).values()
+        ]
+        # Drawing a block of steps takes hardly longer than drawing a single step.
+        self._at_once = max(1, SHUFFLE_BLOCK // (len(workers) * batch_size))
+        # Cached by block number. A plain dictionary, because reader processes unpickle the sampler.
+        self._blocks: dict[int, Tensor] = {}
+
+    def _set_seeds(self, seed: int, workers: Sequence[int], local_rank: tuple[int, int]) -> None:
+        """Derive the workers' seeds for dropout and data augmentation from the run's `seed`.
+
+        `local_rank` is (rank, count) of this process among the processes that share a worker.
+        """
+        self._local_rank = local_rank
+        # Local rank 0 uses the same seeds as a worker with a single process.
+        rank_key = (local_rank[0],) if local_rank[0] else ()
+        self.workers = [*workers]
+        self._seeds: list[int] = hash64(_DROPOUT, seed, torch.tensor(workers), *rank_key).tolist()
+        self._sample_seeds = hash64(_SAMPLES, seed, torch.tensor(workers), *rank_key)
+
+    def seed(self, step: int, row: int = 0) -> int:
+        """Return the seed for the model's randomness (dropout) on `workers[row]` at `step`."""
+        return (self._seeds[row] + step) % 2**63
+
+    def sample_seeds(self, step: int) -> Tensor:
+        """Return each worker's seed for random data augmentation at `step`, int64 [workers]."""
+        return hash64(self._sample_seeds, step)
+
+    def indices(self, step: int) -> Tensor:
+        """Return this local rank's sample indices for `step`, int64 [workers, batch]."""
+        number, offset = divmod(step, self._at_once)
+        if number not in self._blocks:
+            if len(self._blocks) == MAX_CACHED_BLOCKS:
+                del self._blocks[next(iter(self._blocks))]
+            self._blocks[number] = self._draw(number * self._at_once)
+        return self._blocks[number][offset]
+
+    def _draw(self, step: int) -> Tensor:
+        """Draw the indices for a block of steps that starts at `step`, [steps, workers, batch]."""
+        drawn = torch.empty(self._at_once, len(self.workers), self.batch_size, dtype=torch.int64)
+        for group in self._groups:
+            draw = group.shuffle if self.sampling == "shuffle" else group.replace
+            drawn[:, group.rows] = draw(step, self._at_once, self.batch_size)
+        return self._local_part(drawn)
+
+    def _local_part(self, drawn: Tensor) -> Tensor:
+        """Select this local rank's samples from each batch."""
+        first, processes = self._local_rank
+        return drawn[..., first::processes]
+
+
+class StreamSampler(Sampler):
+    """A sampler that takes each worker's samples from a Stream in order."""
+
+    def __init__(
+        self,
+        batch_size: int,
+        seed: int,
+        workers: Sequence[int],
+        local_rank: tuple[int, int] = (0, 1),
+    ):
+        self._set_seeds(seed, workers, local_rank)
+        self._first = torch.tensor(workers)[:, None] * MAX_SAMPLES + torch.arange(batch_size)
+
+    def indices(self, step: int) -> Tensor:
+        """Return the consecutive stream indices of each worker's batch, int64 [workers, batch]."""
+        return self._local_part(self._first + step * self._first.shape[1])
+
+
+class FullSampler(Sampler):
+    """A sampler whose batch is a worker's entire shard, in every step.
+
+    `sizes` holds the number of samples of each worker. If they differ, the rows of `indices` are
+    padded to the largest size, and only the first `sizes[row]` entries of a row are its batch.
+    """
+
+    def __init__(
+        self, shards: Sequence[Tensor] | Mapping[int, Tensor], seed: int, workers: Sequence[int]
+    ):
+        self._set_seeds(seed, workers, (0, 1))
+        _rows_by_size(shards, workers)  # raises an error for an empty shard
+        self.sizes = [len(shards[worker]) for worker in workers]
+        self._indices = pad_sequence([shards[worker] for worker in workers], batch_first=True)
+
+    def indices(self, step: int) -> Tensor:
+        """Return each worker's whole shard at any `step`, zero-padded to [workers, max size]."""
+        return self._indices
+
+
+def _rows_by_size(
+    shards: Sequence[Tensor] | Mapping[int, Tensor], workers: Sequence[int]
+) -> dict[int, list[int]]:
+    """Map each shard size to the positions in `workers` of the workers that have that size.
+
+    Raises UserError if a shard is empty.
+    """
+    rows: dict[int, list[int]] = {}
+    for row, worker in enumerate(workers):
+        rows.setdefault(len(shards[worker]), []).append(row)
+    if 0 in rows:
+        worker = workers[rows[0][0]]
+        raise UserError(f"every worker needs training samples; worker {worker} has none")
+    return rows
+
+
+class _Group:
+    """Draws batches for k workers whose shards have the same size m.
+
+    Args:
+        rows: the positions of these workers in the sampler's `workers`, [k].
+        samples: their shards, [k, m].
+        key: the random key of each worker, [k].
+    """
+
+    def __init__(self, rows: Tensor, samples: Tensor, key: Tensor):
+        self.rows = rows
+        self._samples = samples
+        self._key = key
+        self._size = samples.shape[1]
+        self._at_once = max(1, SHUFFLE_BLOCK // samples.numel())  # epochs in a block
+        self._shuffled: dict[int, Tensor] = {}  # the blocks that the last call used, [k, epochs m]
+
+    def shuffle(self, step: int, steps: int, batch: int) -> Tensor:
+        """Return sample indices [steps, workers, batch] for `steps` steps, starting at `step`.
+
+        Each worker goes through its shard in a new random order in every epoch.
+        """
+        start, length = step * batch, self._at_once * self._size
+        stop = start + steps * batch
+        needed = range(start // length, (stop - 1) // length + 1)
+        self._shuffled = {
+            number: self._shuffled[number] if number in self._shuffled else self._shuffle(number)
+            for number in needed
+        }
+        parts = [
+            block[:, max(0, start - number * length) : stop - number * length]
+            for number, block in self._shuffled.items()
+        ]
+        return torch.cat(parts, dim=1).unflatten(1, (steps, batch)).transpose(0, 1)
+
+    def _shuffle(self, number: int) -> Tensor:
+        """Return each worker's shuffled sample indices for block `number` of consecutive epochs.
+
+        The shape is [workers, epochs per block * shard size].
+        """
+        epochs = torch.arange(number * self._at_once, (number + 1) * self._at_once)
+        order = shuffled(hash64(self._key, epochs[:, None]).flatten(), self._size)
+        order = order.view(self._at_once, *self._samples.shape)
+        return self._samples.expand_as(order).gather(2, order).transpose(0, 1).flatten(1)
+
+    def replace(self, step: int, steps: int, batch: int) -> Tensor:
+        """Sample indices [steps, workers, batch] with replacement, starting at `step`."""
+        step_numbers = torch.arange(step, step + steps)[:, None, None]
+        bits = hash64(self._key[:, None], step_numbers, torch.arange(batch))
+        return self._samples.expand(steps, -1, -1).gather(2, uniform_index(bits, self._size))
+
+
+def shard_in_epoch(shard: Tensor, seed: int, worker: int, epoch: int) -> Tensor:
+    """Return `shard` in the order in which a `Sampler` reads it for `worker` in `epoch`."""
+    key = hash64(hash64(_STREAM, seed, worker), epoch)
+    return shard[shuffled(key[None], len(shard))[0]]
+
+
+def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> Batch:
+    """Read one batch for each worker.
+
+    Args:
+        data: the data set.
+        indices: the samples to read, [workers, batch].
+        seeds: a function that returns each worker's seed, int64 [workers]. It is called only for a
+            Dataset that is not in memory.
+
+    Returns:
+        One tensor [workers, batch, ...] for each element of a sample. For data that `is_collated`,
+        the only element is a list of the workers' batches.
+    """
+    if in_memory(data):
+        return fetch(data, indices)
+    batches = []
+    for worker_indices, seed in zip(indices, seeds().tolist(), strict=True):
+        seed_generators(seed)
+        batches.append(fetch(data, worker_indices))
+    return tuple(map(list if is_collated(data) else stack, zip(*batches, strict=True)))
+
+
+class Reader:
+    """A callable that maps a step to the batches of a sampler's workers, as `read` returns them.
+
+    Args:
+        data: the data set.
+        sampler: provides the indices and seeds of each step.
+        processes: the number of processes that prefetch batches; 0 disables prefetching.
+        pin: whether to read into pinned host memory, from which a GPU copies while it computes.
+        picklable: returns `data` in the form that is sent to the processes.
+    """
+
+    def __init__(
+        self,
+        data: Data,
+        sampler: Sampler,
+        processes: int = 0,
+        pin: bool = False,
+        picklable: Callable[[], Any] | None = None,
+    ):
+        self._batches = _Batches(data, sampler)
+        self._processes = processes
+        self._for_processes = lambda: _Batches(picklable() if picklable else data, sampler)
+        self._pin = pin
+        self._is_stream = isinstance(data, Stream)
+        self._start_process = _start_stream_reader if self._is_stream else _skip_finalization
+        self._prefetched: Iterator[Batch] | None = None
+        self._next = 0  # the step whose batch the prefetching iterator yields next
+
+    def __call__(self, step: int) -> Batch:
+        """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
+        if self._processes and (self._prefetched is None or step >= self._next):
+            if self._prefetched is None or (step > self._next and not self._is_stream):
+                self._prefetched = self._prefetch_from(step)
+            else:  # new processes would read a stream from its start
+                for _ in range(self._next, step):
+                    next(self._prefetched)
+            self._next = step + 1
+            return next(self._prefetched)
+        batch = self._batches[step]
+        return pinned(batch) if self._pin else batch
+
+    def _prefetch_from(self, step: int) -> Iterator[Batch]:
+        """Start background processes that read the batches from `step` on; return an iterator."""
+        steps: Any = itertools.count(step)
+        return iter(
+            DataLoader(
+                self._for_processes(),
+                batch_size=None,  # a step is a batch
+                sampler=steps,
+                num_workers=self._processes,
+                prefetch_factor=PREFETCH_BATCHES,
+                pin_memory=self._pin,
+                multiprocessing_context="spawn",  # after a fork, locks may stay locked for ever
+                worker_init_fn=self._start_process,
+            )
+        )
+
+
+def _start_stream_reader(index: int) -> None:
+    """Hide the DataLoader from a stream. Hugging Face's would otherwise shuffle differently."""
+    set_existing(loader_worker, _worker_info=None)
+    _skip_finalization(index)
+
+
+def _skip_finalization(_index: int) -> None:
+    """Make a reader process exit like a forked one, without finalizing the interpreter.
+
+    A reader is usually still sending a prefetched batch when it is stopped. Finalization would
+    cancel the sending thread inside torch's C++ code, which aborts the process.
+    """
+    atexit.register(os._exit, 0)
+
+
+class _Batches(Dataset[Batch]):
+    """A Dataset whose item `step` is the batch of that step, for use with a DataLoader."""
+
+    def __init__(self, data: Data, sampler: Sampler):
+        self._data = data
+        self._sampler = sampler
+
+    def __getitem__(self, step: int) -> Batch:
+        sampler = self._sampler
+        return read(self._data, sampler.indices(step), lambda: sampler.sample_seeds(step))

@@ -1,1 +1,0 @@
-"""The implementations of the smaller commands, such as plan, doctor and watch."""

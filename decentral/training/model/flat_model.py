@@ -1,0 +1,280 @@
+"""A module whose parameters and float buffers are stored in flat vectors."""
+
+import copy
+import itertools
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from typing import Any, TypeAlias, TypeVar
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call
+
+from decentral.tasks.batches.collation import Batch
+from decentral.tasks.batches.nests import map_leaves, moved
+from decentral.tasks.task import model_and_loss
+from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
+from decentral.utils.states import copy_to_host
+
+T = TypeVar("T")
+Tensors: TypeAlias = tuple[Tensor, ...]
+
+
+class Layout:
+    """The positions of named tensors that are concatenated into a flat vector."""
+
+    def __init__(self, tensors: Mapping[str, Tensor]):
+        self.shapes = {name: tensor.shape for name, tensor in tensors.items()}
+        self.size = sum(tensor.numel() for tensor in tensors.values())
+
+    def views(self, flat: Tensor) -> dict[str, Tensor]:
+        """Return a view [..., *shape] of `flat`, [..., D], for each name."""
+        views, start = {}, 0
+        for name, shape in self.shapes.items():
+            stop = start + math.prod(shape)
+            views[name] = flat[..., start:stop].unflatten(-1, shape or (1,))
+            if not shape:
+                views[name] = views[name].squeeze(-1)
+            start = stop
+        return views
+
+    def name_at(self, place: int) -> str:
+        """Return the name of the tensor that contains index `place` of the flat vector."""
+        stops = itertools.accumulate(map(math.prod, self.shapes.values()))
+        return next(name for name, stop in zip(self.shapes, stops, strict=True) if place < stop)
+
+    def sizes(self, start: int, stop: int) -> list[int]:
+        """Cut the index range [start, stop) at tensor boundaries, and return the parts' sizes."""
+        ends = itertools.accumulate(map(math.prod, self.shapes.values()))
+        cuts = [start, *(end for end in ends if start < end < stop), stop]
+        return [after - before for before, after in itertools.pairwise(cuts) if before < after]
+
+    def flatten(self, tensors: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
+        """Copy the tensors into a new flat vector, [D]."""
+        flat = torch.empty(self.size, dtype=dtype)
+        for name, view in self.views(flat).items():
+            view.copy_(tensors[name].detach())
+        return flat
+
+
+class FlatModel:
+    """A module whose trainable parameters and float buffers can be replaced by flat vectors.
+
+    Integer buffers, which are mostly counters, are never averaged. Sparse buffers are constants.
+
+    Args:
+        module: The module, which is cast and moved in place.
+        dtype: The dtype of the flat vectors.
+        device: The device of the module and the flat vectors.
+        autocast: The autocast dtype, or None.
+        with_x: Whether to create `x`, a copy of the parameters. A call of `module` does not use it.
+
+    Attributes:
+        parameters: The layout of the trainable parameters. A shared parameter appears once, and
+            frozen parameters are omitted.
+        shard: The layout of `x`, which differs only if the worker has several processes.
+        buffers: The layout of the float buffers.
+        caller: A wrapper module through which `functional_call` runs any function of the module.
+        base_dtype: The dtype of a frozen base that stays in the precision of `autocast`, or None.
+        has_collective_passes: Whether all processes of a worker take part in a forward pass.
+    """
+
+    has_collective_passes = False
+
+    def __init__(
+        self,
+        module: nn.Module,
+        dtype: torch.dtype,
+        device: str = "cpu",
+        autocast: str | None = None,
+        with_x: bool = True,
+    ):
+        base = frozen_base(module, autocast)
+        self.base_dtype = base[0].dtype if base else None
+        self.module = cast_module(module, dtype, base).to(device)
+        self.module.train()  # an override may return None
+        self.caller = _Caller(self.module)
+        self._slots = _slots(self.module)
+        self.reshaped: set[str] = set()  # caches that the module has replaced by larger ones
+        self.dtype = dtype
+        self.device = device
+        self.takes_vmap: bool | None = None  # None until stacking_check.py has tested vmap
+        self.evaluates_stacked = True  # whether vmap also supports the task's metrics
+        # Bytes that autograd saves for one stacked worker: in total, in the largest tensor, and per
+        # sample. stacking_check.py measures them.
+        self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
+        trainable = trained_parts(module)
+        floating = {name: b for name, b in dense_buffers(module).items() if b.is_floating_point()}
+        self.parameters = self.shard = Layout(trainable)
+        self.buffers = Layout(floating)
+        self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
+        if with_x:
+            self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised
+        self.b = self.buffers.flatten(floating, dtype).to(device)  # [B]
+
+    def __call__(
+        self,
+        parameters: dict[str, Tensor],
+        buffers: dict[str, Tensor],
+        function: Callable[[nn.Module], T],
+    ) -> T:
+        """Return `function(module)`, with the module's tensors replaced by the given ones."""
+        given = parameters | {name: b for name, b in buffers.items() if name not in self.reshaped}
+        given |= {name: given[name].to(self.base_dtype) for name in self._base_buffers & {*given}}
+        tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
+        # With tie_weights, torch swaps a shared layer's tensors twice, and loses the originals.
+        return functional_call(self.caller, tensors, (function,), tie_weights=False)
+
+    @contextmanager
+    def precision(self) -> Iterator[None]:
+        """Let a model with a `base_dtype` be evaluated: under autocast, with outputs in `dtype`."""
+        if self.base_dtype is None:
+            yield
+            return
+
+        def widen(leaf: Any) -> Any:
+            is_low = isinstance(leaf, Tensor) and leaf.dtype == self.base_dtype
+            return leaf.to(self.dtype) if is_low else leaf
+
+        model = model_and_loss(self.module)[0]
+        with (
+            torch.autocast(self.device, self.base_dtype, cache_enabled=False),
+            model.register_forward_hook(lambda _, inputs, output: map_leaves(widen, output)),
+        ):
+            yield
+
+    def cast(self, batch: Batch) -> Batch:
+        """Move a batch to the model's device, and its floating-point tensors to its dtype."""
+        return tuple(moved(part, self.device, self.dtype) for part in batch)
+
+    def counters(self) -> dict[str, Tensor]:
+        """Return the module's integer buffers by name."""
+        return {n: b for n, b in dense_buffers(self.module).items() if not b.is_floating_point()}
+
+    def assigned_buffers(self, given: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return the module's buffers that are no longer the tensor objects in `given`, by name.
+
+        This detects assignments such as `self.buffer = new` in a forward pass.
+        """
+        current = {name: self.module.get_buffer(name) for name in given}
+        return {name: buffer for name, buffer in current.items() if buffer is not given[name]}
+
+    def copy(self, shared: Iterable[Tensor] = ()) -> "FlatModel":
+        """Return a copy for another thread or worker, without copying the `shared` tensors.
+
+        A call swaps the tensors of the module, so two threads cannot call one model concurrently.
+        """
+        copied = copy.copy(self)
+        copied.module = copy_module(self.module, shared)
+        copied.caller = _Caller(copied.module)
+        copied.reshaped = {*self.reshaped}
+        return copied
+
+    def gather(self, x: Tensor) -> Tensor:
+        """Convert `x` from the layout `shard` to the layout `parameters`. Here both are equal."""
+        return x
+
+    def sum_shards(self, values: Tensor) -> Tensor:
+        """Return `values` unchanged. A sharded subclass sums them over the model's processes."""
+        return values
+
+    def state_dict(self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]) -> dict[str, Any]:
+        """Build a CPU state_dict from the flat parameters `x`, `buffers` and `counters`."""
+        state = {}
+        for names, value in self.state_entries(x, buffers, counters):
+            state |= dict.fromkeys(names, copy_to_host(value))
+        return state
+
+    def state_entries(
+        self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]
+    ) -> Iterator[tuple[list[str], Any]]:
+        """Yield each value of `state_dict` with all its names, on its device and without a copy."""
+        views = self.parameters.views(x) | self.buffers.views(buffers) | counters
+        named = *self.module.named_parameters(), *self.module.named_buffers()
+        tied = {id(tensor): views[name] for name, tensor in named if name in views}
+        state = {
+            name: views[name] if name in views else tied.get(id(original), original)
+            for name, original in self.module.state_dict(keep_vars=True).items()
+        }
+        yield from distinct_values(state)
+
+
+def distinct_values(state: Mapping[str, Any]) -> list[tuple[list[str], Any]]:
+    """Return each value of `state` with its names. Tensors are detached, and tied ones grouped."""
+    entries: dict[int | str, tuple[list[str], Any]] = {}
+    for name, value in state.items():
+        if isinstance(value, Tensor):
+            names, _ = entries.setdefault(id(value), ([], value.detach()))
+            names.append(name)
+        else:
+            entries[name] = [name], value
+    return [*entries.values()]
+
+
+def dense_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the buffers by name, except sparse ones."""
+    return {name: b for name, b in module.named_buffers() if b.layout is torch.strided}
+
+
+def trained_parts(module: nn.Module) -> dict[str, Tensor]:
+    """Return the trainable parameters by name, or their local shards if they are sharded."""
+    return {name: local(p) for name, p in module.named_parameters() if p.requires_grad}
+
+
+def _slots(module: nn.Module) -> dict[str, str]:
+    """Map every attribute path of a parameter or buffer to that tensor's canonical name.
+
+    Paths have the prefix `module.`. All paths of a tied tensor map to its first name. A layer that
+    occurs several times in the module counts once.
+    """
+    names = {id(t): name for name, t in (*module.named_parameters(), *module.named_buffers())}
+    return {
+        slot: names[id(tensor)]
+        for prefix, layer in module.named_modules(prefix="module")
+        for named in (layer.named_parameters, layer.named_buffers)
+        for slot, tensor in named(prefix, recurse=False, remove_duplicate=False)
+    }
+
+
+class _Caller(nn.Module):
+    """Wraps `module`, so that `functional_call` can run any function of it, not only `forward`."""
+
+    def __init__(self, module: nn.Module):
+        super().__init__()
+        self.module = module
+
+    def forward(self, function: Callable[[nn.Module], T]) -> T:
+        """Return `function(self.module)`."""
+        return function(self.module)
+
+
+def local(tensor: Tensor) -> Tensor:
+    """Return this process's shard of `tensor`, or all of a plain tensor, without a copy."""
+    shard = _shard(tensor)
+    return shard.detach() if shard is tensor else shard
+
+
+def _shard(tensor: Tensor) -> Tensor:
+    """Return the local shard of a DTensor, or a plain tensor itself."""
+    # Only a DTensor has this attribute. Importing DTensor for isinstance takes over a second.
+    shard = getattr(tensor, "_local_tensor", None)
+    return tensor if shard is None else shard
+
+
+@torch.no_grad()
+def copy_tensors(tensors: Sequence[Tensor], into: Sequence[Tensor]) -> None:
+    """Copy `tensors` to `into`, pairwise. For sharded tensors, copy the local shards."""
+    if into:
+        torch._foreach_copy_([_shard(t) for t in into], [_shard(t) for t in tensors])
+
+
+def copy_gradients(parameters: Sequence[Tensor], into: Sequence[Tensor]) -> None:
+    """Copy the gradients of `parameters` to `into`, skipping parameters without a gradient."""
+    pairs = zip(parameters, into, strict=True)
+    copies = [
+        (_shard(p.grad).to_dense(), place)
+        for p, place in pairs
+        if p.grad is not None and p.grad is not place
+    ]
+    copy_tensors([gradient for gradient, _ in copies], [place for _, place in copies])

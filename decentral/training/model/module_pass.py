@@ -1,0 +1,137 @@
+"""A plain forward pass of one worker's module, with values that come from flat tensors."""
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.errors import UserError
+from decentral.tasks import Task
+from decentral.tasks.target_counts import loss_and_count
+from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
+from decentral.training.model.gradients import lower_precision
+from decentral.utils.generators import seed_generators
+
+
+class ModulePass:
+    """Calls a module as a plain training loop does, for cluster workers and simulated workers.
+
+    The module keeps separate tensors. `load` and `store` take their values in this order: the
+    trainable parameters, the float buffers and, optionally, the other buffers. They skip the
+    tensors before the index `first`.
+
+    Args:
+        model: The model whose module is called.
+        task: The task that computes the loss.
+        autocast: The autocast dtype, or None.
+        forward: A callable to use instead of the module, such as its compiled form.
+        counts_targets: Whether a loss is the pair (loss, number of targets), float64 [2].
+    """
+
+    def __init__(
+        self,
+        model: FlatModel,
+        task: Task,
+        autocast: str | None = None,
+        forward: Callable[..., Any] | None = None,
+        counts_targets: bool = False,
+    ):
+        self.model = model
+        self._counts_targets = counts_targets
+        self._task = task
+        self._autocast = autocast
+        self._forward = model.module if forward is None else forward
+        self.parameters = [model.module.get_parameter(name) for name in model.parameters.shapes]
+        names = *model.buffers.shapes, *model.counters()
+        self._buffers = {name: model.module.get_buffer(name) for name in names}
+        self._shapes = {name: buffer.shape for name, buffer in self._buffers.items()}
+        self.tensors: list[Tensor] = [*self.parameters, *self._buffers.values()]
+
+    def load(self, values: Sequence[Tensor], first: int = 0) -> None:
+        """Copy `values` into the module's parameters and then buffers, and clear its gradients."""
+        copy_tensors(values[first:], self.tensors[first : len(values)])
+        for parameter in self.parameters:
+            parameter.grad = None
+
+    def loss(self, batch: Sequence[Tensor], seed: int) -> Tensor:
+        """Return the loss of `batch`, with all random number generators seeded by `seed`."""
+        seed_generators(seed, self.model.device)
+        with lower_precision(self._autocast, self.model.device):
+            if self._counts_targets:
+                return loss_and_count(lambda: self._task.compute(self._forward, batch)[0])
+            return self._task.compute(self._forward, batch)[0]
+
+    def store(self, places: Sequence[Tensor], first: int = 0) -> None:
+        """Copy the module's parameters and then its buffers into the tensors `places`.
+
+        Parameters are included because a forward pass may modify them.
+
+        Raises:
+            UserError: If a buffer in the module's state_dict has changed its shape.
+        """
+        model = self.model
+        # Clone, because one buffer may have been assigned to another.
+        assigned = {
+            name: value if value is None else value.detach().clone()
+            for name, value in model.assigned_buffers(self._buffers).items()
+        }
+        for name, original in self._buffers.items():
+            value = assigned.get(name, original)
+            if value is None or value.shape != self._shapes[name]:
+                self._note_reshaped(name, is_assigned=name in assigned)
+            elif name in assigned:
+                original.detach().copy_(value)
+                layer, _, attribute = name.rpartition(".")
+                setattr(model.module.get_submodule(layer), attribute, original)
+        copy_tensors(self.tensors[first : len(places)], places[first:])
+
+    def of_row(
+        self,
+        models: Tensors,
+        batch: Tensors,
+        seed: int,
+        differentiates: bool,
+        scale: Tensor | None = None,
+    ) -> Tensors:
+        """Run a forward pass for one simulated worker, and a backward pass if `differentiates`.
+
+        `models` holds the worker's parameters and then its buffers, and is updated in place. All
+        input and output tensors have a leading axis of size 1. `scale` multiplies the gradients.
+
+        Returns:
+            A flat tuple of the loss, the buffers and, after a backward pass, the gradients.
+        """
+        values = [tensor[0] for tensor in models]
+        self.load(values)
+        with torch.set_grad_enabled(differentiates):
+            loss = self.loss([tensor[0] for tensor in batch], seed)
+            if differentiates:
+                value = loss[0] if self._counts_targets else loss
+                (value if scale is None else value * scale).backward()
+        self.store(values)
+        gradients = map(_gradient, self.parameters if differentiates else ())
+        return loss.detach().unsqueeze(0), *models[len(self.parameters) :], *gradients
+
+    def _note_reshaped(self, name: str, is_assigned: bool) -> None:
+        """Mark the buffer `name`, whose shape has changed, as a cache that is no longer tracked.
+
+        `is_assigned` says whether the module has replaced the tensor, rather than resized it.
+
+        Raises:
+            UserError: If the buffer was resized in place, or is part of the state_dict.
+        """
+        if name not in self.model.reshaped:
+            if not is_assigned or name in self.model.module.state_dict():
+                raise UserError(
+                    f"a buffer must keep its shape to be averaged, and a pass changes that of"
+                    f" {name}; give it its final shape first, or make it a plain attribute",
+                    "task.name",
+                )
+            self.model.reshaped.add(name)
+
+
+def _gradient(parameter: Tensor) -> Tensor:
+    """Return the dense gradient, or zeros if there is none, with a leading axis of size 1."""
+    grad = parameter.grad
+    return (torch.zeros_like(parameter) if grad is None else grad.to_dense()).unsqueeze(0)

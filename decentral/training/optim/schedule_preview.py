@@ -1,0 +1,131 @@
+"""Computes a run's learning rates before its first step, to show them and to warn of mistakes."""
+
+from collections.abc import Iterator
+
+import numpy as np
+import torch
+
+from decentral.config.epochs import schedules_epochs
+from decentral.config.schema import Config
+from decentral.errors import UserError
+from decentral.training.optim.lr_schedules import (
+    MakeScheduler,
+    Timing,
+    check_schedule,
+    early_end,
+    timing_of,
+)
+from decentral.training.optim.optimizers import MakeOptimizer
+from decentral.training.optim.own_schedule import group_order, without_own_warmup
+from decentral.utils.messages import say, warn
+
+MAX_STEPS = 10**6  # torch computes one rate at a time
+MAX_LISTED_CHANGES = 5
+# The rate has vanished if it stays below a fraction of its peak for more than a share of the run.
+VANISHED = ((1e-5, 0.1), (0.02, 0.9))
+
+
+def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) -> None:
+    """Describe the schedule of `config` to the user, and warn of likely mistakes."""
+    assert config.lr_schedule is not None
+    end = early_end(config)
+    try:
+        rates = np.array(check_schedule(make, make_optimizer, end or config.steps, MAX_STEPS))
+    except UserError as error:
+        check_schedule(make, make_optimizer, config.steps)  # refuses a schedule that fails early
+        warn(f"the run will fail before its last step: {error}")
+        return
+    name = config.lr_schedule.name
+    options = without_own_warmup(name, config.lr_schedule.options)
+    timing = timing_of(options, config.steps, config.steps_per_epoch)
+    say(_description(config, rates, timing.warmup_steps))
+    if ":" in name:
+        _describe_groups(make_optimizer([torch.zeros(1)]), config.optimizer.lrs)
+    if timing.warmup_steps and rates.any() and not rates[: timing.warmup_steps].any():
+        warn(
+            "the learning rate is 0 during the whole warm-up, because the schedule after it starts"
+            " at 0; remove lr_schedule.warmup or warmup_ratio if the schedule warms up itself"
+        )
+    if end is not None:
+        warn(
+            f"lr_schedule ends after step {end:,} of {config.steps:,}, so the run fails"
+            " there unless it is stopped before; remove the schedule's length to cover the run"
+        )
+    if name == "one_cycle" and "max_lr" in options:
+        lr = make_optimizer([torch.zeros(1)]).param_groups[0]["lr"]
+        if lr not in config.optimizer.lrs:
+            warn(
+                f"the optimizer changes its lr to {lr:.3g}, but lr_schedule.max_lr is used"
+                " as it is; remove max_lr to peak at the optimizer's rate"
+            )
+    if name == "polynomial" and "total_iters" not in options:
+        warn(
+            "lr_schedule polynomial is torch's PolynomialLR, which falls to 0 with"
+            " total_iters=5; to decay over the whole run, set lr_schedule.total_iters=auto"
+        )
+        return
+    unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
+    for mistake in _mistakes(config, rates, timing):
+        warn(f"{mistake}; lr_schedule counts {unit}, from the end of any warm-up")
+    if name == "linear" and 0 < timing.warmup_steps < rates.argmax():
+        warn(
+            "lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
+            " for a linear decay, use linear_to_zero"
+        )
+    if name == "constant" and "factor" not in options:
+        warn(
+            "lr_schedule constant is torch's ConstantLR, which has a third of the rate"
+            " during any warm-up and its first total_iters steps; for the whole rate, set"
+            " lr_schedule.factor=1"
+        )
+
+
+def _describe_groups(optimizer: torch.optim.Optimizer, lrs: list[float]) -> None:
+    """List the parameter groups as a user's schedule sees them, if there are several."""
+    groups = [optimizer.param_groups[index] for index in group_order(optimizer, lrs)]
+    if len(groups) > 1:
+        listed = (f"lr {g['lr']:g}, weight_decay {g.get('weight_decay', 0)}" for g in groups)
+        say(f"lr_schedule gets the parameter groups in this order: {'; '.join(listed)}")
+
+
+def _description(config: Config, rates: np.ndarray, warmup: int) -> str:
+    """List the rate after the warm-up and at each change, or at a few points of a smooth curve."""
+    last = len(rates) - 1
+    warmup = min(warmup, last)
+    changes = (warmup + 1 + np.flatnonzero(np.diff(rates[warmup:]))).tolist()
+    if len(changes) > MAX_LISTED_CHANGES:
+        changes = [warmup + int(rates[warmup:].argmax()), (warmup + len(rates)) // 2]
+    points = {step: _moment(config, step) for step in sorted({0, warmup, *changes, last})}
+    if len(rates) == config.steps:
+        points[last] = "at the end"
+    return "learning rate: " + ", ".join(f"{rates[k]:.3g} {when}" for k, when in points.items())
+
+
+def _moment(config: Config, step: int) -> str:
+    """Describe the time at which `step` steps are complete, in epochs if the run has any."""
+    if not step:
+        return "at the start"
+    epoch = config.steps_per_epoch
+    return f"after epoch {step / epoch:.4g}" if epoch else f"after step {step:,}"
+
+
+def _mistakes(config: Config, rates: np.ndarray, timing: Timing) -> Iterator[str]:
+    """Yield the signs that the schedule was written for another unit or another length."""
+    assert config.lr_schedule is not None
+    options, length = config.lr_schedule.options, timing.length
+    if not schedules_epochs(config):
+        length = options.get("stretched_from", length)
+    milestones = [options["step_size"]] if "step_size" in options else options.get("milestones", ())
+    whole = [each for each in milestones if isinstance(each, int | float) and not each % 1]
+    if missed := [each for each in milestones if each not in whole or not 0 <= each < length]:
+        yield f"the learning rate never drops at {missed}: that takes whole numbers below {length}"
+    if isinstance(period := options.get("T_max"), int) and period < length - 1:
+        yield f"the learning rate rises again after T_max={period}"
+    for fraction, share in VANISHED:
+        tail = int((rates[::-1] >= fraction * rates.max()).argmax())
+        if tail > max(1, share * len(rates)):
+            yield (
+                f"the learning rate stays below {fraction * rates.max():.3g}"
+                f" {_moment(config, len(rates) - tail)}, and falls to {rates[-1]:.3g}"
+            )
+            break

@@ -1,0 +1,46 @@
+"""Speeds up imports, and tells users how to install a missing package."""
+
+import gc
+import shlex
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+
+@contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """Disable garbage collection, which slows importing torch by a fifth and frees very little."""
+    was_enabled = gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if not gc.get_freeze_count():
+            # Move all objects to the oldest generation, so that the next collections skip them.
+            gc.freeze()
+            gc.unfreeze()
+        if was_enabled:
+            gc.enable()
+
+
+def install_command(extra: str) -> str:
+    """Return the pip command that installs the optional dependencies `extra`, such as "plot".
+
+    The command lists the packages instead of `decentral[extra]`, so that pip does not look for
+    decentral on the package index.
+    """
+    return shlex.join([sys.executable, "-m", "pip", "install", *_requirements(extra)])
+
+
+def _requirements(extra: str) -> list[str]:
+    """Return the arguments of `pip install` for the packages of `extra`."""
+    from importlib import metadata  # slow to import
+
+    try:
+        lines = metadata.requires("decentral") or []
+    except metadata.PackageNotFoundError:  # a checkout that is on the path but not installed
+        return ["-e", f"{Path(__file__).parents[2]}[{extra}]"]
+    # An extra that refers to another extra was expanded into its packages at build time.
+    pairs = (line.partition(";") for line in lines)
+    return [name.strip() for name, _, marker in pairs if f"extra == '{extra}'" in marker]

@@ -1,0 +1,44 @@
+"""Writes a flat model as a safetensors file with the names of its parameters."""
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+
+from safetensors import SafetensorError
+from safetensors.torch import save_file
+from torch import Tensor
+
+from decentral.wrapper.bucket.joining import WRAPPERS, dtypes_of, layout_of
+from decentral.wrapper.bucket.manifests import Run
+
+
+def state_dict_key(name: str) -> str:
+    """Return the state_dict key of a parameter, without activation checkpointing's prefix."""
+    return name.replace("_checkpoint_wrapped_module.", "")
+
+
+def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | None = None) -> None:
+    """Write the flattened parameters `flat` to the safetensors file `path`, atomically.
+
+    `run` provides the parameters' names, shapes and dtypes. `about` is stored as metadata.
+
+    Raises:
+        OSError: If the file cannot be written.
+    """
+    dtypes = dtypes_of(run)
+    new = path.with_name(f".{path.name}.new")
+    tensors = {
+        state_dict_key(WRAPPERS.sub("", name) if run.format == 1 else name): view.to(dtypes[name])
+        for name, view in layout_of(run).views(flat).items()
+    }
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        new.touch()
+        mode = new.stat().st_mode  # safetensors would make the file readable only by its owner
+        save_file(tensors, new, {"format": "pt", **(about or {})})
+        new.chmod(mode)
+        os.replace(new, path)
+    except SafetensorError as error:
+        raise OSError(str(error)) from None
+    finally:
+        new.unlink(missing_ok=True)

@@ -1,0 +1,136 @@
+"""Averages the gradient buckets of one DDP: exactly within machines, and quantized between them.
+
+For each bucket, the first process of a machine gets the exact sum of that machine. It averages this
+with the other machines (averaging/encoded.py), and passes the result back.
+
+The reducer uses no callbacks of futures, whose order may differ between processes. It starts every
+message itself, on DDP's group, in an order that depends only on the buckets, as NCCL requires.
+"""
+
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.futures import Future
+from torch.nn.parallel import DistributedDataParallel
+
+from decentral.network.averaging.encoded import average_in_stages
+from decentral.network.codecs.chunks import split_into_messages
+from decentral.network.codecs.quantization import Bits
+from decentral.wrapper.comm_hook.exchanges import LocalExchanges, MachineExchanges
+from decentral.wrapper.comm_hook.script_checks import AccumulationCheck
+
+
+class _Bucket(NamedTuple):
+    """A DDP bucket that is being averaged. `means` has an `average_in_stages` for each message."""
+
+    buffer: Tensor
+    means: list[Iterator[None]]
+    future: Future[Tensor]
+
+
+class Reducer:
+    """The state of the communication hook. Call `connect` before `reduce`.
+
+    Attributes:
+        exchanges: Sends to the other machines. None if there are none, and on all processes of a
+            machine except the first.
+    """
+
+    def __init__(self, ddp: DistributedDataParallel, bits: Bits):
+        self.exchanges: MachineExchanges | None = None
+        self._bits: Bits = bits
+        self._group: Any = ddp.process_group
+        self._local: LocalExchanges | None = None
+        self._accumulation: AccumulationCheck | None = None
+        self._machines = 1
+        self._buckets: list[_Bucket] = []
+        # On a GPU, waiting for a message blocks the current stream, so the hook has its own.
+        self._streams: Any = torch.get_device_module(ddp.device)
+        self._stream = self._streams.Stream(ddp.device)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copy and pickle as None. A copy of a DDP keeps a hook's state, but never calls it."""
+        return type(None), ()
+
+    def connect(self, ddp: DistributedDataParallel, machines: Sequence[Sequence[int]]) -> None:
+        """Prepare the messages within and between `machines`, which lists their global ranks."""
+        rank = dist.get_rank()
+        local = next(ranks for ranks in machines if rank in ranks)
+        self._machines = len(machines)
+        self._local = LocalExchanges(self._group, local, ddp.device)
+        if len(machines) > 1 and rank == local[0]:
+            leaders = [ranks[0] for ranks in machines]
+            self.exchanges = MachineExchanges(self._group, leaders, ddp.device)
+            self._accumulation = AccumulationCheck(ddp.module)
+
+    def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
+        """Start averaging a DDP gradient bucket, and return a future for the mean.
+
+        The call for the last bucket of a backward pass also finishes all pending averages.
+        """
+        assert self._local is not None, "compress_gradients has raised an error"
+        buffer = bucket.buffer()
+        if bucket.index() == 0:
+            self._buckets.clear()  # of a backward pass that has ended with an error
+        future: Future[Tensor] = Future(devices=[] if buffer.is_cpu else [buffer.device])
+        self._stream.wait_stream(self._streams.current_stream(buffer.device))
+        with torch.no_grad(), self._streams.stream(self._stream):
+            if self._machines == 1 or buffer.is_sparse:
+                work: Any = dist.all_reduce(
+                    buffer.div_(self._group.size()), group=self._group, async_op=True
+                )
+                future = work.get_future().then(lambda done: done.value()[0])
+            else:
+                self._buckets.append(_Bucket(buffer, self._start(bucket, self._local), future))
+                # A bucket's second stage follows one bucket later, when its pieces have arrived.
+                if len(self._buckets) > 1:
+                    _advance(self._buckets[-2].means)
+            if bucket.is_last():
+                self._finish(self._local)
+        return future
+
+    def _start(self, bucket: dist.GradBucket, local: LocalExchanges) -> list[Iterator[None]]:
+        """Sum a gradient bucket within the machine, and start averaging it between machines.
+
+        Returns:
+            A generator per message of the bucket; each `next` runs one more stage of its average.
+            The list is empty except on the machine's first process.
+        """
+        buffer = bucket.buffer()
+        if self._machines < self._group.size():  # weight machines by their number of processes
+            buffer.mul_(self._machines / self._group.size())
+        local.sum_(buffer)
+        if self.exchanges is None:
+            return []
+        shapes = tuple(_real_shape(parameter) for parameter in bucket.parameters())
+        # Several messages, so that one is on the link while the next is encoded or decoded.
+        messages = split_into_messages(shapes, self._bits, buffer.is_cpu)
+        means = [average_in_stages(buffer, chunks, self.exchanges) for chunks in messages]
+        _advance(means)
+        return means
+
+    def _finish(self, local: LocalExchanges) -> None:
+        """Complete the averages of all buckets, broadcast them locally, and resolve the futures."""
+        buckets, self._buckets = self._buckets, []
+        if buckets:
+            _advance(buckets[-1].means)
+        for buffer, means, future in buckets:
+            _advance(means)
+            local.broadcast_(buffer)
+            future.set_result(buffer)  # DDP's stream waits for this stream when it uses the result
+        if self._accumulation is not None:
+            self._accumulation.record_average()
+
+
+def _advance(means: list[Iterator[None]]) -> None:
+    """Run the next stage (send, average or write back) of each quantized average in `means`."""
+    for mean in means:
+        next(mean, None)
+
+
+def _real_shape(parameter: Tensor) -> tuple[int, ...]:
+    """Return the shape of a gradient in its bucket, where a complex number is two real numbers."""
+    return (*parameter.shape, 2) if parameter.is_complex() else tuple(parameter.shape)

@@ -1,0 +1,139 @@
+"""The constants behind the advice are those of the benchmark's results."""
+
+import json
+import re
+import shlex
+from collections import defaultdict
+from statistics import fmean
+
+import pytest
+
+from decentral.analysis.results.worth import length_for
+from decentral.analysis.sweeps.spec import read_sweep
+from decentral.cli.tools.plan.candidates import Candidate
+from decentral.cli.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth, drift, worth
+from decentral.config.reading import parse_overrides
+from decentral.engines.experiment import build
+from tests.helpers.command_line import ROOT
+
+WORKERS = {"gpt_2": 2, "gpt_2_short": 2, "cnn": 2, "lora": 2, "gpt_8": 8}
+RUNS = json.loads((ROOT / "benchmarks/results/methods/equal_steps.json").read_text())["runs"]
+# The stored name and the steps of each task, by its name in a config, workers and batch size.
+GPT_TASK = "benchmarks.methods.quantized.tasks:characters"
+TASKS = {
+    ("images", 2, 4): ("cnn", 1500),
+    ("images", 8, 4): ("cnn_non_iid", 600),
+    (GPT_TASK, 2, 2): ("gpt_2", 1200),
+    (GPT_TASK, 2, 8): ("gpt_2_short", 300),
+    (GPT_TASK, 8, 2): ("gpt_8", 600),
+    ("table", 16, 35): ("table", 1000),
+}
+SWEEPS = [
+    ROOT / "configs/compare/quantized.yaml",
+    *(ROOT / "benchmarks/methods/quantized").glob("*.yaml"),
+]
+
+
+def measured_worths(task):
+    """Return the worth of each method, from its mean loss at the rate that has several seeds."""
+    losses = defaultdict(list)
+    for run in RUNS:
+        if run["task"] == task:
+            losses[run["method"], run["length"], run["rate"]].append(run["loss"])
+    means = {key[:2]: fmean(seeds) for key, seeds in losses.items() if len(seeds) > 1}
+    alone = {length: loss for (method, length), loss in means.items() if method == "one machine"}
+    return {method: length_for(loss, alone) for (method, _), loss in means.items()}
+
+
+def documented_points(path):
+    """Return the points of all commands in the first comment of a sweep."""
+    text = path.read_text().replace("\\\n#", "")
+    commands = re.findall(r"^#   decentral compare \S+(.*)", text, re.MULTILINE)
+    sweeps = [read_sweep(path, parse_overrides(shlex.split(words))) for words in commands]
+    return [point for sweep in sweeps for point in sweep.points]
+
+
+@pytest.mark.slow
+def test_the_documented_sweeps_have_the_stored_runs_with_the_best_rates():
+    configs = {(p.method, p.identity): p.config for path in SWEEPS for p in documented_points(path)}
+    found = {
+        (c.task.name, c.workers, c.task.batch_size, c.steps, c.optimizer.lr, c.seed, method)
+        for (name, _), c in configs.items()
+        if c.lr_schedule.options["warmup"] == c.steps // 10
+        for method in [name.lower().split("-x")[0].replace("-", " ")]
+    }
+    for (name, workers, batch), (task, steps) in TASKS.items():
+        runs = [run for run in RUNS if run["task"] == task and run["seed"] > 0]  # 0 has all rates
+        assert runs
+        for run in runs:
+            method = run["method"].replace(",", "")
+            size = 1 if method == "one machine" else workers, batch, round(run["length"] * steps)
+            assert (name, *size, run["rate"], run["seed"], method) in found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["gpt", "table"])
+def test_the_methods_of_the_benchmarks_sweeps_build(name, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "novels.txt").write_text("It was the best of times. " * 2000)
+    points = documented_points(ROOT / f"benchmarks/methods/quantized/{name}.yaml")
+    for point in {point.method: point for point in points}.values():
+        assert build(point.config).message_size > 0
+
+
+def test_a_length_is_interpolated_in_its_logarithm_and_never_extrapolated():
+    losses = {1: 3.0, 4: 2.0, 8: 1.9}
+    assert [length_for(loss, losses) for loss in (3.1, 2.5, 1.9, 1.8)] == [None, 2, 8, None]
+
+
+def test_the_worth_of_ddp_is_the_measured_one():
+    of_two = [measured_worths(task)["ddp"] for task, n in WORKERS.items() if n == 2]
+    assert pytest.approx(WORTH_OF_TWO, abs=0.05) == (min(of_two), max(of_two))
+    assert ddp_worth(2) == pytest.approx(WORTH_OF_TWO)
+    assert ddp_worth(8).high == pytest.approx(measured_worths("gpt_8")["ddp"], rel=0.05)
+
+
+@pytest.mark.parametrize("bits", KEPT)
+def test_the_discounts_are_the_measured_ones(bits):
+    name, tasks = f"{bits} bit{'s' * (bits > 1)}", map(measured_worths, WORKERS)
+    shares = [min(1, (w[name] - 1) / (w["ddp"] - 1)) for w in tasks if name in w]
+    assert KEPT[bits] == pytest.approx((min(shares), max(shares)), abs=0.015)
+
+
+@pytest.mark.parametrize("task", [task for task in WORKERS if task != "lora"])
+def test_the_range_for_diloco_has_the_worth_of_other_models(task):
+    measured, typical = measured_worths(task), drift(Candidate("diloco", period=30), WORKERS[task])
+    low, high = worth(measured["ddp"], Range(1, 1), typical)
+    assert 0.95 * low < measured["diloco"] < 1.05 * high
+
+
+@pytest.mark.parametrize("data", ["iid", "non_iid"])
+@pytest.mark.parametrize(
+    ("method", "candidate", "memory"),
+    [
+        ("Local-SGD-8", Candidate("local_sgd", period=8), 1),
+        ("Local-SGD-32", Candidate("local_sgd", period=32), 1),
+        ("DiLoCo-32", Candidate("diloco", period=32), 1),
+        ("Local-SGD-H2-2-bits-overlap", Candidate("local_sgd", period=2, overlap=True), 1),
+        ("Local-SGD-H8-2-bits-overlap", Candidate("local_sgd", period=8, overlap=True), 1),
+        ("Gossip-ring", Candidate("gossip_sgd", "ring"), 1 / (1 - 0.805)),
+        ("Gossip-2-bits-overlap", Candidate("choco_sgd", "ring", overlap=True), 1 / (1 - 0.805)),
+    ],
+)
+def test_the_drift_of_a_method_is_that_of_the_map(method, candidate, memory, data):
+    runs = json.loads((ROOT / "benchmarks/results/methods/map_runs.json").read_text())["runs"]
+    runs = [run for run in runs if run["task"] == "mlp"]
+    alone = {run["steps"] / 1024: run["loss"] for run in runs if run["workers"] == 1}
+    worths = {
+        run["method"]: length_for(run["loss"], alone)
+        for run in runs
+        if (run["workers"], run["data"], run["steps"]) == (8, data, 1024)
+    }
+    ddp = worths["Parallel-SGD"]
+    predicted = ddp / (1 + drift(candidate, 8, data, memory) * (ddp - 1))
+    assert 1 / 1.4 < predicted / worths[method] < 1.4
+
+
+def test_a_range_is_written_with_two_digits():
+    ranges = Range(0.456, 1.23), Range(0.999, 1.0), Range(9.71, 14.2)
+    assert [*map(str, ranges)] == ["46 to 120%", "100%", "970 to 1,400%"]

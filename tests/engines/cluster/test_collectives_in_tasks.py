@@ -1,0 +1,122 @@
+"""Losses and metrics that use torch.distributed, in workers of several processes."""
+
+from types import SimpleNamespace
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import decentral
+from decentral.config.reading import load
+from decentral.engines.cluster.worker_parts import build_model
+from decentral.engines.cluster.worker_start import Loaded, try_on_worker
+from decentral.engines.evaluation.probe import plan_evaluation, try_batch
+from decentral.engines.experiment import build
+from decentral.errors import UserError
+from tests.helpers.bucketed_task import assert_same_weights
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.runs import assert_same_records
+
+CONFIG = {
+    "workers": 2,
+    "steps": 4,
+    "dtype": "float64",
+    "task": {"name": f"{__name__}:task", "batch_size": 8},
+    "optimizer": {"name": "sgd", "lr": 0.1},
+    "algorithm": {"name": "local_sgd", "period": 2},
+    "network": {"compute_ms": 1},
+    "record": {"every": 2, "batch_size": 10},
+}
+
+
+def contrastive(output, target):
+    """Each sample must find its own target among those of all processes."""
+    first = 0
+    if dist.is_initialized():
+        from torch.distributed.nn.functional import all_gather  # a late import, as in a task's file
+
+        first, target = dist.get_rank() * len(target), torch.cat(all_gather(target))
+    own = first + torch.arange(len(output), device=output.device)
+    return nn.functional.cross_entropy(output @ target.T, own)
+
+
+def storing(kind):
+    """Return a loss that keeps the default group, or its size, of the time of this call."""
+    group, size = dist.group.WORLD, dist.get_world_size()
+
+    def loss(output, target):
+        count = size if kind == "size" else dist.get_world_size(group)
+        parts = [torch.empty_like(target) for _ in range(count)]
+        dist.all_gather(parts, target, None if kind == "size" else group)
+        return (output @ torch.cat(parts).T).mean()
+
+    return loss
+
+
+def task(workers, seed, stores: str = "", norm: bool = False):
+    import torchmetrics
+
+    torch.manual_seed(seed)
+    data = torch.randn(47, 5), torch.randn(47, 3)
+    middle = nn.BatchNorm1d(7) if norm else nn.Tanh()
+    model = nn.Sequential(nn.Linear(5, 7), middle, nn.Linear(7, 3))
+    # This metric is a sum, so it changes if samples count twice.
+    metrics = {"distance": torchmetrics.MinkowskiDistance(p=2).set_dtype(torch.float64)}
+    loss = storing(stores) if stores else contrastive
+    return decentral.Task(model, loss, data, data, metrics=metrics)
+
+
+def with_processes(fsdp, changes=None):
+    ray = {"processes_per_worker": 2, "fsdp": fsdp, "cpus_per_worker": 0.5}
+    return load(CONFIG, {"engine": "ray", "ray": ray} | (changes or {}))
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("fsdp", [False, True], ids=["replicated", "fsdp"])
+@pytest.mark.nightly_except("replicated")
+def test_a_gathering_loss_and_torchmetrics_give_the_simulators_results(cluster, fsdp):
+    pytest.importorskip("torchmetrics")
+    diagnostics = {"every": 2, "gradient_norms": {"batches": 2}, "trace": {"vectors": 2}}
+    config = with_processes(fsdp, {} if fsdp else {"diagnostics": diagnostics})
+    result, simulated = decentral.run(config), decentral.run(config, engine="sim")
+    assert_same_weights(result, simulated)
+    assert_same_records(result.metrics, simulated.metrics)
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+def test_one_process_recalibrates_batch_norm_with_a_gathering_loss(cluster):
+    pytest.importorskip("torchmetrics")
+    changes = {"task.norm": True, "buffers": "recalibrate", "optimizer.lr": 0}
+    config = with_processes(False, changes)
+    assert_same_weights(decentral.run(config), decentral.run(config, engine="sim"))
+
+
+def trials(rank, fsdp, stores):
+    """Return the errors of the trial on a worker with GPUs, and of the one that any worker runs."""
+    experiment = build(with_processes(fsdp, {"task.stores": stores}), check=False)
+    place = SimpleNamespace(processes=2)
+    first = try_on_worker(SimpleNamespace(state=Loaded(experiment, []), place=place, device="cpu"))
+    plan = plan_evaluation(build(load(CONFIG)))
+    with pytest.raises(UserError) as second:
+        try_batch(experiment, plan, build_model(experiment, experiment.task.model, "cpu", 2))
+    assert dist.get_world_size() == 2
+    return str(first), str(second.value)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("fsdp", "stores", "reason"),
+    [
+        (False, "group", "all_gather uses a group of 2 processes"),
+        (False, "size", "all_gather fails"),
+        (True, "group", "all_gather uses a group of 2 processes"),
+    ],
+)
+def test_a_loss_that_stores_the_group_or_its_size_is_refused(fsdp, stores, reason):
+    pytest.importorskip("torchmetrics")
+    for errors in run_on_ranks(2, trials, fsdp, stores):
+        for error in errors:
+            assert reason in error
+            assert "do not store a group or its size" in error

@@ -1,0 +1,280 @@
+"""Runs on a Ray cluster whose workers have the pretended GPU, and whose driver has none."""
+
+import os
+from pathlib import Path
+
+import pytest
+import ray
+import torch
+import torch.distributed as dist
+from torch import nn
+
+import decentral
+from decentral.cli.tools.doctor import gpu_task
+from decentral.cli.tools.doctor.gpus import CONFIG as DOCTOR
+from decentral.cli.tools.doctor.gpus import GpuChecks
+from decentral.config.reading import load
+from decentral.config.schema import RayConfig
+from decentral.errors import UserError, WorkerError
+from decentral.network import transport
+from tests.helpers import bucketed_task, pretended_gpu
+from tests.helpers.bucketed_task import CONFIG, assert_same_weights
+
+pytestmark = [pytest.mark.system, pretended_gpu.needs_compiler]
+
+ON_GPUS = load(CONFIG, {"engine": "ray", "ray.gpus_per_worker": 1, "workers": 2})
+MACHINES = {"ray.gpus_per_worker": 2, "ray.processes_per_worker": 2, "ray.fsdp": False}
+OVER_NCCL = MACHINES | {"ray.backend": "nccl"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def gpus(alone):
+    with pretended_gpu.gpu_cluster():
+        yield
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        {"workers": 3, "task.at": 3},
+        {"workers": 3, "task.at": 4},
+        MACHINES | {"task.at": 3},
+        OVER_NCCL | {"task.at": 3},
+        OVER_NCCL | {"task.at": 4},
+    ],
+    ids=["gossip", "mean", "machines", "nccl-gossip", "nccl-mean"],
+)
+@pytest.mark.nightly
+def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path, changes):
+    config = load(ON_GPUS, changes | {"optimizer.lr": 0, "on_worker_failure": "shrink"})
+    config = load(config, {"ray.timeout_s": 3600})  # the driver's abort must end each wait
+    result = decentral.run(config, **{"task.flag": f"{tmp_path}/killed"})
+    assert [each["lost"] for each in result.summary["failures"]] == [[1]]
+    assert_same_weights(result, decentral.run(config, engine="sim", **{"task.at": 0}))
+
+
+def dying_while_nccl_starts(workers, seed, folder: str, size: int):
+    """Worker 1 dies in a step. Then worker 0 dies in the start of its group of `size` workers."""
+    first, second = Path(folder, "first"), Path(folder, "second")
+    start = pretended_gpu.Nccl.start
+
+    def start_or_die(nccl):
+        is_due = first.exists() and not second.exists() and not nccl.has_started
+        if is_due and (nccl.rank(), nccl.size()) == (0, size):
+            nccl.store.wait([f"started/{rank}" for rank in range(1, size)])
+            second.touch()
+            os._exit(1)
+        start(nccl)
+
+    if torch.cuda.is_available():  # only on workers
+        pretended_gpu.Nccl.start = start_or_die
+    return bucketed_task.task(workers, seed, at=3, flag=str(first))
+
+
+@pytest.mark.parametrize("size", [3, 2], ids=["everyone", "subgroup"])
+@pytest.mark.nightly_except("subgroup")
+def test_the_others_continue_if_a_second_worker_dies_while_nccl_starts(tmp_path, size):
+    changes = {
+        "workers": 4,
+        "algorithm": {"name": "hierarchical_sgd", "period": 4, "group_period": 1, "groups": 2},
+        "topology": None,
+        "task.name": f"{__name__}:dying_while_nccl_starts",
+        "task.folder": str(tmp_path),
+        "task.size": size,
+        "on_worker_failure": "shrink",
+        "ray.send_early": False,
+        "ray.timeout_s": 3600,  # the driver's alert must end each wait
+    }
+    summary = decentral.run(load(ON_GPUS, changes)).summary
+    assert summary["status"] == "done"
+    assert sorted(worker for each in summary["failures"] for worker in each["lost"]) == [0, 1]
+
+
+class Hits:
+    def reset(self):
+        self.hits = self.seen = 0
+
+    def update(self, scores, target):
+        self.hits = self.hits + (scores.argmax(1) == target).sum()
+        self.seen += len(target)
+
+    def compute(self):
+        return self.hits / self.seen
+
+
+class HitsModule(Hits, nn.Module):
+    pass
+
+
+def hits_by_numpy(output, target):
+    return (output.numpy().argmax(1) == target.numpy()).mean()
+
+
+def require_gpu(module, inputs):
+    assert inputs[0].is_cuda, "this kernel needs CUDA tensors"
+    assert torch.backends.cudnn.benchmark
+
+
+def only_for_gpus(workers, seed):
+    task = bucketed_task.task(workers, seed)
+    task.model.register_forward_pre_hook(require_gpu)
+    metrics = {"numpy": hits_by_numpy, "object": Hits(), "module": HitsModule()}
+    parts = task.model, task.loss, task.train, task.test
+    return decentral.Task(*parts, shards=task.shards, metrics=metrics)
+
+
+@pytest.mark.parametrize("changes", [{}, MACHINES], ids=["workers", "machines"])
+@pytest.mark.nightly_except("machines")
+def test_a_model_that_needs_a_gpu_trains_with_metrics_that_need_a_cpu(changes, monkeypatch):
+    monkeypatch.setattr(torch.backends.cudnn, "benchmark", True)
+    result = decentral.run(ON_GPUS, **changes, **{"task.name": f"{__name__}:only_for_gpus"})
+    assert_same_weights(result, simulated := decentral.run(ON_GPUS, engine="sim"))
+    expected = simulated.summary["final"]["eval_accuracy"]
+    for name in "numpy", "object", "module":
+        assert result.summary["final"][f"eval_{name}"] == pytest.approx(expected)
+
+
+def test_a_task_that_fails_on_the_worker_is_refused_before_anything_is_written(tmp_path):
+    with pytest.raises(UserError, match="fails on its first batch"):  # without cudnn.benchmark
+        decentral.run(ON_GPUS, out=tmp_path / "run", **{"task.name": f"{__name__}:only_for_gpus"})
+    assert not (tmp_path / "run/config.yaml").exists()
+
+
+def noting_gpus(workers, seed, folder: str, flag: str, at: int = 0):
+    if torch.cuda.is_available():  # only on workers
+        (own,), visible = ray.get_gpu_ids(), os.environ["CUDA_VISIBLE_DEVICES"]
+        Path(folder, f"gpus-{os.getpid()}").write_text(f"{own} {visible}")
+    return bucketed_task.task(workers, seed, at=at, flag=flag)
+
+
+def noting(folder):
+    task = {"name": f"{__name__}:noting_gpus", "folder": str(folder), "flag": f"{folder}/killed"}
+    return {f"task.{key}": value for key, value in task.items()}
+
+
+def numbers_of_visible_gpus(folder):
+    """Return the number for each process, after checking that its own GPU is the first."""
+    seen = [file.read_text().replace(",", " ").split() for file in folder.glob("gpus-*")]
+    assert all(own == first for own, first, *_ in seen)
+    return [len({*gpus}) for gpus in seen]
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        (MACHINES, [4] * 4),
+        (MACHINES | {"ray.backend": "gloo"}, [1] * 4),
+        ({"ray.gpus_per_worker": 0.5}, [1] * 2),
+    ],
+    ids=["machines", "gloo", "fractions"],
+)
+@pytest.mark.nightly_except("fractions")
+def test_only_processes_that_use_nccl_see_the_other_gpus(tmp_path, changes, expected):
+    decentral.run(ON_GPUS, **changes, **noting(tmp_path))
+    assert numbers_of_visible_gpus(tmp_path) == expected
+
+
+def visible_gpus(worker):
+    return os.environ["CUDA_VISIBLE_DEVICES"].split(",")
+
+
+def test_a_launched_process_sees_only_its_own_gpu():
+    (visible,) = decentral.launch(visible_gpus, workers=1, gpus_per_worker=2)
+    assert len(visible) == 1
+
+
+@pytest.mark.parametrize("changes", [{}, OVER_NCCL], ids=["workers", "machines"])
+@pytest.mark.nightly_except("workers")
+def test_a_replacement_joins_over_nccl_and_sees_all_gpus(tmp_path, changes):
+    def stop_when_replaced(progress):
+        if progress.metrics.get("workers_lost") and not progress.metrics["workers_waiting"]:
+            progress.stop()
+
+    keys = {"task.at": 3, "on_worker_failure": "replace", "steps": 20_000, "optimizer.lr": 0}
+    config = load(ON_GPUS, changes | keys | noting(tmp_path))
+    result = decentral.run(config, callbacks=[stop_when_replaced])
+    assert result.summary["final"]["workers_waiting"] == 0
+    assert numbers_of_visible_gpus(tmp_path) == [4] * 3 * config.ray.processes_per_worker
+    assert_same_weights(result, decentral.run(ON_GPUS, engine="sim", **{"optimizer.lr": 0}))
+
+
+def one_kernel_at_a_time(workers, seed, flag: str):
+    """Finish each NCCL operation before the next starts, so that differing orders deadlock."""
+
+    def serial(start):
+        def finished(*arguments, **options):
+            if (work := start(*arguments, **options)) is not None:
+                work.wait()
+            if isinstance(work, pretended_gpu.Work):  # gloo's messages can be awaited only once
+                work._works.clear()
+            if "send" in dict(pretended_gpu.LAUNCHES):
+                Path(flag).touch()
+            return work
+
+        return finished
+
+    if torch.cuda.is_available():  # only on workers
+        assert os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
+        assert not dist.group.WORLD._get_backend(torch.device("cuda")).dumps_on_timeout
+        dist.all_to_all_single = serial(dist.all_to_all_single)
+        for name in "allreduce", "_end_coalescing":
+            setattr(dist.ProcessGroup, name, serial(getattr(dist.ProcessGroup, name)))
+    return bucketed_task.task(workers, seed)
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{}, {"algorithm.overlap": True}, {"ray.send_early": False}],
+    ids=["buckets", "overlap", "whole"],
+)
+@pytest.mark.nightly_except("buckets")
+def test_machines_over_nccl_launch_in_one_order_and_equal_the_simulator(tmp_path, changes):
+    config, sent = load(ON_GPUS, changes), tmp_path / "sent through NCCL"
+    task = {"task.name": f"{__name__}:one_kernel_at_a_time", "task.flag": str(sent)}
+    result = decentral.run(config, **OVER_NCCL, **task)
+    assert sent.exists()
+    assert not result.summary["failures"]
+    assert_same_weights(result, decentral.run(config, engine="sim"))
+
+
+def without_nccl(workers, seed):
+    pretended_gpu.Nccl.error = "ncclSystemError: no space in /dev/shm"
+    return bucketed_task.task(workers, seed)
+
+
+@pytest.mark.parametrize("changes", [{}, MACHINES], ids=["workers", "machines"])
+@pytest.mark.nightly
+def test_if_nccl_cannot_start_the_run_shows_why_and_gloo_is_a_way_out(changes):
+    config = load(ON_GPUS, changes | {"task.name": f"{__name__}:without_nccl"})
+    with pytest.raises(WorkerError, match=r"(?s)/dev/shm.*ray\.backend=gloo"):
+        decentral.run(config)
+    result = decentral.run(config, **{"ray.backend": "gloo"})
+    assert_same_weights(result, decentral.run(ON_GPUS, engine="sim"))
+
+
+KILL = "a killed worker, then a resume"
+
+
+@pytest.mark.nightly
+def test_the_doctor_passes(monkeypatch):
+    monkeypatch.setattr("decentral.cli.tools.doctor.gpus.TIMED_SIZE", {True: (64, 8)})
+    checks = GpuChecks(RayConfig())
+    assert checks.describe()["workers"] == "4, over nccl"
+    rows = [checks.run(name, 200) for name in checks.checks]
+    print(*rows, sep="\n")
+    assert {row.status for row in rows} == {"passed"}
+
+
+def trusting_aborted_groups(workers, seed, kill_at: int):
+    if torch.cuda.is_available():  # only on workers
+        transport.is_aborted = lambda group: False
+        transport.Transport.confirm = lambda self, peers: None
+    return gpu_task.task(workers, seed, kill_at=kill_at)
+
+
+@pytest.mark.nightly
+def test_the_doctor_notices_if_workers_use_an_aborted_exchange(monkeypatch):
+    monkeypatch.setitem(DOCTOR["task"], "name", f"{__name__}:trusting_aborted_groups")
+    row = GpuChecks(RayConfig()).run(KILL, 200)
+    assert row.status == "failed"
+    assert "a weight has moved" in row.details

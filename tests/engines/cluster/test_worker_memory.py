@@ -1,0 +1,99 @@
+"""A worker's device holds the module, x, the gradient and AdamW's two moments, and little else."""
+
+import gc
+
+import pytest
+import torch
+from torch import nn
+
+import decentral
+from decentral.config.reading import load
+from decentral.network import gossip
+from decentral.network.codecs import chunks
+from decentral.network.comm import Averaging
+from decentral.training import measurements
+from decentral.training.segment import Segment
+from tests.helpers import pretended_gpu
+from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
+
+pytestmark = [pytest.mark.slow, pretended_gpu.needs_compiler]
+
+WIDTH, LAYERS, WORKERS = 384, 24, 4
+MODEL_BYTES = 4 * LAYERS * WIDTH * (WIDTH + 1)
+CONFIG = {
+    "engine": "ray",
+    "workers": WORKERS,
+    "steps": 3,
+    "task": {"name": f"{__name__}:task", "batch_size": 2},
+    "optimizer": {"name": "adamw", "lr": 1e-4, "weight_decay": 0.1},
+    "algorithm": {"name": "gossip_pga", "period": 3},
+    "topology": "complete",
+    "ray": {"gpus_per_worker": 1},
+}
+
+
+def squared_error(output, target):
+    return (output - target).square().mean()
+
+
+def task(workers, seed):
+    x = torch.randn(2 * workers, WIDTH)
+    model = nn.Sequential(*(nn.Linear(WIDTH, WIDTH) for _ in range(LAYERS)))
+    return decentral.Task(model, squared_error, (x, x), (x, x))
+
+
+def peaks_by_phase(rank, config, port):
+    """Return the peak of the tensors on the device in each phase, in models."""
+    peaks = {}
+
+    def note(phase):
+        peaks[phase] = (pretended_gpu.peak_bytes() - before) / MODEL_BYTES
+
+    with pytest.MonkeyPatch.context() as patch:
+        # Temporary tensors of a fixed size are as small beside this model as beside a real one.
+        for module, name in [
+            (chunks, "MODEL_CHUNK_SIZE"),
+            (chunks, "GPU_CHUNK_SIZE"),
+            (gossip, "MIN_BLOCK_BYTES"),
+            (gossip, "MIN_SMALL_PIECE_BYTES"),
+            (measurements, "MAX_TEMPORARY_SIZE"),
+        ]:
+            patch.setattr(module, name, 2**15)
+        gc.collect()
+        before = pretended_gpu.held_bytes()
+        pretended_gpu.peak_bytes()
+        worker = joined_worker(config, port, rank, "cuda")
+        note("start")
+        worker.step_seconds()
+        note("timing")
+        worker.run([Segment(0, 2, Averaging.NEIGHBOURS, False, record=True)])
+        note("gossip")
+        OneProcess(worker, WORKERS).evaluate()
+        note("evaluation")
+        worker.run([Segment(2, 3, Averaging.NEIGHBOURS, True, record=True)])
+        note("global average")
+        worker.close()
+    return peaks
+
+
+# Besides these copies, there are a layer's gradient and the buffers of a few pieces.
+@pytest.mark.parametrize(
+    ("changes", "limit"),
+    [
+        ({"ray.send_early": False}, 5.25),
+        ({}, 5.4),
+        ({"ray.backend": "gloo"}, 5.2),
+        ({"algorithm.bits": 4, "ray.send_early": False}, 6.3),
+        ({"algorithm.bits": 4}, 6.3),
+    ],
+    ids=["whole", "in parts", "gloo", "bits", "bits in parts"],
+)
+@pytest.mark.nightly_except("in parts", "bits")
+def test_no_phase_needs_another_copy_of_the_model(changes, limit):
+    with hosting(WORKERS) as (port,):
+        config = load(CONFIG, changes)
+        seen = pretended_gpu.run_on_gpus(WORKERS, peaks_by_phase, config, port, backend="gloo")
+    for peaks in seen:
+        print(peaks)
+        assert peaks["gossip"] >= 5
+        assert max(peaks.values()) < limit, peaks

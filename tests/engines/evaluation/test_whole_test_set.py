@@ -1,0 +1,361 @@
+"""Metrics are those of the whole test set, whatever the batches, the workers and the engine."""
+
+import math
+import os
+from pathlib import Path
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.nn.utils.rnn import pad_sequence
+
+import decentral
+from decentral.config.reading import load
+from decentral.engines.preflight import prepare
+from tests.helpers.layered import as_format
+from tests.helpers.runs import Diary, rows_of, same_model, saved, summary_of
+
+pytestmark = pytest.mark.slow
+
+X = torch.randn(203, 5, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+X = X[(X[:, 0] + X[:, 1] ** 3).argsort()]
+Y = (torch.arange(203) > 130).long()  # sorted, so that most batches have one class
+
+
+def config_of(task, **changes):
+    return {
+        "workers": 3,
+        "steps": 12,
+        "dtype": "float64",
+        "task": {"name": task, "batch_size": 4},
+        "optimizer": {"name": "sgd", "lr": 0.3},
+        "algorithm": {"name": "local_sgd", "period": 4},
+        "network": {"compute_ms": 1},
+        "record": {"every": 4, "batch_size": 7},
+    } | changes
+
+
+def task_of(kind=nn.Linear, loss=cross_entropy, test=(X, Y), **options):
+    torch.manual_seed(0)
+    return decentral.Task(kind(5, 2), loss, (X, Y), test, **options)
+
+
+def f1(output, target):
+    said, target = output.argmax(-1)[target >= 0], target[target >= 0]
+    return 2 * (said * target).sum() / (said.sum() + target.sum()).clamp(min=1)
+
+
+class Counted:
+    """A metric object that cannot be merged."""
+
+    def reset(self):
+        self.samples = 0
+
+    def update(self, output, target):
+        self.samples += len(target)
+
+    def compute(self):
+        return self.samples
+
+
+@pytest.fixture(params=["sim", "ray"])
+def engine(request, cluster):
+    return request.param
+
+
+@pytest.mark.nightly_except("sim")
+def test_functions_and_torchmetrics_see_the_whole_test_set(engine):
+    metric = pytest.importorskip("torchmetrics").F1Score(
+        "multiclass", num_classes=2, average="macro"
+    )
+    task, diary = task_of(metrics={"f1": f1, "macro": metric}), Diary()
+    result = decentral.run(config_of(task, engine=engine), watcher=diary)
+    final, output = result.summary["final"], result.model(X).detach()
+    assert not metric.update_called
+    assert not [line for line in diary.said if "evaluations use only" in line]
+    for name, value in {"f1": f1(output, Y), "macro": metric(output, Y)}.items():
+        assert 0.5 < value < 1
+        assert final[f"eval_{name}"] == pytest.approx(value.item())
+        assert final[f"eval_{name}_workers"] == pytest.approx(value.item())
+
+
+class Summed(Counted):
+    def merge_state(self, other):
+        self.samples += other.samples
+
+
+class WronglyMerged(Counted):
+    def merge_state(self, other):
+        self.samples = (self.samples + other.samples) / 2
+
+
+def test_a_metric_is_merged_only_if_that_gives_the_result_of_one_object():
+    task = task_of(metrics={"right": Summed(), "wrong": WronglyMerged(), "plain": Counted()})
+    assert prepare(load(config_of(task))).evaluation.unmergeable == ("wrong", "plain")
+
+
+def test_workers_merge_their_parts_of_a_metric(cluster):
+    config, diary = config_of(task_of(metrics={"samples": Summed()}), workers=2), Diary()
+    result = decentral.run(config, engine="ray", watcher=diary)
+    assert result.summary["final"]["eval_samples"] == len(X)
+    assert not [line for line in diary.said if "evaluations use only" in line]
+
+
+def padding(samples):
+    inputs, targets = zip(*samples, strict=True)
+    return pad_sequence(inputs, True), pad_sequence(targets, True, padding_value=-100)
+
+
+def of_tokens(output, target):
+    return cross_entropy(output.flatten(0, 1), target.flatten())
+
+
+def test_sequences_are_padded_only_for_a_metric_that_ignores_padding(caplog):
+    sizes = [*range(1, 20), 13]
+    rows = [*zip(X.split(sizes), Y.split(sizes), strict=True)]
+    metrics = {"f1": f1, "width": lambda output, target: float(target.shape[1])}
+    task = decentral.Task(task_of().model, of_tokens, rows, rows, metrics=metrics, collate=padding)
+    result = decentral.run(config_of(task))
+    final = result.summary["final"]
+    assert final["eval_f1"] == pytest.approx(f1(result.model(X), Y).item())
+    assert final["eval_width"] == pytest.approx((7 * 7 + 7 * 14 + 6 * 19) / 20)
+    assert "The metric width is averaged over batches" in caplog.text
+
+
+class LanguageModel(nn.Embedding):
+    def forward(self, tokens, labels):
+        logits = super().forward(tokens)
+        return {"loss": of_tokens(logits, labels), "logits": logits}
+
+
+def test_the_logits_of_a_language_model_are_not_gathered():
+    data = (Y[100:160].view(-1, 2),) * 2
+    metrics = {
+        "perplexity": lambda output, target: output["loss"].exp(),
+        "peak": lambda output, target: output["logits"].max(),
+    }
+    config = config_of(decentral.Task(LanguageModel(2, 20_000), None, data, data, metrics=metrics))
+    plan = prepare(load(config)).evaluation
+    assert (plan.kept, plan.gathered) == ((True, False), ("perplexity",))
+    summary = decentral.run(config, steps=1).summary
+    final, warning = summary["final"], summary["warnings"][0]
+    assert final["eval_perplexity"] == pytest.approx(math.exp(final["eval_loss"]))
+    assert warning.startswith("the metric peak is averaged over batches of 7 samples")
+
+
+def noisy_spread(output, target):
+    return output.var() * torch.rand(())
+
+
+def test_a_random_loss_of_the_batch_is_the_same_for_any_number_of_workers(cluster):
+    config = config_of(task_of(loss=noisy_spread), optimizer={"name": "sgd", "lr": 0})
+    expected = decentral.run(config, workers=1).summary["final"]
+    for workers in (2, 3):
+        final = decentral.run(config, workers=workers, engine="ray").summary["final"]
+        for column in ("eval_loss", "train_loss_of_mean"):
+            assert final[column] == pytest.approx(expected[column], rel=1e-12)
+
+
+class WithAttribute(nn.Linear):
+    seen = 0
+
+    def forward(self, x):
+        if self.training:
+            self.seen += (x > 0).sum().item()
+        return super().forward(x) * (1 + self.seen % 5)
+
+
+class WithCounter(nn.Linear):
+    def __init__(self, *sizes):
+        super().__init__(*sizes)
+        self.register_buffer("count", torch.tensor(0))
+
+    def forward(self, x):
+        self.count += (x > 0).sum() * self.training
+        return super().forward(x) * (1 + self.count % 5)
+
+
+@pytest.mark.parametrize(
+    ("options", "reason"),
+    [
+        ({"kind": WithAttribute}, "may differ in model.seen"),
+        ({"kind": WithCounter}, "may differ in count"),
+        ({"check_data": False}, "may differ in the data"),
+        ({"metrics": {"samples": Counted()}}, "the metric samples cannot be merged"),
+    ],
+)
+@pytest.mark.nightly_except("options0-may differ in model.seen")
+def test_only_workers_that_equal_the_first_one_help_to_evaluate(cluster, options, reason):
+    config, diary = config_of(task_of(**options), workers=2), Diary()
+    final = decentral.run(config, engine="ray", watcher=diary).summary["final"]
+    assert [line for line in diary.said if "only 1 of 2 workers" in line and reason in line]
+    assert final["eval_loss"] == pytest.approx(decentral.run(config).summary["final"]["eval_loss"])
+    assert final.get("eval_samples", len(X)) == len(X)
+
+
+class Files(torch.utils.data.Dataset):
+    """Sample 202 is damaged, or kills its reader, while a file of that name is in `folder`."""
+
+    def __init__(self, folder):
+        self.folder = folder
+
+    def __len__(self):
+        return len(X)
+
+    def __getitem__(self, index):
+        if index == 202:
+            if Path(self.folder, "damaged").exists():
+                raise OSError("a test file is damaged")
+            if Path(self.folder, "kills once").exists():
+                Path(self.folder, "kills once").unlink()
+                os._exit(1)
+            if Path(self.folder, "kills all").exists():
+                os._exit(1)
+        return X[index], Y[index]
+
+
+def with_files(workers, seed, folder: str):
+    return task_of(test=Files(folder))
+
+
+def files_config(folder, **changes):
+    config = config_of(with_files, steps=11, **changes)
+    config["task"]["folder"] = str(folder / "files")
+    config["record"]["worker_test_samples"] = 21  # so workers 0 and 1 do not test on sample 202
+    (folder / "files").mkdir()
+    return config
+
+
+def test_a_worker_that_dies_in_an_evaluation_changes_no_result(cluster, tmp_path):
+    config = files_config(tmp_path, workers=2, on_worker_failure="shrink")
+    expected = decentral.run(config)
+    (tmp_path / "files/kills once").touch()
+    result = decentral.run(config, engine="ray")
+    assert len(result.summary["failures"]) == 1
+    torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict())
+    for column in ("eval_loss", "train_loss_of_mean"):
+        assert result.summary["final"][column] == pytest.approx(expected.summary["final"][column])
+
+
+@pytest.mark.parametrize(
+    ("name", "fault", "every"),
+    [("sim", "damaged", None), ("ray", "damaged", None), ("ray", "kills all", 11)],
+)
+def test_a_failed_last_evaluation_keeps_the_model_and_a_checkpoint(
+    cluster, tmp_path, name, fault, every
+):
+    config, out = files_config(tmp_path, workers=2), tmp_path / "run"
+    expected = decentral.run(config)
+    (tmp_path / "files" / fault).touch()
+    with pytest.raises(decentral.RunError, match="auto_resume=True repeats the evaluation"):
+        decentral.run(config, engine=name, out=out, checkpoint={"every": every})
+    assert (saved(out), summary_of(out)["status"]) == (["step-00000011"], "failed")
+    torch.testing.assert_close(torch.load(out / "model.pt"), expected.model.state_dict())
+    (tmp_path / "files" / fault).unlink()
+    (out / "format.json").unlink()  # it has the hash of the folder with the fault
+    final = decentral.resume(out).summary["final"]
+    assert [row["step"] for row in rows_of(out)] == [4, 8, 11]
+    for column in ("loss", "consensus_distance", "eval_loss"):
+        assert final[column] == pytest.approx(expected.summary["final"][column])
+
+
+def test_without_a_directory_failed_evaluations_warn_and_return_the_model(tmp_path):
+    config = files_config(tmp_path)
+    expected = decentral.run(config)
+    (tmp_path / "files/damaged").touch()
+    result = decentral.run(config, **{"record.evaluate_every": 8})
+    assert same_model(result, expected)
+    assert "a test file is damaged" in result.summary["evaluation_error"]
+    assert len(result.summary["warnings"]) == 3  # one is of the evaluation before the average
+
+
+def forces(model, batch):
+    points = batch[0].clone().requires_grad_()
+    (slope,) = torch.autograd.grad(model(points).tanh().sum(), points, create_graph=True)
+    return (slope - batch[0]).square().mean()
+
+
+def test_a_loss_that_needs_autograd_is_evaluated_with_it(engine):
+    result = decentral.run(config_of(task_of(loss=forces), engine=engine))
+    assert result.summary["final"]["eval_loss"] == pytest.approx(forces(result.model, [X]).item())
+
+
+class Full(nn.Linear):
+    def forward(self, x):
+        if len(x) > 4:
+            raise torch.OutOfMemoryError("out of memory")
+        return super().forward(x)
+
+
+def wide(inputs, outputs):
+    return nn.Sequential(nn.Linear(inputs, 2**16), nn.Linear(2**16, outputs))
+
+
+@pytest.mark.parametrize(("kind", "size"), [(nn.Linear, 2**16), (wide, 64), (Full, 4)])
+def test_the_default_batch_follows_the_memory_of_a_sample(kind, size):
+    assert prepare(load(config_of(task_of(kind), record={}))).evaluation.batch_size == size
+
+
+def test_a_batch_that_does_not_fit_is_refused_before_the_first_step():
+    with pytest.raises(decentral.UserError, match="a batch of its evaluation: OutOfMemoryError"):
+        prepare(load(config_of(task_of(Full))))
+
+
+def test_a_large_model_has_fewer_extras_unless_an_earlier_release_began_the_run(
+    quick, tmp_path, monkeypatch
+):
+    expected = decentral.run(quick).summary["final"]
+    decentral.run(quick, out=tmp_path, watcher=Diary(stop_at=6))
+    as_format(tmp_path, 6)
+    monkeypatch.setattr("decentral.engines.experiment.MIN_LARGE_PARAMETERS", 100)
+    experiment = prepare(load(quick))
+    assert len(experiment.train_samples) == experiment.worker_test_size == 100
+    assert experiment.evaluation.batch_size == quick["task"]["batch_size"]
+    final = decentral.resume(tmp_path).summary["final"]
+    for column in ("train_loss_of_mean", "eval_accuracy_workers"):
+        assert final[column] == pytest.approx(expected[column])
+
+
+def test_with_bits_the_saved_and_evaluated_model_is_close_to_the_exact_mean(engine, monkeypatch):
+    def kind(inputs, outputs):
+        layers = nn.Linear(inputs, 256), nn.Tanh(), nn.Linear(256, 256), nn.Linear(256, outputs)
+        return nn.Sequential(*layers)
+
+    task = task_of(kind)
+    config = config_of(task, steps=3, algorithm={"name": "local_sgd", "period": 4, "bits": 2})
+    result = decentral.run(config, engine=engine)
+    final = result.summary["final"]
+    assert final["eval_loss"] == pytest.approx(cross_entropy(result.model(X), Y).item(), rel=1e-12)
+    monkeypatch.setattr("decentral.engines.evaluation.averaged_model.MIN_COSTLY_SIZE", math.inf)
+    initial, exact, found = (
+        m[2].weight for m in (task.model, decentral.run(config).model, result.model)
+    )
+    assert 1e-4 < (found - exact).norm() / (exact - initial).norm() < 0.03  # 8 bits, twice
+
+
+def test_the_parts_of_the_time_add_up(engine, tmp_path):
+    config = config_of(task_of(), engine=engine, checkpoint={"every": 4})
+    result = decentral.run(config, out=tmp_path, faults=[{"kind": "kill", "worker": 1, "step": 5}])
+    parts = result.summary["time"]
+    assert sum(parts.values()) == pytest.approx(result.summary["seconds"])
+    assert (parts.pop("data") > 0) == (engine == "ray")
+    assert len(parts) == 7
+    assert all(seconds > 0 and f"{name}: " in repr(result) for name, seconds in parts.items())
+
+
+class OneAtATime(nn.Linear):
+    def forward(self, x):
+        return super().forward(x.view(5))[0]
+
+
+def test_a_model_for_single_samples_is_evaluated_on_single_samples():
+    metrics = {"spread": lambda output, target: output.max() - output.min()}
+    task = task_of(
+        OneAtATime, lambda output, target: (output - target).abs().mean(), metrics=metrics
+    )
+    result = decentral.run(config_of(task, record={}), **{"task.batch_size": 1})
+    outputs = torch.stack([*map(result.model, X)])
+    assert result.summary["final"]["eval_spread"] == pytest.approx(
+        metrics["spread"](outputs, Y).item()
+    )
