@@ -53,7 +53,7 @@ def run_all(rank, configs, ports, _):
         worker.rendezvous()
         engine: Any = OneProcess(worker, config["workers"])
         records = list(Coordinator(experiment, engine).run())
-        ends.append((records, worker._trained.x.numpy(), arrays_of(engine.average_model())))
+        ends.append((records, worker._replica.x.numpy(), arrays_of(engine.average_model())))
     return ends
 
 
@@ -77,7 +77,7 @@ def test_unequal_workers_reach_the_pooled_optimum_on_both_engines():
         ends = run_on_ranks(3, run_all, configs, ports)
     for number, config in enumerate(configs):
         simulator = Simulator(experiment := prepare(load(config)))
-        assert len({len(shard) for shard in experiment.shards}) == 3
+        assert len({len(shard) for shard in experiment.data.shards}) == 3
         list(Coordinator(experiment, simulator).run())
         task: Any = experiment.task
         optimum = task.solve(*task.train.tensors).expand(3, -1)  # by Newton's method

@@ -362,7 +362,7 @@ def worked(rank, ports, configs, devices):
         loaded = load(config | {"engine": "ray"})
         worker = joined_worker(loaded, port, rank, devices[rank])
         worker.run([*segments(build(loaded).algorithm, STEPS)])
-        replica, group = worker._trained, worker._joined.transport.group
+        replica, group = worker._replica, worker._comm.transport.group
         assert replica.x.device.type == devices[rank]
         used = "nccl" if torch.device("cuda") in group._device_types else "gloo"
         ends.append((replica.x.cpu().numpy(), replica.buffers.cpu().numpy(), used))
@@ -510,7 +510,7 @@ def stepped(rank, port):
         worker.run([Segment(step, step + 1, between, False, record=False)])
         torch.cuda.synchronize()
         peaks.append(torch.cuda.max_memory_allocated() - before)
-    return peaks[1:], 4 * worker._trained.x.numel()
+    return peaks[1:], 4 * worker._replica.x.numel()
 
 
 def test_a_step_with_an_exchange_takes_no_more_than_that_beside_the_local_step():

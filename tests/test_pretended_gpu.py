@@ -276,13 +276,13 @@ def streams(rank, port, config):
     """Those in which an asynchronous worker uses its gradients, and in which it averages."""
     worker, seen = joined_worker(config, port, rank, "cuda"), {"finish": set(), "meet": set()}
     for name, streams in seen.items():
-        call = getattr(worker._trained, name)
+        call = getattr(worker._replica, name)
 
         def noting(*arguments, call=call, streams=streams):
             streams.add(id(torch.cuda.current_stream()))
             return call(*arguments)
 
-        setattr(worker._trained, name, noting)
+        setattr(worker._replica, name, noting)
     [report], error = worker.run([Segment(0, 20, Averaging.NEIGHBOURS, True, record=True)])
     assert error is None
     assert np.isfinite(report.loss).all()
@@ -536,7 +536,7 @@ def launched_in_buckets(rank, config, port):
     worker = joined_worker(config, port, rank, "cuda")
     LAUNCHES.clear()
     worker.run([Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
-    return [*LAUNCHES], worker._trained.x.cpu().numpy()
+    return [*LAUNCHES], worker._replica.x.cpu().numpy()
 
 
 def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_parameters():
@@ -568,7 +568,7 @@ def quantized_in_buckets(rank, config, port):
         worker = joined_worker(config, port, rank, "cuda")
         patch.setattr(torch.Tensor, "backward", counting)
         worker.run([Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
-    return counts, worker._trained.x.cpu().numpy()
+    return counts, worker._replica.x.cpu().numpy()
 
 
 @pytest.mark.parametrize("backend", ["gloo", "auto"])

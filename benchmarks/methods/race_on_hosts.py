@@ -53,7 +53,7 @@ def config_of(
 def train(config: Config, rank: int) -> dict[str, float]:
     """Train on this host, and return the seconds and the test loss of the mean model."""
     experiment = build(config)
-    task, sampler = experiment.task, experiment.sampler([rank])
+    task, sampler = experiment.task, experiment.data.sampler([rank])
     assert task.test is not None
     assert config.network.compute_ms is not None
     sgd = torch.optim.SGD(task.model.parameters(), **config.optimizer.options)

@@ -30,7 +30,7 @@ def single_model(
     task = experiment.task
     model = copy.deepcopy(task.model).to(device)
     optimizer = torch.optim.SGD(model.parameters(), **sgd_options)
-    sampler = experiment.sampler(list(range(experiment.config.workers)))
+    sampler = experiment.data.sampler(list(range(experiment.config.workers)))
     fixed_batch = None if draw_batches else fetch(task.train, sampler.indices(0))
     step = 0
 

@@ -271,7 +271,7 @@ def simulation(simulator: Simulator) -> Callable[[], None]:
 
 def parts(experiment: Experiment, replica: SynchronousReplica) -> dict[str, float]:
     """Milliseconds of each part of a simulated step, timed alone: the best of three."""
-    sampler = experiment.sampler(list(range(experiment.config.workers)))
+    sampler = experiment.data.sampler(list(range(experiment.config.workers)))
     gradient = replica.passes.gradient
 
     def best_ms(part: Callable[[], object]) -> float:

@@ -156,7 +156,7 @@ def parts(experiment: Experiment, steps: int) -> dict[str, float]:
     simulator = Simulator(experiment)
     warmed_up(simulator, experiment, steps=1)
     replica = simulator.replica
-    sampler = experiment.sampler(list(range(experiment.config.workers)))
+    sampler = experiment.data.sampler(list(range(experiment.config.workers)))
     times: dict[str, list[float]] = {}
 
     def clock(name: str, part: Callable[[], Any]) -> Any:

@@ -101,9 +101,9 @@ def kept_extras(experiment: Any, stored_format: int) -> dict[str, int]:
     """
     if not (experiment.is_large and is_before_0_6(stored_format)):
         return {}
-    train, own = experiment.extra_samples(is_large=False)
+    train, own = experiment.evaluation_data.extra_samples(is_large=False)
     task = experiment.task
-    has_subset = len(experiment.shards[0]) and task.solve is None and task.optimum is None
+    has_subset = len(experiment.data.shards[0]) and task.solve is None and task.optimum is None
     return {"record.worker_test_samples": own} | (
         {"record.train_samples": train} if has_subset else {}
     )

@@ -16,7 +16,8 @@ from decentral.engines.checkpoints.best_model import criterion_of
 from decentral.engines.checks.memory_check import check_memory
 from decentral.engines.evaluation.objective import Objective, split
 from decentral.engines.evaluation.probe import plan_evaluation
-from decentral.engines.experiment import Experiment, Trial, build
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.trial import Trial
 from decentral.errors import UserError, first_line
 from decentral.network.checksums import digest
 from decentral.network.comm import accumulation_dtype
@@ -44,10 +45,14 @@ def prepare(config: Config) -> Experiment:
             memory, or the task fails on its first batch.
     """
     experiment = build(config)
-    return experiment if config.has_gpu_actors else tried(experiment)  # or a worker tries it
+    if config.has_gpu_actors:  # a worker tries the task on its GPU
+        return experiment
+    return with_trial(experiment)
 
 
-def tried(experiment: Experiment, model: FlatModel | None = None, processes: int = 1) -> Experiment:
+def with_trial(
+    experiment: Experiment, model: FlatModel | None = None, processes: int = 1
+) -> Experiment:
     """Run one batch of the training and of the evaluation, and return the experiment with `trial`.
 
     Args:
@@ -58,7 +63,8 @@ def tried(experiment: Experiment, model: FlatModel | None = None, processes: int
     Raises:
         UserError: If the task fails.
     """
-    config, device = experiment.config, "cpu" if model is None else model.device
+    config = experiment.config
+    device = "cpu" if model is None else model.device
     with forked_generators(), restoring(loss=experiment.task.loss):
         check_memory(experiment)
         trial = _try_first_batch(experiment, model or experiment.trial_model(), processes)
@@ -79,7 +85,7 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     """Compute one gradient and the metrics, and raise UserError if the task misbehaves."""
     name = experiment.config.task.name
     module = ModulePass(model, experiment.task, experiment.config.gradient.autocast)
-    sampler = experiment.sampler([0], local_rank=(0, processes))
+    sampler = experiment.data.sampler([0], local_rank=(0, processes))
     by_targets = experiment.config.gradient.mean_over == "targets"
     counts = TargetCounts(allows_empty=by_targets)
     sparse = _sparse_digests(model)
@@ -116,8 +122,10 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     count = counts.required_count(loss) if by_targets else counts.count_of(loss)
     if not math.isfinite(loss.item()):
         is_empty = count is not None and count == 0 and not by_targets
-        remedy = "; its first batch has no target, so set gradient.mean_over=targets" * is_empty
-        raise UserError(f"the loss of {name} is {loss.item()} at the start{remedy}", "task.name")
+        message = f"the loss of {name} is {loss.item()} at the start"
+        if is_empty:
+            message += "; its first batch has no target, so set gradient.mean_over=targets"
+        raise UserError(message, "task.name")
     batch_s = time.perf_counter() - started
     model.module.zero_grad()
     if changed := sparse.items() - _sparse_digests(model).items():
@@ -164,7 +172,7 @@ def _unequal_batches(experiment: Experiment, model: FlatModel) -> str | None:
     # This machine may lack other workers' data. Training reports any other error, with its step.
     with suppress(Exception), torch.enable_grad():
         for worker in range(workers):
-            sampler = experiment.sampler([worker], local_rank=(0, processes))
+            sampler = experiment.data.sampler([worker], local_rank=(0, processes))
             read = Reader(experiment.task.train, sampler)
             for micro in range(batches // workers):
                 batch = [part[0] for part in model.cast(read(micro))]
@@ -218,7 +226,7 @@ def _try_curvature(experiment: Experiment, device: str) -> None:
     dtype = accumulation_dtype(experiment.dtype)
     model = FlatModel(copy_module(experiment.task.model), dtype, device)
     model.module.eval()
-    samples = experiment.sampler([0]).indices(0).flatten()
+    samples = experiment.data.sampler([0]).indices(0).flatten()
     try:
         objective = Objective(model, experiment.task, model.b, split(samples))
         objective.hessian_product(model.x, torch.ones_like(model.x))

@@ -32,7 +32,7 @@ from decentral.engines.loop.output import Output
 from decentral.engines.loop.threads import exclusive_generators
 from decentral.engines.loop.training_loop import TrainingLoop
 from decentral.engines.loop.waiting_advice import advisers
-from decentral.engines.preflight import tried, with_evaluation
+from decentral.engines.preflight import with_evaluation, with_trial
 from decentral.engines.simulator.engine import Simulator
 from decentral.engines.simulator.stacked_pass import quiet_fallbacks
 from decentral.errors import UserError, first_line
@@ -149,7 +149,7 @@ def run(
     checked, warnings = load_run(config, overrides, directory if auto_resume else None)
     if directory is not None:
         start = partial(execute, checked, directory, auto_resume=auto_resume, warnings=warnings)
-        return _in_script(start, watcher, callbacks)
+        return _run_interruptibly(start, watcher, callbacks)
     if auto_resume:
         raise UserError("requires the run's directory; pass out=DIR", "auto_resume")
     return execute(checked, None, watcher or default_watcher(), callbacks, warnings=warnings)
@@ -183,10 +183,12 @@ def resume(
         WorkerError: If a worker fails.
         RunError: If the run cannot continue for another reason.
     """
-    return _in_script(partial(continue_run, expand_home(directory), overrides), watcher, callbacks)
+    return _run_interruptibly(
+        partial(continue_run, expand_home(directory), overrides), watcher, callbacks
+    )
 
 
-def _in_script(
+def _run_interruptibly(
     start: Callable[[Watcher, Sequence[Callback]], Result],
     watcher: Watcher | None,
     callbacks: Sequence[Callback],
@@ -194,7 +196,9 @@ def _in_script(
     """Call `start`. A signal stops the run with a checkpoint, and then reaches the caller."""
     check_callbacks(callbacks)
     with Interruptible(watcher or default_watcher(), in_script=True) as guarded:
-        return start(guarded, callbacks and [*callbacks, guarded.last_callback()])
+        if callbacks:
+            callbacks = [*callbacks, guarded.last_callback()]
+        return start(guarded, callbacks)
 
 
 def continue_run(
@@ -298,7 +302,7 @@ def _execute(
         closing(output),
         quiet_fallbacks(),
         forked_generators(config.sim.device),
-        closing(_engine(experiment, watcher, resumes=resumed is not None)) as engine,
+        closing(_start_engine(experiment, watcher, resumes=resumed is not None)) as engine,
     ):
         experiment = engine.experiment
         for warning in (*experiment.evaluation.warnings, *direction_warnings(experiment)):
@@ -325,18 +329,20 @@ def _execute(
     summary = output.writer.finish(_summary(experiment, coordinator, output, status))
     if loop.exit is not None:
         raise loop.exit
-    rows = output.writer.records, output.worker_rows
-    return _result(experiment.config, out, summary, model, output.best, *rows)
+    records = output.writer.records
+    return _result(experiment.config, out, summary, model, output.best, records, output.worker_rows)
 
 
 def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
     """Read the result of a finished run. Return None if it must continue from its checkpoint."""
     if (summary := resumed.finished_summary()) is None:
         return None
-    out, step = resumed.directory, summary["final"]["step"]
+    out = resumed.directory
+    step = summary["final"]["step"]
     try:
         model = experiment.module_with(read_state(out, experiment.task.model))
-        rows = run_directory.read(out / "metrics.jsonl"), run_directory.read_workers(out)
+        records = run_directory.read(out / "metrics.jsonl")
+        worker_rows = run_directory.read_workers(out)
     except Exception as error:  # torch does not document what damaged files raise
         problem = f"cannot read the results of the finished run: {first_line(error)}"
         if resumed.checkpoint.step != step:
@@ -360,7 +366,7 @@ def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
     best = BestModel(out)
     if experiment.config.record.metric_for_best_model is not None:
         best.start(with_evaluation(experiment), step)
-    return _result(experiment.config, out, summary, model, best, *rows)
+    return _result(experiment.config, out, summary, model, best, records, worker_rows)
 
 
 def _result(
@@ -394,17 +400,16 @@ def _count_initial_workers(config: Config) -> int:
     if config.engine == "sim" or config.min_workers in (None, config.workers):
         return config.workers
     with without_garbage_collection():
-        from decentral.engines.cluster.initial_workers import (
-            count_initial_workers,  # importing ray is slow
-        )
+        # Importing Ray is slow.
+        from decentral.engines.cluster.initial_workers import count_initial_workers
 
     return count_initial_workers(config)
 
 
-def _engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> Engine:
+def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> Engine:
     """Try the task, and create the engine that the config selects."""
     if experiment.config.engine == "sim":
-        experiment = tried(experiment)
+        experiment = with_trial(experiment)
         workers = range(min(2, experiment.config.workers))
         warn_of_equal_batches(experiment, first_batches(experiment, workers))
         return Simulator(experiment)
@@ -433,8 +438,11 @@ def _summary(
         summary[run_directory.PASSES] = coordinator.passes
     if experiment.task.description is not None:
         summary["data"] = experiment.task.description
-    if (test := experiment.task.test) is not None and experiment.worker_test_size < length(test):
-        summary["test_samples"] = {"worker": experiment.worker_test_size, "total": length(test)}
+    if experiment.task.test is not None:
+        per_worker = experiment.evaluation_data.worker_test_size
+        total = length(experiment.task.test)
+        if per_worker < total:
+            summary["test_samples"] = {"worker": per_worker, "total": total}
     if experiment.evaluation.has_doubtful_accuracy:
         summary[run_directory.DOUBTFUL_ACCURACY] = True
     if status == "done" and not coordinator.is_last_step:
@@ -443,8 +451,8 @@ def _summary(
         summary["best"] = output.best.info
     if coordinator.not_finite is not None:
         summary["not_finite"] = coordinator.not_finite
-    if coordinator.evaluation_error is not None:
-        summary["evaluation_error"] = coordinator.evaluation_error
+    if coordinator.evaluator.error is not None:
+        summary["evaluation_error"] = coordinator.evaluator.error
     if output.checkpoints is not None and output.checkpoints.failure is not None:
         summary["checkpoint_error"] = output.checkpoints.failure
     if output.checkpoints is not None and output.checkpoints.skipped_steps:

@@ -187,7 +187,7 @@ def combine_reports(first: Report, second: Report) -> Report:
     )
 
 
-def joined(reports: Sequence[Report]) -> Report:
+def merge_workers(reports: Sequence[Report]) -> Report:
     """Merge several workers' reports of the same steps, concatenating their arrays in order."""
     first = reports[0]
     arrays = {}
@@ -201,7 +201,7 @@ def joined(reports: Sequence[Report]) -> Report:
     return replace(first, bytes_sent=sent, ended=ended, gpu_bytes=gpu_bytes, **arrays)
 
 
-def of_worker(parts: Sequence[Report]) -> Report:
+def merge_processes(parts: Sequence[Report]) -> Report:
     """Merge the reports of a worker's processes, which cover the same steps, into one report."""
 
     def merge(one: Report, other: Report) -> Report:

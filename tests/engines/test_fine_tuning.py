@@ -66,7 +66,7 @@ def assert_same(a, b, **tolerances):
 
 
 def train(model, optimizer, config):
-    sampler = build(config).sampler([*range(config.workers)])
+    sampler = build(config).data.sampler([*range(config.workers)])
     for step in range(config.steps):
         rows = sampler.indices(step).flatten()
         optimizer.zero_grad()

@@ -17,7 +17,7 @@ from decentral.network.rendezvous.control_channel import ControlChannel
 from decentral.network.rendezvous.rendezvous import RendezvousClient
 from decentral.network.rendezvous.rendezvous_server import Participant, RendezvousServer
 from decentral.network.tcp.sockets import open_store
-from decentral.training.segment import joined
+from decentral.training.segment import merge_workers
 
 LOCAL = "127.0.0.1"
 
@@ -107,7 +107,7 @@ class OneProcess:
         self._shared.forget_mean()
         reports = [None] * len(self.members)
         dist.all_gather_object(reports, self._worker.run([segment])[0][0])
-        return joined(reports)
+        return merge_workers(reports)
 
     def _call(self, method, *arguments, only=None):
         answers = [None] * len(self.members)

@@ -476,7 +476,7 @@ def test_a_slow_worker_sleeps_to_make_its_step_longer(quick, monkeypatch):
     monkeypatch.setattr(module_gradient, "time", fake)
     experiment = build(load(quick))
     model = FlatModel(experiment.task.model, experiment.dtype)
-    gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]))
+    gradient = ModuleGradient(model, experiment.task, experiment.data.sampler([0]))
     gradient(0)
     assert slept == []
     gradient.slowdown = {1: 3.0, 2: 1.0}.__getitem__

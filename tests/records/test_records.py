@@ -217,7 +217,7 @@ def test_the_saved_split_gives_the_shards_back(quick, tmp_path):
         shards = np.split(split["indices"], np.cumsum(split["sizes"])[:-1])
         classes, counts = split["classes"], split["label_counts"]
     experiment = build(load(quick))
-    expected = experiment.shards
+    expected = experiment.data.shards
     of = labels(experiment.task.train)
     assert classes.tolist() == list(range(10))
     for shard, own in zip(expected, counts, strict=True):
@@ -285,7 +285,7 @@ def spoilt(small, write_module):
     write_module("spoilt", SPOILT)
     small |= {"task": {"name": "spoilt:make", "batch_size": 1}, "steps": 60}
     small |= {"optimizer": {"name": "sgd", "lr": 0.01}, "checkpoint": {"every": 20}}
-    (sample,) = build(load(small)).sampler([2]).indices(42)[0].tolist()
+    (sample,) = build(load(small)).data.sampler([2]).indices(42)[0].tolist()
     small["task"]["spoilt"] = sample
     return small
 

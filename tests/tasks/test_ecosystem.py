@@ -72,7 +72,7 @@ LOSSES = {
 def test_padded_dicts_train_as_in_a_plain_loop(loss):
     task = Task(Classifier(), LOSSES[loss], rows(), rows(11), collate=pad)
     result, model = run(task, record={"batch_size": 11}), Classifier().double()
-    sampler = build(result.config).sampler([0, 1, 2])
+    sampler = build(result.config).data.sampler([0, 1, 2])
     optimizer = torch.optim.SGD(model.parameters(), 0.5)
 
     def output(indices):

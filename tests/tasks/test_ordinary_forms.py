@@ -37,7 +37,7 @@ def built(labels=Y, shards=None, **options):
 )
 def test_shards_become_tensors(shards):
     experiment = built(shards=shards)
-    for found in experiment.shards, experiment.own_test:
+    for found in experiment.data.shards, experiment.evaluation_data.own_test:
         torch.testing.assert_close(found, [*torch.tensor(PARTS)])
 
 
@@ -50,7 +50,10 @@ def test_shards_that_are_no_indices_are_refused(shards):
 @pytest.mark.parametrize("labels", [Y.float(), Y[:, None], Y[:, None] * 2.0 - 1, Y.bool()])
 def test_the_form_of_labels_does_not_change_a_split_by_class(labels):
     found, right = (built(each, partition={"kind": "dirichlet"}) for each in (labels, Y))
-    torch.testing.assert_close([found.shards, found.own_test], [right.shards, right.own_test])
+    torch.testing.assert_close(
+        [found.data.shards, found.evaluation_data.own_test],
+        [right.data.shards, right.evaluation_data.own_test],
+    )
 
 
 @pytest.mark.parametrize("targets", [X[:, 0], (100 * X[:, 0]).round()])

@@ -235,7 +235,7 @@ def run(task, **keys):
 
 def assert_plain(name, result):
     workers = result.config.workers
-    sampler = build(result.config).sampler([*range(workers)])
+    sampler = build(result.config).data.sampler([*range(workers)])
     seed_generators(0)
     arguments, plain = CASES[name]()
     model, loss, data = (arguments[key] for key in ("model", "loss", "train"))

@@ -405,7 +405,7 @@ def test_test_and_validation_rows_are_taken_from_each_worker(saved):
     keys = IRIS | {"workers": 2, "task": task | {"test_fraction": 0.2, "validation": 0.25}}
     experiment, other_seed = (build(load(keys, {"seed": seed})) for seed in (0, 1))
     (x, train), (_, test) = experiment.task.train.tensors, experiment.task.test.tensors
-    parts = [*(train[s] for s in experiment.shards), train[experiment.validation], test]
+    parts = [*(train[s] for s in experiment.data.shards), train[experiment.split.validation], test]
     by_site = [[int((part < 40).sum()), int((part >= 40).sum())] for part in parts]
     assert by_site == [[24, 0], [0, 6], [8, 2], [8, 2]]
     assert torch.cat(parts).sort().values.tolist() == [*range(50)]
@@ -426,7 +426,9 @@ def test_by_target_gives_each_worker_a_range_of_the_targets():
     task = {"name": "table", "sklearn": "diabetes", "model": "linear", "validation": 0.1}
     experiment = build(load(IRIS | {"task": task | {"partition": {"kind": "by_target"}}}))
     targets = experiment.task.train.tensors[1]
-    ends = sorted((targets[s].min().item(), targets[s].max().item()) for s in experiment.shards)
+    ends = sorted(
+        (targets[s].min().item(), targets[s].max().item()) for s in experiment.data.shards
+    )
     assert len(ends) > 1
     assert (np.diff(np.ravel(ends)) >= 0).all()
 

@@ -623,18 +623,18 @@ class TestValidation:
     def test_nobody_trains_on_what_is_held_out(self, quick: Any, kind: dict):
         quick["task"] |= {"validation": 0.2, "partition": kind}
         experiment = build(load(quick))
-        held_out = experiment.validation
+        held_out = experiment.split.validation
         assert held_out is not None
         samples = length(experiment.task.train)
         assert len(held_out) == round(0.2 * samples)
-        everything = torch.cat([held_out, *experiment.shards])
+        everything = torch.cat([held_out, *experiment.data.shards])
         assert sorted(everything.tolist()) == list(range(samples))
-        assert {len(shard) for shard in experiment.shards} <= {287, 288}  # of 1437 - 287
+        assert {len(shard) for shard in experiment.data.shards} <= {287, 288}  # of 1437 - 287
 
     @pytest.mark.slow
     def test_the_validation_set_depends_on_the_seed_alone(self, quick: Any):
         def held_out(**changes: Any) -> list[int]:
-            found = build(load(quick, {"task.validation": 0.2, **changes})).validation
+            found = build(load(quick, {"task.validation": 0.2, **changes})).split.validation
             assert found is not None
             return found.tolist()
 
@@ -647,8 +647,8 @@ class TestValidation:
         quick["task"]["validation"] = 0.2
         result = decentral.run(quick)
         experiment = build(result.config)
-        assert experiment.validation is not None
-        *inputs, target = fetch(experiment.task.train, experiment.validation)
+        assert experiment.split.validation is not None
+        *inputs, target = fetch(experiment.task.train, experiment.split.validation)
         output = result.model(*(x.double() for x in inputs))
         final = result.summary["final"]
         loss = nn.functional.cross_entropy(output, target).item()

@@ -14,9 +14,10 @@ from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation import averaged_model as evaluation
 from decentral.engines.evaluation.averaged_model import recalibrated, recalibration_batches
 from decentral.engines.evaluation.own_models import evaluate_workers
-from decentral.engines.evaluation.scoring import EvaluationPlan, Scoring
+from decentral.engines.evaluation.scoring import Scoring
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
+from decentral.engines.trial import EvaluationPlan
 from decentral.network.averaging.buffers import BufferAverages
 from decentral.tasks import Task, fetch, length
 from decentral.training.model.flat_model import FlatModel
@@ -126,7 +127,7 @@ def test_the_evaluated_and_the_saved_model_are_recalibrated(config, monkeypatch)
     local, local_records = finished(config, buffers="local")
     state = simulator.average_model()
     x, y = data()
-    batches = recalibration_batches(simulator.experiment.shards, 0)
+    batches = recalibration_batches(simulator.experiment.data.shards, 0)
     for name, expected in statistics(state, x[batches]).items():
         np.testing.assert_allclose(state[name], expected, rtol=1e-10, err_msg=name)
     module = Normed().double().eval()

@@ -56,7 +56,7 @@ CONFIG = {
 def plain_loops(config, make, schedule=None):
     """Return the result of Local SGD in which `make(model)` creates each worker's optimizers."""
     experiment, workers = build(config), [*range(config.workers)]
-    (x, y), sampler = experiment.task.train.tensors, experiment.sampler(workers)
+    (x, y), sampler = experiment.task.train.tensors, experiment.data.sampler(workers)
     models = [copy.deepcopy(experiment.task.model).double() for _ in workers]
     optimizers = [make(model) for model in models]
     schedulers = [schedule(each) for own in optimizers for each in own if schedule]

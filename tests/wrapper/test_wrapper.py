@@ -67,7 +67,7 @@ def own_loop(rank, config, accelerator=None):
     accelerator: of Hugging Face, where the loop is written with one.
     """
     experiment = prepare(load(config))
-    task, sampler = experiment.task, experiment.sampler([rank])
+    task, sampler = experiment.task, experiment.data.sampler([rank])
     model = task.model.double()
     with torch.no_grad():
         for parameter in model.parameters():

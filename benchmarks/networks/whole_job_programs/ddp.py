@@ -23,7 +23,7 @@ EXACT_STEPS = 10  # before PowerSGD begins; its default is 1,000
 
 def save_batches(config: dict[str, Any]) -> None:
     """Save the sample indices of a run, [steps, processes, batch], beside its data."""
-    sampler = build(load(config)).sampler([*range(config["workers"])])
+    sampler = build(load(config)).data.sampler([*range(config["workers"])])
     hosts = torch.stack([*map(sampler.indices, range(config["steps"]))])
     processes = hosts.unflatten(-1, (-1, PROCESSES)).transpose(-1, -2).flatten(1, 2)
     torch.save(processes, f"{config['task']['folder']}/batches.pt")

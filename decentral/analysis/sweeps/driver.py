@@ -331,7 +331,7 @@ def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> 
             experiment = prepare(load(point.config, {"sim": None}))
             with closing(Simulator(experiment)) as engine:
                 record: Record = {}
-                Coordinator(experiment, engine).evaluate(record)
+                Coordinator(experiment, engine).evaluator.evaluate(0, record)
             known[point.reference] = record.get(column) or record.get(TRAIN_LOSS)
     return known[point.reference]
 
@@ -391,10 +391,10 @@ def _check(points: Iterable[Point], chosen: PickConfig | None) -> DriverTasks:
 def _check_pick_metric(experiment: Experiment, by: str) -> None:
     """Raise UserError if the run will not record the column `by`, or its direction is unknown."""
     key = "compare.pick.by"
-    if by == GAP and not experiment.knows_optimum:
+    if by == GAP and not experiment.evaluation_data.knows_optimum:
         message = f"the task does not know its optimum; use {TRAIN_LOSS} or validation_loss"
         raise UserError(message, key)
-    if by == TRAIN_LOSS and not len(experiment.train_samples):
+    if by == TRAIN_LOSS and not len(experiment.evaluation_data.train_samples):
         raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", key)
     if not by.startswith(VALIDATION):
         return

@@ -18,7 +18,7 @@ def counted_in_steps(config: Config) -> Config:
         return config
     key = repr((config.task, config.workers, config.seed))
     if key not in _samples:
-        _samples[key] = sum(map(len, split_task(config)[1]))
+        _samples[key] = split_task(config)[1].samples
     return with_samples(config, _samples[key])
 
 

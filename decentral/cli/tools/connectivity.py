@@ -138,7 +138,7 @@ def connectivity(
         a, b = _two_workers(directories[0], configs[0], model, workers)
     if match:
         b = _matched(model, a, b)
-    batches = recalibration_batches(experiment.shards, experiment.config.seed)
+    batches = recalibration_batches(experiment.data.shards, experiment.config.seed)
     at = [number / (points - 1) for number in range(points)]
     evaluations = []
     for t in at:

@@ -56,9 +56,8 @@ def measure(config: Config, seconds: float = 60) -> nx.Graph:
         UserError: If the config is invalid or has only one worker.
         WorkerError: If a worker fails.
     """
-    from decentral.engines.cluster.engine import (
-        RayEngine,  # slow to import, and not needed to read a file
-    )
+    # This is slow to import, and not needed to read a file.
+    from decentral.engines.cluster.engine import RayEngine
 
     n = config.workers
     if n < 2:

@@ -41,7 +41,9 @@ def criterion_of(experiment: Experiment) -> Criterion | None:
     """Return the run's criterion. Raise UserError if its metric or its direction is unknown."""
     if (given := experiment.config.record.metric_for_best_model) is None:
         return None
-    sets = [prefix for prefix in ("validation", "eval") if prefix in experiment.held_out]
+    sets = [
+        prefix for prefix in ("validation", "eval") if prefix in experiment.evaluation_data.held_out
+    ]
     if not sets:
         raise UserError("needs held-out samples; give the Task `test`, or set task.validation", KEY)
     names = experiment.evaluation.names

@@ -379,7 +379,7 @@ def _with_stored_keys(before: Config, config: Config, initial_workers: int) -> C
     config = load(config, stored)
     if lacks_epoch(config):
         workers = config.workers if config.min_workers is None else initial_workers
-        config = with_samples(config, sum(map(len, split_task(config)[1])), workers)
+        config = with_samples(config, split_task(config)[1].samples, workers)
     return config
 
 

@@ -36,7 +36,7 @@ def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstB
     with forked_generators(), muted():
         for worker in workers:
             with suppress(Exception):  # training reports the error, with its step
-                sampler = experiment.sampler([worker])
+                sampler = experiment.data.sampler([worker])
                 read = Reader(data, sampler)
                 batches = [[*map(digest, tensors_in(read(step)))] for step in range(BATCHES)]
                 indices = sampler.indices(0).sort().values.tolist()

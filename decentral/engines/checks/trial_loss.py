@@ -78,7 +78,9 @@ def trial_loss(experiment: Experiment) -> TrialLoss | None:
     samples = MAX_SAMPLES_IF_LARGE if experiment.is_large else MAX_SAMPLES
     with _trying(experiment):
         seed_generators(0)
-        batch = pickle.dumps(fetch(task.train, experiment.sampler([0]).indices(0)[0, :samples]))
+        batch = pickle.dumps(
+            fetch(task.train, experiment.data.sampler([0]).indices(0)[0, :samples])
+        )
         if len(batch) > MAX_BATCH_BYTES:
             return None
         model = _cpu_model(experiment)

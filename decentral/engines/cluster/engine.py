@@ -3,19 +3,12 @@
 The driver requests the same segments of the run from all workers. If some workers fail meanwhile,
 the remaining workers finish the segments together.
 
-    ray_cluster.py     joins a cluster, or lets local_head.py start one
-    worker_group.py    monitors the workers and replaces failed workers
-    watchdog.py        decides when a live worker counts as hanging
-    ray_processes.py   starts and stops their processes
-    actor.py           one process, as a Ray actor
-    shipping.py        sends that process the definitions of the driver's script
-    model_pieces.py    brings the averaged model to the driver
-    worker.py          the worker in that process: trains, and joins a rendezvous after a failure
-    call_errors.py     decides what an exception of a worker or of Ray means
-    draining.py        finds the nodes that are about to shut down
-    transfers.py       makes the workers write and read checkpoints, through worker_files.py
-    worker_start.py    builds the task and the worker in that process
-    poison_samples.py  finds samples that kill every process that reads them
+    startup.py            starts the workers, through worker_start.py
+    worker.py             a worker in its process: trains, and joins a rendezvous after a failure
+    shared_evaluation.py  evaluates and fetches the averaged model, through worker_evaluation.py
+    transfers.py          makes the workers write and read checkpoints, through worker_files.py
+    poison_samples.py     finds samples that kill every process that reads them
+    processes/            the cluster, and the workers' actors, which it watches and replaces
 """
 
 import math
@@ -25,19 +18,14 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 import numpy as np
 import ray
 from torch import Tensor, nn
 
-from decentral.algorithms.early_sending import why_not_early
-from decentral.engines.checks.first_batches import warn_of_equal_batches
-from decentral.engines.checks.trial_loss import trial_loss
-from decentral.engines.cluster import placement
 from decentral.engines.cluster.evaluation_suspects import Position, position_key
 from decentral.engines.cluster.poison_samples import PoisonSamples
-from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import converting_ray_errors
 from decentral.engines.cluster.processes.capacity import (
     live_addresses,
@@ -50,30 +38,22 @@ from decentral.engines.cluster.processes.ray_processes import Needs
 from decentral.engines.cluster.processes.worker_group import LostWorker, WorkerGroup, needs_of
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
 from decentral.engines.cluster.shared_evaluation import SharedEvaluation
-from decentral.engines.cluster.shipping import Shipped, StoredTensors
+from decentral.engines.cluster.startup import Startup
 from decentral.engines.cluster.stream_replay import NEXT_BATCH
 from decentral.engines.cluster.transfers import Transfers
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_start import (
-    Start,
-    join,
-    load_task,
+    join_rendezvous,
     on_worker,
-    parts_of,
-    try_on_worker,
-    weights_of,
 )
 from decentral.engines.engine import STOP_DELAY_S, Engine
-from decentral.engines.experiment import Experiment, Trial
-from decentral.engines.preflight import tried
-from decentral.errors import UserError, WorkerError
+from decentral.engines.experiment import Experiment
+from decentral.errors import StepError, WorkerError
 from decentral.records.failures import Failure
-from decentral.records.storage import Storage, StorageError, Written
+from decentral.records.storage import Storage, Written
 from decentral.tasks import Stream
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.training.freed_memory import release_freed_memory
-from decentral.training.segment import Report, Segment, joined, of_worker
-from decentral.utils.messages import say
+from decentral.training.segment import Report, Segment, merge_processes, merge_workers
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 if TYPE_CHECKING:
@@ -82,7 +62,9 @@ if TYPE_CHECKING:
     Ts = TypeVarTuple("Ts")
 T = TypeVar("T")
 
-Orders = dict[int, DataOrder]
+Orders = dict[int, DataOrder]  # by the first step to which each applies
+# The result of `ClusterWorker.run` in each process of each worker.
+Answers = dict[int, list[tuple[list[Report], StepError | None]]]
 
 
 class RayEngine(Engine):
@@ -101,7 +83,6 @@ class RayEngine(Engine):
     ):
         config = experiment.config
         self.ahead_s = config.ray.ahead_s
-        self.experiment = experiment
         self._reports: deque[Report] = deque()  # received, but not yet returned by `run`
         self._error: WorkerError | None = None  # raised after those reports have been returned
         self._last_members: tuple[int, ...] = ()  # the workers of those reports, after an error
@@ -115,32 +96,33 @@ class RayEngine(Engine):
         self._is_call_long = False  # whether the current call has taken `STOP_DELAY_S`
         self._drains = Drains(clock)
         self._saved_drains = self._drains.nodes  # those that were known at the last checkpoint
-        stays = ray.is_initialized()
+        stays_connected = ray.is_initialized()
         model_bytes = experiment.parameters * experiment.dtype.itemsize
         self._cluster = connect(config.ray, config.workers, model_bytes=model_bytes)
         try:
             workers = min(workers_to_start(config), max_workers or config.workers)
             report_unused_gpus(config.ray, "ray.gpus_per_worker=1")
-            # The type is Any, because Ray replaces a reference by its value in a call.
-            self._parts: Any = ray.put(Shipped(parts_of(experiment)))
-            self._worker_group = WorkerGroup(
-                _needs_of(experiment), workers, self._begin, self._stop_message, stays, clock
+            self._startup = Startup(experiment)
+            self._worker_group = group = WorkerGroup(
+                _needs_of(experiment),
+                workers,
+                self._begin,
+                self._stop_message,
+                stays_connected,
+                clock,
             )
-            self._cluster.callback(self._worker_group.close)
-            self._transfers = Transfers(
-                self._worker_group, self._call_members, config.ray.timeout_s, clock
-            )
+            self._cluster.callback(group.close)
+            self._transfers = Transfers(group, self._call_members, config.ray.timeout_s, clock)
             self._cluster.callback(self._transfers.abandon_saves, "the run has ended")
-            self._start()
+            self.experiment = self._startup.start_workers(group)
         except BaseException:
             self.close()
             raise
-        self._worker_group.while_waiting = self._while_waiting
-        experiment = self.experiment
-        self._poison_samples = PoisonSamples(experiment)
+        group.while_waiting = self._while_waiting
+        self._poison_samples = PoisonSamples(self.experiment)
         call = partial(self._call_members, phase="the evaluation")
         self._evaluation = SharedEvaluation(
-            experiment,
+            self.experiment,
             call,
             lambda: self.machines,
             self._last_positions,
@@ -264,9 +246,34 @@ class RayEngine(Engine):
         """
         began = time.perf_counter()
         self._evaluation.forget_mean()
+        answers, orders = self._request_steps(segments)
+        survivors = {worker: answers[worker] for worker in self.members if worker in answers}
+        if survivors and _first_error(survivors) is None:
+            answers = survivors  # without those that were dropped after an error in their step
+        if (error := _first_error(answers)) is not None:
+            message = f"worker {error.rank} failed at step {error.step}: {error.reason}"
+            self._error = WorkerError(message)
+            self._last_members = tuple(answers)
+        finished = min(len(reports) for results in answers.values() for reports, _ in results)
+        for number in range(finished):
+            report = self._merge_reports(answers, number, began)
+            if segments[0].order is not None:
+                last_change = max(step for step in orders if step <= report.stop)
+                report = replace(report, order=orders[last_change])
+            self._reports.append(report)
+            self._step = report.stop
+
+    def _request_steps(self, segments: Sequence[Segment]) -> tuple[Answers, Orders]:
+        """Make the members run `segments`, and check the samples of those that die meanwhile.
+
+        Returns:
+            The workers' answers, and the data orders that they have followed.
+        """
         group = self._worker_group
         poison = self._poison_samples
-        members, machines, known = self.members, self.machines, len(self.failures)
+        members = self.members
+        machines = self.machines
+        known_failures = len(self.failures)
         stop = segments[-1].stop
         if isinstance(self.experiment.task.train, Stream):
             accumulate = self.experiment.config.gradient.accumulate
@@ -282,50 +289,31 @@ class RayEngine(Engine):
         except WorkerError as error:
             if group.members:
                 raise
-            orders = self._orders(segments, members, known)
+            orders = self._orders(segments[0], members, self.failures[known_failures:])
             self._note_deaths(group.take_lost(), segments, orders, machines)
             parts = [str(error), poison.suspicion, self._evaluation.suspects.suspicion]
             raise WorkerError("; ".join(filter(None, parts))) from None
         group.end_pause()
         lost = group.take_lost()
         self._missed_at = [step for _, step, _ in lost if step is not None and step < stop]
-        orders = self._orders(segments, members, known)
+        orders = self._orders(segments[0], members, self.failures[known_failures:])
         self._note_deaths(lost, segments, orders, machines)
         if lost and poison.suspicion and (poison.is_certain or group.stop_reason is not None):
             group.end_run(poison.suspicion)
-        survivors = {worker: answers[worker] for worker in self.members if worker in answers}
-        if survivors and all(error is None for each in survivors.values() for _, error in each):
-            answers = survivors  # without those that were dropped after an error in their step
-        errors = [
-            error for results in answers.values() for _, error in results if error is not None
-        ]
-        for error in errors[:1]:
-            message = f"worker {error.rank} failed at step {error.step}: {error.reason}"
-            self._error, self._last_members = WorkerError(message), tuple(answers)
-        finished = min(len(reports) for results in answers.values() for reports, _ in results)
-        for number in range(finished):
-            reports = {
-                w: of_worker([r[number] for r, _ in results]) for w, results in answers.items()
-            }
-            report = self._merge_reports(reports, began)
-            if segments[0].order is not None:
-                report = replace(report, order=orders[max(s for s in orders if s <= report.stop)])
-            self._reports.append(report)
-            self._step = report.stop
+        return answers, orders
 
-    def _orders(self, segments: Sequence[Segment], members: Sequence[int], known: int) -> Orders:
-        """Return the data orders that `members` followed in `segments`, by their first steps.
-
-        `known` is the number of failures before these steps.
-        """
-        first, config = segments[0], self.experiment.config
+    def _orders(
+        self, first: Segment, members: Sequence[int], failures: Sequence[Failure]
+    ) -> Orders:
+        """Return the data orders that `members` followed from `first` on, despite `failures`."""
+        config = self.experiment.config
         order = first.order or DataOrder(tuple(members), config.workers)
         orders = {first.start: order}
-        for failure in self.failures[known:]:
+        for failure in failures:
             step = max(first.start, failure.step)
-            left = [worker for worker in order.members if worker not in failure.lost]
+            remaining = [worker for worker in order.members if worker not in failure.lost]
             batch = first.batches_of(step, config.gradient.accumulate).start
-            order = orders[step] = order.changed(batch, left)
+            order = orders[step] = order.changed(batch, remaining)
         return orders
 
     def _note_deaths(
@@ -408,16 +396,7 @@ class RayEngine(Engine):
 
     def check_storage(self, storage: Storage) -> None:
         """Raise UserError if a worker cannot read a test file that is written to `storage`."""
-        with storage.probe() as name:
-            reasons = self.ask(why_unreadable, storage.address, name)
-        for (worker, address), reason in zip(self.machines.items(), reasons, strict=True):
-            if reason is not None:
-                raise UserError(
-                    f"worker {worker} on node {address} does not see the files in {storage.url}"
-                    f" ({reason}); use storage that all nodes share, or set"
-                    " checkpoint.path=s3://bucket/run",
-                    "checkpoint.path",
-                )
+        self._transfers.check_storage(storage)
 
     def checkpoint_bytes(self) -> int:
         """Estimate the size of the files that `save` would write now."""
@@ -431,14 +410,10 @@ class RayEngine(Engine):
 
     def watch_saves(self) -> None:
         """Fail the futures of `save` whose workers have died or stalled."""
-        workers = self._worker_group.workers
         try:
-            if any(workers[worker].calls for worker in self._worker_group.members):
-                raise self._error or WorkerError("an error has interrupted the workers")
-            self._transfers.watch_saves()
+            self._transfers.watch_saves(self._error)
         except WorkerError as error:
             self._error = error  # the caller only warns, but the run must not train any further
-            self._transfers.abandon_saves(str(error))
 
     def load(
         self,
@@ -470,77 +445,9 @@ class RayEngine(Engine):
 
     # Managing the workers.
 
-    def _start(self) -> None:
-        """Start the first workers, placing neighbours on the same node if possible."""
-        worker_group = self._worker_group
-        experiment = self.experiment
-        algorithm, config = experiment.algorithm, experiment.config.ray
-        self._start_with: Start | None = None
-        count = worker_group.reserve(self._try_on_driver)
-        topology = experiment.topology_of(range(count))
-        for worker in range(count):
-            worker_group.start(worker)
-        self._try_on_driver()
-        expected_loss = ray.put(trial_loss(experiment))
-        worker_group.wait_for(range(count))
-        weights = None
-        if any(any(handle.answers.values()) for handle in worker_group.workers.values()):
-            say("workers have built other initial weights, so they get those of the driver")
-            weights = StoredTensors(weights_of(experiment))
-        release_freed_memory()  # of the trials' copies of the model
-        addresses = [worker_group.workers[worker].node for worker in range(count)]
-        if config.placement != "rank" and len({*addresses}) > 1:
-            chosen = placement.choose_actors(algorithm, topology, addresses)
-            worker_group.rename({place: worker for worker, place in enumerate(chosen)})
-        trial = self.experiment.trial or self._try_on_first_worker()
-        self.experiment = replace(experiment, trial=trial)
-        self._start_with = Start(trial, weights, len({*addresses}), expected_loss)
-        for handle in worker_group.workers.values():
-            self._begin(handle)
-        worker_group.wait_for(range(count))
-        batches = [each for handle in worker_group.workers.values() for each in handle.answers[0]]
-        warn_of_equal_batches(experiment, batches)
-        addresses = [worker_group.workers[worker].node for worker in range(count)]
-        nodes = len({*addresses})
-        line = f"{count} workers on {nodes} node{'s' if nodes > 1 else ''} of the Ray cluster"
-        if nodes > 1 and topology is not None and algorithm.needs_topology:
-            line += f"; {placement.crossing(topology, addresses)}"
-        say(line)
-        is_hidden = algorithm.overlap or algorithm.rule.overlaps or algorithm.rule.asynchronous
-        if nodes > 1 and not is_hidden and (reason := why_not_early(experiment.config, algorithm)):
-            say(f"messages leave only after the backward pass, because {reason}")
-        if config.gpus_per_worker and config.peer_backend == "gloo" and config.backend == "auto":
-            reason, advice = "some workers share a GPU", ""
-            if config.cpu_workers:
-                reason = "some workers have no GPU"
-            elif config.processes_per_worker > 1:
-                reason = "workers have several processes"
-                advice = "; for RDMA, try ray.backend=nccl"
-            say(f"{reason}, so all exchange through gloo and host memory, not NCCL{advice}")
-        worker_group.rendezvous(range(count), join_rendezvous)
-
-    def _try_on_driver(self) -> None:
-        """Try the task here, unless it has been tried or needs a worker's GPU."""
-        if self.experiment.trial is None and not self.experiment.config.ray.gpus_per_worker:
-            self.experiment = tried(self.experiment)
-
-    def _try_on_first_worker(self) -> Trial:
-        """Try the task on a GPU. Raise UserError if it fails."""
-        while not (answers := self._worker_group.ask([0], try_on_worker, phase="the start")):
-            self._worker_group.wait_for([0])  # its replacement
-        if isinstance(answer := answers[0][0], UserError):
-            raise answer
-        return answer
-
     def _begin(self, handle: WorkerHandle) -> None:
-        """Send a newly started worker its first remote call, which builds its `ClusterWorker`.
-
-        While worker numbers are not yet assigned to nodes, the call only builds the task.
-        """
-        if self._start_with is not None:
-            handle.call(join, self._parts, self._start_with, handle.worker, bool(self.members))
-        else:
-            handle.call(load_task, self._parts)
+        """Send a newly started worker its first remote call."""
+        self._startup.send_first_call(handle, is_late=bool(self.members))
 
     def _call_members(
         self,
@@ -562,7 +469,8 @@ class RayEngine(Engine):
         Returns:
             The return values of the processes of each surviving worker.
         """
-        if self._error is not None and not 0 < len(self.members) == len(self.machines):
+        has_all_members = 0 < len(self.members) == len(self.machines)
+        if self._error is not None and not has_all_members:
             raise self._error
         group = self._worker_group
         if group.server.is_requested:
@@ -602,13 +510,17 @@ class RayEngine(Engine):
         """Return the end of the error message for a worker failure that stops the run."""
         return f"stopped after {self._step} steps"
 
-    def _merge_reports(self, by_worker: Mapping[int, Report], began: float) -> Report:
-        """Merge the workers' reports on the same steps into one report, ordered by worker.
+    def _merge_reports(self, answers: Answers, number: int, began: float) -> Report:
+        """Merge all reports on the segment with index `number` into one, ordered by worker.
 
         `began` is the driver's `perf_counter` time of the call. It makes the end time absolute.
         """
-        self._sent |= {worker: report.bytes_sent for worker, report in by_worker.items()}
-        report = joined([by_worker[worker] for worker in sorted(by_worker)])
+        by_worker = []
+        for worker in sorted(answers):
+            report = merge_processes([reports[number] for reports, _ in answers[worker]])
+            self._sent[worker] = report.bytes_sent
+            by_worker.append(report)
+        report = merge_workers(by_worker)
         ended = began + (report.ended or 0.0)
         sent = self._sent_before + sum(self._sent.values())
         return replace(report, bytes_sent=sent, ended=ended)
@@ -633,22 +545,7 @@ def _is_alive(machine: str) -> bool:
         return False
 
 
-# Functions that run in a worker's process.
-
-
-def join_rendezvous(process: ProcessActor) -> None:
-    """Connect this process's `ClusterWorker` to the other workers."""
-    process.state.rendezvous()
-
-
-def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:
-    """Read the driver's test file `name` from the storage at `address`, on a worker's node.
-
-    Return None if the file is there with the expected content, and the reason otherwise.
-    """
-    try:
-        if Storage(address).read(name) == name.encode():
-            return None
-        return "another file is there"
-    except (StorageError, UserError) as error:
-        return str(error)
+def _first_error(answers: Answers) -> StepError | None:
+    """Return the first error that the code of any worker has raised, or None."""
+    errors = (error for results in answers.values() for _, error in results if error is not None)
+    return next(errors, None)

@@ -49,7 +49,7 @@ class EvaluationSuspects:
         self.confirmed: set[str] = set()
         self.completed: set[str] = set()
         self._sources = {TEST: "test", TRAIN: "training"}  # the data that a set's samples index
-        if experiment.validation is not None:
+        if experiment.split.validation is not None:
             self._sources["validation"] = "training"
 
     def note_deaths(self, positions: Iterable[Position]) -> None:

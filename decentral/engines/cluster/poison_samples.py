@@ -65,20 +65,24 @@ class PoisonSamples:
             own = range(max(start, steps.start), min(stop, steps.stop))
             if own and worker in order.members:
                 members = order.members
-                sampler = experiment.sampler([worker], members, order=order)
+                sampler = experiment.data.sampler([worker], members, order=order)
                 accumulate = experiment.config.gradient.accumulate
                 numbers = (i for step in own for i in segments[0].batches_of(step, accumulate))
                 batches += [sampler.indices(number)[0] for number in numbers]
         if members is not None:
-            total = sum(map(len, experiment.shards))
+            total = experiment.split.samples
             pool = (
-                total if experiment.shares_samples else len(experiment.shards_of(members)[worker])
+                total
+                if experiment.data.shares_samples
+                else len(experiment.data.shards_of(members)[worker])
             )
             self._compare(torch.cat(batches).unique(), pool, total)
 
     def _last_steps(self, missed: int | None, segments: Sequence[Segment]) -> range:
         """Return the steps in which a worker may have died, if its peers `missed` it then."""
-        algorithm, start, stop = self._experiment.algorithm, segments[0].start, segments[-1].stop
+        algorithm = self._experiment.algorithm
+        start = segments[0].start
+        stop = segments[-1].stop
         if missed is None:
             return range(start, stop)
         last, delay = min(missed, stop - 1), bool(algorithm.overlap)

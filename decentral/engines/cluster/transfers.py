@@ -19,6 +19,7 @@ from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_start import on_worker
+from decentral.errors import UserError, WorkerError
 from decentral.records.storage import Storage, StorageError, Written, background
 from decentral.utils.wall_clock import WallClock
 
@@ -65,6 +66,21 @@ class Transfers:
         self._saves: list[tuple[_Transfer, Future[list[Written]]]] = []
         self._numbers = count()
 
+    def check_storage(self, storage: Storage) -> None:
+        """Raise UserError if a worker cannot read a test file that is written to `storage`."""
+        group = self._group
+        nodes = {worker: group.workers[worker].node for worker in group.members}
+        with storage.probe() as name:
+            answers = group.ask(nodes, on_worker, why_unreadable, storage.address, name)
+        for worker, (reason, *_) in answers.items():
+            if reason is not None:
+                raise UserError(
+                    f"worker {worker} on node {nodes[worker]} does not see the files in"
+                    f" {storage.url} ({reason}); use storage that all nodes share, or set"
+                    " checkpoint.path=s3://bucket/run",
+                    "checkpoint.path",
+                )
+
     def checkpoint_bytes(self) -> int:
         """Estimate the size of a checkpoint. Raise StorageError if a state cannot be saved."""
         shared = self._find_shared(None)
@@ -82,11 +98,25 @@ class Transfers:
         self._saves.append((transfer, files))
         return files
 
-    def watch_saves(self) -> None:
-        """Ask the writing workers for their progress, which also shows whether they are alive."""
-        self._saves = [(transfer, files) for transfer, files in self._saves if not files.done()]
-        for transfer, _ in self._saves:
-            self._poll(transfer)
+    def watch_saves(self, interruption: WorkerError | None) -> None:
+        """Ask the writing workers for their progress, which also shows whether they are alive.
+
+        Args:
+            interruption: The error that has ended the workers' last call, if it is known.
+
+        Raises:
+            WorkerError: If the workers cannot answer. All unfinished saves have then failed.
+        """
+        group = self._group
+        try:
+            if any(group.workers[worker].calls for worker in group.members):
+                raise interruption or WorkerError("an error has interrupted the workers")
+            self._saves = [(transfer, files) for transfer, files in self._saves if not files.done()]
+            for transfer, _ in self._saves:
+                self._poll(transfer)
+        except WorkerError as error:
+            self.abandon_saves(str(error))
+            raise
 
     def abandon_saves(self, reason: str) -> None:
         """Fail the saves whose files are not all written yet, and wait for their threads."""
@@ -174,6 +204,19 @@ class Transfers:
             if error is not None:
                 return StorageError(error)
             time.sleep(POLL_S)
+
+
+def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:
+    """Read the driver's test file `name` from the storage at `address`, on a worker's node.
+
+    Return None if the file is there with the expected content, and the reason otherwise.
+    """
+    try:
+        if Storage(address).read(name) == name.encode():
+            return None
+        return "another file is there"
+    except (StorageError, UserError) as error:
+        return str(error)
 
 
 def _raise_first_error(results: Sequence[Any]) -> None:

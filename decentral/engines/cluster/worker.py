@@ -87,7 +87,7 @@ class ClusterWorker:
         self._rendezvous = rendezvous
         self._local_rank, self._processes = local_rank
         # The driver reads the results of the first process. Under FSDP, all must compute them.
-        self._answers = self._local_rank == 0 or config.uses_fsdp
+        self._computes_results = self._local_rank == 0 or config.uses_fsdp
         self._model = build_model(experiment, experiment.task.model, device, self._processes)
         self._experiment = experiment = with_optimizer_for(experiment, self._model)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
@@ -103,7 +103,7 @@ class ClusterWorker:
         self._timeout = AdaptiveTimeout(config.patience, config.timeout_s)
         rendezvous.heartbeat.timeout = self._timeout
         self._stops_before = rendezvous.heartbeat.gate.stops_before
-        self._replica: SynchronousReplica | PeerReplica | None = None
+        self._built_replica: SynchronousReplica | PeerReplica | None = None
         self._elastic = ElasticGroup(rendezvous, self)
         self.steps = 0  # finished steps
         self.has_begun = False
@@ -172,11 +172,11 @@ class ClusterWorker:
         """Create the gradient function and the replica."""
         self._gradient = self._parts.gradient(sampler)
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
-        self._replica = self._parts.replica(self._gradient, comm, store)
+        self._built_replica = self._parts.replica(self._gradient, comm, store)
 
     def _free_gradient(self) -> None:
         """Make room for something of the model's size, between two steps."""
-        if isinstance(self._replica, SynchronousReplica):  # others may be computing one
+        if isinstance(self._built_replica, SynchronousReplica):  # others may be computing one
             self._gradient.free()
 
     def digests(self, only: Sequence[Digests] | None) -> Digests | StorageError:
@@ -184,7 +184,7 @@ class ClusterWorker:
         selection = None if only is None else only[self._local_rank]
         try:
             with failing_only_the_checkpoint():
-                return digests(self._trained.state_dict(), selection)
+                return digests(self._replica.state_dict(), selection)
         except StorageError as error:
             return error
 
@@ -210,7 +210,7 @@ class ClusterWorker:
         self._files.save(storage, folder, self._saved_state, own_shared, members, report)
 
     def _saved_state(self) -> dict[str, Any]:
-        state = self._trained.state_dict()
+        state = self._replica.state_dict()
         state[CHANGED] = self._changed.state_dict(self._model.module, self._experiment.task.loss)
         return state
 
@@ -226,7 +226,7 @@ class ClusterWorker:
         def apply(state: dict[str, Any]) -> None:
             changed = state.pop(CHANGED, {})
             self._changed.load_state_dict(self._model.module, self._experiment.task.loss, changed)
-            self._trained.load_state_dict(state)
+            self._replica.load_state_dict(state)
             self.has_begun = True
 
         self._files.load(storage, folder, files, sources[self._number], apply)
@@ -236,7 +236,7 @@ class ClusterWorker:
         return self._files.poll(folder)
 
     def bytes_sent(self) -> int:
-        return self._trained.comm.bytes_sent
+        return self._replica.comm.bytes_sent
 
     # Collective methods, which all workers call together.
 
@@ -256,14 +256,12 @@ class ClusterWorker:
         self._segments = segments
         self._evaluation.hold(None)
         self.steps = segments[0].start
-        self._follow(segments[0].order)
+        self._follow_order(segments[0].order)
         self._began = time.perf_counter()
         self.has_begun = True
         error = None
         try:
-            if all(map(self._run_segment, segments)):
-                # If connections fail now, the driver has the reports of all workers, or of none.
-                self._collective("step", self._barrier)
+            self._run_segments(segments)
         except StepError as raised:
             if is_device_fault(raised):
                 raise
@@ -272,7 +270,14 @@ class ClusterWorker:
         reports, self._reports = self._reports, []
         return reports, error
 
-    def _follow(self, order: DataOrder | None) -> None:
+    def _run_segments(self, segments: Sequence[Segment]) -> None:
+        for segment in segments:
+            if not self._run_segment(segment):
+                return
+        # If connections fail now, the driver has the reports of all workers, or of none.
+        self._collective("step", self._barrier)
+
+    def _follow_order(self, order: DataOrder | None) -> None:
         """Continue `order` with the current members, starting at the current step."""
         if order is None:
             return
@@ -293,7 +298,7 @@ class ClusterWorker:
         self._free_gradient()
         size = self._experiment.parameters
         mean = self._collective(
-            "evaluation", lambda: mean_of_workers(self._trained, self.steps, size)
+            "evaluation", lambda: mean_of_workers(self._replica, self.steps, size)
         )
         self._evaluation.hold(mean)
         return None if mean is None else self._evaluation.private_state()
@@ -304,10 +309,10 @@ class ClusterWorker:
         self._free_gradient()
         local = None
         if self._number in request.own_models:
-            local = self._model.gather(self._trained.x), self._trained.buffers
+            local = self._model.gather(self._replica.x), self._replica.buffers
         try:
             return self._evaluation.evaluate(
-                request, local if self._answers else None, self._rendezvous
+                request, local if self._computes_results else None, self._rendezvous
             )
         except EvaluationInterrupted:
             return EvaluationInterrupted()
@@ -319,16 +324,16 @@ class ClusterWorker:
 
     def diagnose(self, step: int) -> dict[str, float] | None:
         """Return the diagnostics of the averaged model, or None if another process does."""
-        if not self._answers:
+        if not self._computes_results:
             return None
         assert self._diagnostics is not None, "called only if diagnostics are configured"
         return self._diagnostics.measure(step, *self._evaluation.averaged(), self._members)
 
     def model_for_driver(self, known: Checksums | None) -> Piece | None:
         """Return a piece of the averaged model. See `WorkerEvaluation.next_piece`."""
-        if not self._answers:
+        if not self._computes_results:
             return None
-        piece = self._evaluation.next_piece(known, self._trained.counters)
+        piece = self._evaluation.next_piece(known, self._replica.counters)
         return piece if self._local_rank == 0 else None
 
     def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:
@@ -343,7 +348,7 @@ class ClusterWorker:
     def _barrier(self) -> None:
         """Wait until all workers have reached this point."""
         zero = torch.zeros(1, device=self._model.device)
-        self._joined.start_mean(zero, self.steps, counted=False)()
+        self._comm.start_mean(zero, self.steps, counted=False)()
 
     def _run_segment(self, segment: Segment) -> bool:
         """Run the step range `segment`, and store its report. Reconnect if an exchange fails.
@@ -364,7 +369,7 @@ class ClusterWorker:
             report = self._take_steps(piece)
             done = report if done is None else combine_reports(done, report)
             self.steps = report.stop
-            if self._joined.failure is not None:
+            if self._comm.failure is not None:
                 if self.steps == segment.stop:
                     elastic.owes_average |= segment.global_average
                     done = replace(done, **dict.fromkeys(UNREPEATABLE_FIELDS))
@@ -377,21 +382,22 @@ class ClusterWorker:
 
     def _take_steps(self, segment: Segment) -> Report:
         """Run the step range `segment`, and return its report with compute and waiting times."""
-        comm = self._joined
+        comm = self._comm
         gradient = self._gradient
         began = time.perf_counter()
         comm.transport.timeout.reset()
         for stopwatch in (gradient.stopwatch, gradient.data_stopwatch, comm.transport.stopwatch):
             stopwatch.take()  # discard the time of an evaluation
         try:
-            report = self._trained.run(segment.of_workers([self._number]), self._stops_before)
+            report = self._replica.run(segment.of_workers([self._number]), self._stops_before)
         except StepError:
             raise
         except Exception as error:
             if self._processes > 1 and is_connection_loss(error):
                 raise  # a failure of the worker, which is replaced, and not of the user's code
-            raise StepError(self._number, self._trained.step, user_traceback(error)) from error
-        compute_s, wait_s = gradient.stopwatch.take(), comm.transport.stopwatch.take()
+            raise StepError(self._number, self._replica.step, user_traceback(error)) from error
+        compute_s = gradient.stopwatch.take()
+        wait_s = comm.transport.stopwatch.take()
         report = replace(
             report,
             compute_s=np.array([compute_s]),
@@ -407,7 +413,7 @@ class ClusterWorker:
 
     def new_comm(self) -> PeerComm:
         """Return a new `PeerComm` that shares this worker's connections but not its buffers."""
-        group = self._joined.transport.group
+        group = self._comm.transport.group
         backend = self._experiment.config.ray.peer_backend
         return PeerComm(None, Transport(group, self._model.device, backend=backend))
 
@@ -426,7 +432,7 @@ class ClusterWorker:
 
     def has_failed(self) -> bool:
         """Return whether an exchange has failed on any process of this worker."""
-        return self._joined.has_failed(self.steps)
+        return self._comm.has_failed(self.steps)
 
     def on_any_process(self, value: bool) -> bool:
         """Return whether `value` is true on any process of this worker."""
@@ -467,7 +473,7 @@ class ClusterWorker:
         """Divide the data among the workers in `assignment`, and set this worker's weights."""
         self._members = assignment.members
         self._free_gradient()
-        if self._replica is None:
+        if self._built_replica is None:
             sampler = self._parts.sampler(assignment.members)
             self._build(sampler, comm, self._rendezvous.store_of(assignment))
         elif self._order is None:
@@ -476,19 +482,19 @@ class ClusterWorker:
 
     def begin_together(self, assignment: Assignment, root: int) -> None:
         """Rebuild the replica if it was built for other workers. All have the same model."""
-        if self._trained.comm is not self._joined:
+        if self._replica.comm is not self._comm:
             store = self._rendezvous.store_of(assignment)
-            self._replica = self._parts.replica(self._gradient, self._joined, store)
+            self._built_replica = self._parts.replica(self._gradient, self._comm, store)
             self._set_weights(assignment.members)
 
     def transfer_state(self, assignment: Assignment, root: int) -> None:
         """Give the new workers the step and the `blank_state` of the worker of rank `root`."""
-        comm = self._joined
-        blank = blank_state(self._synchronous) if comm.rank == root else None
+        comm = self._comm
+        blank = blank_state(self._synchronous_replica) if comm.rank == root else None
         blank = comm.share(blank, root, self.steps)
         if self._number in assignment.new and blank is not None:
             self._initial_state.restore()
-            self._synchronous.load_state_dict(with_zeros(blank))
+            self._synchronous_replica.load_state_dict(with_zeros(blank))
             self.steps = assignment.step
             self.has_begun = True
 
@@ -497,8 +503,8 @@ class ClusterWorker:
         new = None
         if assignment.new:
             new = torch.tensor(self._number in assignment.new, device=self._model.device)
-        change_workers(self._synchronous, self._joined, new)
-        self._follow(self._order)
+        change_workers(self._synchronous_replica, self._comm, new)
+        self._follow_order(self._order)
 
     def repeat_average(self, is_owed: bool) -> None:
         """Repeat a global average that `is_owed`, and the consensus distance of a record."""
@@ -509,7 +515,9 @@ class ClusterWorker:
         if not (is_owed or records):
             return
         between = self._experiment.algorithm.between
-        report = self._synchronous.run(Segment(self.steps, self.steps, between, is_owed, records))
+        report = self._synchronous_replica.run(
+            Segment(self.steps, self.steps, between, is_owed, records)
+        )
         if ended is not None and records:
             changed = dict.fromkeys(UNREPEATABLE_FIELDS) | {
                 "deviation": report.deviation,
@@ -519,26 +527,26 @@ class ClusterWorker:
 
     def _set_weights(self, members: Sequence[int]) -> None:
         """Set this worker's averaging weight and loss scale for the given `members`."""
-        if isinstance(self._replica, SynchronousReplica):
+        if isinstance(self._built_replica, SynchronousReplica):
             number = torch.tensor(self._number, device=self._model.device)
-            self._replica.weighting = self._experiment.weighting(number, members)
-            self._replica.loss_scale = self._experiment.loss_scale(number, members)
+            self._built_replica.weighting = self._experiment.weighting(number, members)
+            self._built_replica.loss_scale = self._experiment.loss_scale(number, members)
 
     @property
-    def _joined(self) -> PeerComm:
+    def _comm(self) -> PeerComm:
         """The communicator to the current peers. It exists after the first rendezvous."""
         assert self._elastic.comm is not None, "a rendezvous comes first"
         return self._elastic.comm
 
     @property
-    def _trained(self) -> SynchronousReplica | PeerReplica:
+    def _replica(self) -> SynchronousReplica | PeerReplica:
         """The replica that this worker trains. It exists after the first rendezvous."""
-        assert self._replica is not None, "a rendezvous comes first"
-        return self._replica
+        assert self._built_replica is not None, "a rendezvous comes first"
+        return self._built_replica
 
     @property
-    def _synchronous(self) -> SynchronousReplica:
+    def _synchronous_replica(self) -> SynchronousReplica:
         """The replica of a run whose members have changed."""
-        replica = self._trained
+        replica = self._replica
         assert isinstance(replica, SynchronousReplica), "asynchronous runs have fixed members"
         return replica

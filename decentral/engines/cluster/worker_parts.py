@@ -95,8 +95,8 @@ class WorkerParts:
     def sampler(
         self, members: Sequence[int] | None = None, order: DataOrder | None = None
     ) -> Sampler:
-        """Build this process's sampler. See `Experiment.sampler`."""
-        return self.experiment.sampler([self.number], members, self.local_rank, order)
+        """Build this process's sampler. See `TrainingData.sampler`."""
+        return self.experiment.data.sampler([self.number], members, self.local_rank, order)
 
     def gradient(self, sampler: Sampler, readers: int | None = None) -> ModuleGradient:
         """Build the gradient function; `readers` overrides the number of prefetch processes."""

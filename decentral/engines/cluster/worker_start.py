@@ -1,4 +1,7 @@
-"""Builds the driver's task again in a worker's process, verifies it, and creates the worker."""
+"""Builds the driver's task again in a worker's process, verifies it, and creates the worker.
+
+startup.py is the driver's side.
+"""
 
 import gc
 from collections.abc import Callable
@@ -22,8 +25,9 @@ from decentral.engines.cluster.reader_data import picklable_data
 from decentral.engines.cluster.shipping import Shipped, StoredTensors
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_parts import build_model
-from decentral.engines.experiment import Experiment, Trial, build
-from decentral.engines.preflight import tried
+from decentral.engines.experiment import Experiment, build
+from decentral.engines.preflight import with_trial
+from decentral.engines.trial import Trial
 from decentral.errors import WITHOUT_NCCL, NodeError, UserError, is_device_fault
 from decentral.tasks.checks.fingerprint import (
     CAUSES,
@@ -144,10 +148,11 @@ def try_on_worker(process: ProcessActor) -> Trial | UserError:
     Returns:
         The result of the trial, or what is wrong with the task.
     """
-    experiment, processes = process.state.experiment, process.place.processes
+    experiment = process.state.experiment
+    processes = process.place.processes
     model = build_model(experiment, copy_module(experiment.task.model), process.device, processes)
     try:
-        trial = tried(experiment, model, processes).trial
+        trial = with_trial(experiment, model, processes).trial
     except UserError as error:
         if is_device_fault(error):
             raise
@@ -174,7 +179,8 @@ def join(
     if not isinstance(process.state, Loaded):
         load_task(process, parts)
     experiment, other_weights = process.state
-    config, options = experiment.config, experiment.config.ray
+    config = experiment.config
+    options = config.ray
     if options.send_early == "auto" and start.nodes == 1 and not options.gpus_per_worker:
         # The cores that compute also move the messages, so buckets would only add overhead.
         options = options.model_copy(update={"send_early": False})
@@ -206,6 +212,11 @@ def join(
                 f" (record.batch_size): {user_traceback(error)}"
             ) from None
     return batches
+
+
+def join_rendezvous(process: ProcessActor) -> None:
+    """Connect this process's `ClusterWorker` to the other workers."""
+    process.state.rendezvous()
 
 
 def on_worker(

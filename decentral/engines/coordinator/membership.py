@@ -38,6 +38,14 @@ class Membership:
         if len(self._members) < experiment.config.workers:
             self._sync_clock()
 
+    @property
+    def has_changed(self) -> bool:
+        """Whether `order` covers a time in which the run did not have all its workers."""
+        if self.order is None:
+            return False
+        has_all_workers = len(self._engine.members) == self._experiment.config.workers
+        return self.order.has_changed or not has_all_workers
+
     def update(self, step: int, batch: int) -> None:
         """Apply the faults scripted for `step`, and admit replacement workers that are ready.
 
@@ -129,8 +137,11 @@ class Membership:
             state: The result of the method `state`.
             load: Loads the workers' states, given the id under which each was saved.
         """
-        config, started = self._experiment.config, len(self._engine.members)
-        workers, before, saved = config.workers, len(state["clock"]), state["members"][:started]
+        config = self._experiment.config
+        workers = config.workers
+        before = len(state["clock"])  # `workers` of the run that has saved the state
+        started = len(self._engine.members)
+        saved = state["members"][:started]
         free = iter(sorted({*range(workers)} - {*saved}))
         sources = {old if old < workers else next(free): old for old in saved}
         members = sorted(sources)

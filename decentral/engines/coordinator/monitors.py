@@ -45,7 +45,7 @@ class Monitors:
         batches = config.gradient.accumulate if segment.batches is None else segment.batches.count
         sizes = np.full(len(members), config.task.batch_size)
         if config.task.sampling == "full":
-            sizes = np.array([*map(len, self._experiment.shards_of(members).values())])
+            sizes = np.array([*map(len, self._experiment.data.shards_of(members).values())])
         taken = np.full(len(members), len(steps))
         if segment.pace is not None:
             pace = [segment.pace[worker] for worker in members]

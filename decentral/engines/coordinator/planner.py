@@ -8,6 +8,7 @@ from typing import Any
 import numpy as np
 
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
+from decentral.config.schema import DiagnosticsConfig
 from decentral.engines.coordinator.before_average import BeforeAverage
 from decentral.engines.coordinator.progress import RunProgress, next_multiple
 from decentral.engines.experiment import Experiment
@@ -75,6 +76,11 @@ class Planner:
         """Return whether a record is due. A failure may have postponed a planned evaluation."""
         return any(every and step % every == 0 for every in self._records) or self.evaluates(step)
 
+    def diagnostics_at(self, step: int) -> DiagnosticsConfig | None:
+        """Return the diagnostics that are due after `step` steps, or None."""
+        diagnostics = self._config.diagnostics
+        return diagnostics if diagnostics and step % diagnostics.every == 0 else None
+
     def evaluates_workers(self, step: int) -> bool:
         """Return whether the workers' own models are evaluated after `step`, before an average."""
         return self._next_worker_evaluation(step) == step
@@ -121,7 +127,6 @@ class Planner:
         """
         config = self._config
         test = self._norm_test
-        diagnostics = config.diagnostics
         record = self._next_stop(start, self._records)
         average = self._before_average.step_to_measure(start, record)
         change = self._faults.next_change(start + 1, members)
@@ -130,13 +135,13 @@ class Planner:
         stops.add(self._next_worker_evaluation(start))
         segment = next_segment(self._algorithm, start, [s for s in stops if s and s > start])
         stop = segment.stop
-        diagnoses = diagnostics is not None and stop % diagnostics.every == 0
+        diagnostics = self.diagnostics_at(stop)
         return replace(
             segment,
             record=stop == record,
             before_average=stop == average,
             measures_noise=stop == measured,
-            measures_drift=diagnoses and diagnostics is not None and diagnostics.drift,
+            measures_drift=diagnostics is not None and diagnostics.drift,
             batches=None if test is None else Batches(self.batches_per_step, start, self._drawn),
             load=self.batches_per_step / config.gradient.accumulate,
             pace=self.pace,
@@ -161,7 +166,8 @@ class Planner:
         if segment.informs_schedule and report.moved is not None:
             assert square is not None, "watched steps have it"
             assert graph is not None, "the models moved along its links"
-            moved, norm = float(np.mean(report.moved)), float(np.mean(square))
+            moved = float(np.mean(report.moved))
+            norm = float(np.mean(square))
             adapt_to_consensus(self._algorithm, graph, segment.stop - 1, moved, norm, report.lr)
         # `square` is None after a step without a gradient, as dpa_1g takes them.
         if self._norm_test is not None and report.variance is not None and square is not None:

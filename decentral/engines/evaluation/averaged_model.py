@@ -71,8 +71,10 @@ def scorings_of(
     """Return the sets on which the averaged model is evaluated, by the prefix of their columns."""
     task, plan = experiment.task, experiment.evaluation
     scoring_of = partial(Scoring, task, plan, before_batch=before_batch)
-    scorings = {prefix: scoring_of(*each) for prefix, each in experiment.held_out.items()}
-    samples = experiment.train_samples
+    scorings = {
+        prefix: scoring_of(*each) for prefix, each in experiment.evaluation_data.held_out.items()
+    }
+    samples = experiment.evaluation_data.train_samples
     if plan.drops_last:
         samples = samples[: len(samples) - len(samples) % plan.batch_size]
     if len(samples):
@@ -107,7 +109,7 @@ def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> d
     config, task = experiment.config, experiment.task
     device = config.sim.device if config.engine == "sim" else "cpu"
     model = FlatModel(copy_module(module), experiment.dtype, device, config.gradient.autocast)
-    scoring = Scoring(task, experiment.evaluation, *experiment.held_out[prefix])
+    scoring = Scoring(task, experiment.evaluation, *experiment.evaluation_data.held_out[prefix])
     with forked_generators(device), restoring(loss=task.loss):
         return scoring.of_model(model, model.x, model.b)
 
@@ -120,7 +122,7 @@ def averaged_buffers(model: FlatModel, experiment: Experiment, x: Tensor, mean: 
     """
     if experiment.config.buffers != "recalibrate":
         return mean
-    batches = recalibration_batches(experiment.initial_shards, experiment.config.seed)
+    batches = recalibration_batches(experiment.data.initial_shards, experiment.config.seed)
     plan = experiment.evaluation
     size = max(plan.batch_size, experiment.config.task.batch_size)
     if plan.limits_memory and size < batches.shape[1]:

@@ -11,8 +11,8 @@ from torch import Tensor
 
 from decentral.config.user_code import error_with_line
 from decentral.engines.evaluation.collate_checks import held_out_sizes
-from decentral.engines.evaluation.scoring import EvaluationPlan
 from decentral.engines.experiment import Experiment
+from decentral.engines.trial import EvaluationPlan
 
 # The sizes of the parts of a trial batch. They are unequal, so that wrong weights show.
 SPLITS, SPLITS_IF_LARGE = ([5, 2], [3, 4]), ([2, 1],)
@@ -76,7 +76,7 @@ def with_last_batches(
 ) -> EvaluationPlan:
     """Try the size of each set's last batch. Avoid a size that fails, or else add a warning."""
     held_out = {count for *_, count in held_out_sizes(experiment)}
-    train = set() if plan.drops_last else {len(experiment.train_samples)}
+    train = set() if plan.drops_last else {len(experiment.evaluation_data.train_samples)}
     training_size = experiment.config.task.batch_size
 
     @cache

@@ -46,9 +46,9 @@ def augmentation_warnings(task: Task, data: Data, indices: Tensor) -> list[str]:
 
 def validation_warnings(experiment: Experiment) -> list[str]:
     """Return a warning if the held-out training samples change from one read to the next."""
-    if experiment.validation is None:
+    if experiment.split.validation is None:
         return []
-    data, indices = experiment.held_out["validation"]
+    data, indices = experiment.evaluation_data.held_out["validation"]
 
     def read(seed: int) -> list[bytes]:
         seed_generators(seed)
@@ -69,14 +69,21 @@ def held_out_sizes(experiment: Experiment) -> list[tuple[Data, Tensor, int]]:
     """Return the data, samples that are readable here, and size of each evaluated held-out set."""
     task = experiment.task
     sets = []
-    if experiment.validation is not None:
-        sets.append((task.evaluated_train, experiment.shards[0], len(experiment.validation)))
+    if experiment.split.validation is not None:
+        sets.append(
+            (task.evaluated_train, experiment.data.shards[0], len(experiment.split.validation))
+        )
     if task.validation is not None:
-        sets.append((*experiment.held_out["validation"], length(task.validation)))
+        sets.append((*experiment.evaluation_data.held_out["validation"], length(task.validation)))
     if task.test is not None:
         total = length(task.test)
         share = total / count_test_parts(experiment)
-        counts = {total, math.floor(share), math.ceil(share), *map(len, experiment.own_test or ())}
+        counts = {
+            total,
+            math.floor(share),
+            math.ceil(share),
+            *map(len, experiment.evaluation_data.own_test or ()),
+        }
         samples = torch.arange(total)
         sets += [(task.test, samples, count) for count in counts]
     return sets
@@ -88,7 +95,7 @@ def drops_last(experiment: Experiment, size: int) -> bool:
     Raises:
         UserError: If it refuses the last batch of held-out samples, none of which may be dropped.
     """
-    task, train, own = experiment.task, experiment.task.evaluated_train, experiment.shards[0]
+    task, train, own = experiment.task, experiment.task.evaluated_train, experiment.data.shards[0]
     sets = held_out_sizes(experiment)
     if task.test_collate is not None and len(own):
         sets.append((train, own, size))
@@ -100,7 +107,7 @@ def drops_last(experiment: Experiment, size: int) -> bool:
                 " and training samples",
                 "task.name",
             )
-    return _error(train, own, len(experiment.train_samples) % size) is not None
+    return _error(train, own, len(experiment.evaluation_data.train_samples) % size) is not None
 
 
 def _error(data: Data, samples: Tensor, count: int) -> str | None:

@@ -46,7 +46,7 @@ class Diagnostics:
         self._model = FlatModel(copy_module(experiment.task.model), dtype, device)
         self._model.module.eval()
         self._experiment = experiment
-        self._use_shards(experiment.shards)
+        self._use_shards(experiment.data.shards)
 
     def _use_shards(self, shards: list[Tensor]) -> None:
         """Prepare the batches and the fixed sample of the workers with these `shards`."""
@@ -72,7 +72,7 @@ class Diagnostics:
 
         `step` seeds the random batches and vectors. `members` lists the present workers.
         """
-        if (shards := self._experiment.split_of(members)) is not self._shards:
+        if (shards := self._experiment.data.split_of(members)) is not self._shards:
             self._use_shards(shards)
         device = self._model.device
         config = self._config

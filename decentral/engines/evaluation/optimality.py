@@ -27,7 +27,7 @@ class Optimality:
         task = experiment.task
         self._model = FlatModel(copy_module(task.model), torch.float64)
         self._names = [*trained_parts(task.model)]
-        samples = experiment.train_samples
+        samples = experiment.evaluation_data.train_samples
         self._scoring = Scoring(
             task, experiment.evaluation, task.train, samples, with_metrics=False
         )
@@ -60,9 +60,9 @@ def optimality_of(experiment: Experiment) -> Optimality | None:
     If the task has a solver, this solves the problem on the pooled samples of all workers. It
     warns if no optimum is found, or if the run's settings cannot converge to it.
     """
-    if not experiment.knows_optimum:
+    if not experiment.evaluation_data.knows_optimum:
         return None
-    task, samples = experiment.task, experiment.train_samples
+    task, samples = experiment.task, experiment.evaluation_data.train_samples
     optimum = task.optimum
     if task.solve is not None:
         optimum = task.solve(*_pooled(experiment, samples))
@@ -87,7 +87,7 @@ def optimality_of(experiment: Experiment) -> Optimality | None:
 def _objective_mismatches(experiment: Experiment) -> Iterator[str]:
     """Yield a warning for each setting that keeps the run from converging to the optimum."""
     config = experiment.config
-    sizes = [len(shard) for shard in experiment.shards]
+    sizes = [len(shard) for shard in experiment.data.shards]
     if max(sizes) > min(sizes) + 1 and config.weighting == "equal":
         yield (
             f"workers have {min(sizes)} to {max(sizes)} samples, but equal weights, so no"

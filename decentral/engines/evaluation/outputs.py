@@ -118,7 +118,7 @@ def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> d
 def as_one_batch(predictions: Sequence[Prediction]) -> tuple[Any, Any]:
     """Pad and concatenate `predictions`, and return the output and the target."""
     weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
-    return tree_map(lambda *parts: _joined(parts, weights), *_padded_batches(predictions))
+    return tree_map(lambda *parts: _concatenate(parts, weights), *_padded_batches(predictions))
 
 
 def _padded_batches(predictions: Sequence[Prediction]) -> list[tuple[Any, Any]]:
@@ -159,7 +159,7 @@ def are_close(a: Mapping[str, float], b: Mapping[str, float], equal_nan: bool = 
     return a.keys() == b.keys() and all(np.isclose(a[k], b[k], 1e-5, 0, equal_nan) for k in a)
 
 
-def _joined(parts: Sequence[Any], weights: Tensor) -> Tensor | None:
+def _concatenate(parts: Sequence[Any], weights: Tensor) -> Tensor | None:
     """Concatenate one leaf of all batches. A scalar, such as `output.loss`, is averaged."""
     if parts[0] is None:
         return None

@@ -11,8 +11,9 @@ from functools import partial
 import torch
 from torch import Tensor
 
-from decentral.engines.evaluation.scoring import BeforeBatch, EvaluationPlan, Scoring
+from decentral.engines.evaluation.scoring import BeforeBatch, Scoring
 from decentral.engines.experiment import Experiment
+from decentral.engines.trial import EvaluationPlan
 from decentral.records.directions import Directions, direction_of
 from decentral.records.run_directory import BEFORE_AVERAGE
 from decentral.tasks import Task, length
@@ -50,7 +51,7 @@ def own_metrics(
     values = evaluate_workers(model, task, plan, x, buffers, workers, count, before_batch)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
-    if (own_test := experiment.own_test_of(members)) is not None:
+    if (own_test := experiment.evaluation_data.own_test_of(members)) is not None:
         parts = [own_test[worker] for worker in workers]
         values = _evaluate_on_local_tests(model, task, plan, parts, x, buffers, before_batch)
         metrics |= {f"own_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
@@ -60,7 +61,7 @@ def own_metrics(
 def count_test_parts(experiment: Experiment) -> int:
     """Return the number n of parts of the test set. Worker i evaluates its model on part i % n."""
     assert experiment.task.test is not None, "the caller has checked it"
-    return math.ceil(length(experiment.task.test) / experiment.worker_test_size)
+    return math.ceil(length(experiment.task.test) / experiment.evaluation_data.worker_test_size)
 
 
 def columns(

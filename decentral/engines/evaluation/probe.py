@@ -94,7 +94,7 @@ def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
     task = experiment.task
     # Without a test set, this machine may have only the training data of the first worker.
     data = next(iter(task.held_out.values()), task.evaluated_train)
-    samples = torch.arange(length(data)) if task.held_out else experiment.shards[0]
+    samples = torch.arange(length(data)) if task.held_out else experiment.data.shards[0]
     return data, samples[:: max(1, len(samples) // count)][:count]
 
 
@@ -105,7 +105,9 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     data, samples = _spread_samples(experiment, size)
     if not len(samples):  # a stream without a test set
         return EvaluationPlan(size)
-    count = max((len(indices) for _, indices in experiment.held_out.values()), default=0)
+    count = max(
+        (len(indices) for _, indices in experiment.evaluation_data.held_out.values()), default=0
+    )
     with checking_collectives(), single_process():
         with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
             seed_generators(0)
@@ -192,7 +194,9 @@ def _rounding(model: FlatModel) -> float:
 
 def _batch_warnings(experiment: Experiment, size: int, larger: int, count: int) -> list[str]:
     """Return a warning that the loss is evaluated in batches of `size` instead of `larger`."""
-    samples = max(count, len(experiment.train_samples))  # of the largest evaluated set
+    samples = max(
+        count, len(experiment.evaluation_data.train_samples)
+    )  # of the largest evaluated set
     if (larger := min(larger, samples)) == min(size, samples):
         return []
     return [
@@ -487,7 +491,9 @@ class _MetricTrial:
         task, size = self._task, size_of(self.batch)
         if not (all(self._kept) and can_join(self._output, self._target, size)):
             return
-        data, samples = max(self._experiment.held_out.values(), key=lambda each: len(each[1]))
+        data, samples = max(
+            self._experiment.evaluation_data.held_out.values(), key=lambda each: len(each[1])
+        )
         config = self._experiment.config
         count = math.ceil(len(samples) / (config.record.batch_size or config.task.batch_size))
         predictions = []

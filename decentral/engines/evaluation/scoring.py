@@ -6,8 +6,7 @@ any batch, and the result does not depend on how the batches are dealt out.
 
 import copy
 import math
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -25,6 +24,7 @@ from decentral.engines.evaluation.outputs import (
     with_cpu_metrics,
 )
 from decentral.engines.evaluation.single_process import single_process
+from decentral.engines.trial import EvaluationPlan
 from decentral.errors import first_line
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.batches.nests import tensors_in
@@ -42,62 +42,6 @@ PASS_BYTES = 2**28
 MAX_PASS_SIZE = 2**18
 
 BeforeBatch = Callable[[Data, Tensor], None]
-
-
-@dataclass(frozen=True)
-class EvaluationPlan:
-    """How a task is evaluated. probe.py determines it before the first step.
-
-    Attributes:
-        batch_size: The number of samples in a batch.
-        limits_memory: Whether a larger batch may not fit into memory.
-        needs_grad: Whether the loss or a metric uses autograd.
-        loss_trains: Whether the loss needs the outputs of the model's training mode.
-        drops_last: Whether to leave out an incomplete last batch of the training samples.
-        follows_count: Whether a scaled or masked mean is weighted by its number of targets.
-        counts_rows: Whether the size of a batch is the length of its first axis, rather than its
-            number of samples. These differ if a collator concatenates or transposes samples.
-        metrics: The names of the metrics that are defined for the model's output.
-        gathered: The metrics that are computed once, on the outputs of all batches.
-        kept: Which leaves of the model's output are gathered.
-        unmergeable: The metric objects that must see all batches in one process.
-        on_cpu: The metric functions that fail on the worker's GPU, such as scikit-learn's.
-        entries: For each metric that returns a dict, the names of its recorded entries.
-        alignment: How the loss pairs a sequence's scores with its targets, if that is known.
-        head: Which of the loss's cross entropies gives the default accuracy, counted from the
-            last. It applies to several targets per sample, if there is no `alignment`.
-        scores_positions: Whether the default accuracy counts several targets per sample.
-        has_doubtful_accuracy: Whether the loss does not confirm the default accuracy.
-        warnings: Messages about results that may not be what the user expects.
-    """
-
-    batch_size: int
-    limits_memory: bool = False
-    needs_grad: bool = False
-    loss_trains: bool = False
-    drops_last: bool = False
-    follows_count: bool = False
-    counts_rows: bool = True
-    metrics: tuple[str, ...] = ()
-    gathered: tuple[str, ...] = ()
-    kept: tuple[bool, ...] = ()
-    unmergeable: tuple[str, ...] = ()
-    on_cpu: tuple[str, ...] = ()
-    entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
-    alignment: Alignment | None = None
-    head: int = 0
-    scores_positions: bool = False
-    has_doubtful_accuracy: bool = False
-    warnings: tuple[str, ...] = ()
-
-    def expanded(self, metrics: Iterable[str]) -> list[str]:
-        """Return the names of `metrics`, with its entries in place of each that returns a dict."""
-        return [entry for name in metrics for entry in self.entries.get(name, [name])]
-
-    @property
-    def names(self) -> list[str]:
-        """The names of all values of an evaluation, beginning with the loss."""
-        return self.expanded(["loss", *self.metrics])
 
 
 class Scores(NamedTuple):

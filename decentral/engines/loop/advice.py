@@ -58,7 +58,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
         )
     if config.steps_per_epoch is not None:
         line = f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}"
-        samples = sum(map(len, experiment.shards))
+        samples = experiment.split.samples
         workers = experiment.initial_workers
         if config.steps_per_epoch != steps_for_samples(config, samples, workers):
             workers = config.workers

@@ -41,7 +41,8 @@ class Output:
     def __init__(
         self, config: Config, path: Path | None, resumes_at: int | None, auto_resume: bool
     ):
-        self._resumes_at, resumes = resumes_at, resumes_at is not None
+        self._resumes_at = resumes_at
+        resumes = resumes_at is not None
         self.is_resumable = resumes or auto_resume or config.checkpoint.is_periodic
         self._has_begun_automatic = False  # whether such a checkpoint has begun
         self._has_begun_other = resumes
@@ -56,7 +57,8 @@ class Output:
         if not config.checkpoint.is_periodic:
             given.pop("every", None)
         keys = [f"checkpoint.{key}" for key in given]
-        keys += ["record.timeline"] if config.record.timeline else []
+        if config.record.timeline:
+            keys.append("record.timeline")
         if self.checkpoints is not None:
             self.checkpoints.open(resumes, auto_resume, self.is_resumable)
         elif keys:
@@ -76,7 +78,8 @@ class Output:
 
     def start(self, experiment: Experiment, coordinator: Coordinator) -> None:
         """Prepare the output before the first step."""
-        config, directory = experiment.config, self.writer.directory
+        config = experiment.config
+        directory = self.writer.directory
         self.best.start(experiment, coordinator.step)
         self.best.update_value(experiment)
         if directory is None:
@@ -86,8 +89,11 @@ class Output:
         self._files = earlier | data_files.contents(config)
         self._marks = data_files.marks(data_files.of_own_code(config))
         self._directions = directions_of(experiment)
-        split = experiment.shards, experiment.label_counts
-        self.writer.start(config, coordinator.step, *split, self._files, self._directions)
+        shards = experiment.data.shards
+        label_counts = experiment.data.count_labels(shards)
+        self.writer.start(
+            config, coordinator.step, shards, label_counts, self._files, self._directions
+        )
         if any(record["step"] == coordinator.step for record in self.writer.records[-1:]):
             coordinator.mark_written()
         self.worker_rows += run_directory.read_workers(directory.path)
@@ -95,7 +101,8 @@ class Output:
 
     def add(self, record: Record, worker_metrics: dict[str, Any] | None) -> None:
         """Add a record, and the per-worker metrics if the record includes an evaluation."""
-        self.worker_rows += [] if worker_metrics is None else [worker_metrics]
+        if worker_metrics is not None:
+            self.worker_rows.append(worker_metrics)
         self.writer.add(record, worker_metrics)
 
     def save_checkpoint(

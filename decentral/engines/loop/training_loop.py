@@ -217,7 +217,7 @@ class TrainingLoop:
         """Pass `record` to the callbacks, and write it unless the run fails."""
         coordinator = self._coordinator
         lifecycle = self._lifecycle
-        has_failed = coordinator.is_last_step and coordinator.evaluation_error is not None
+        has_failed = coordinator.is_last_step and coordinator.evaluator.error is not None
         # Without a directory, an exception would lose the model.
         if has_failed and self._checkpoints is not None:
             # The processes of a sharded worker may be stuck in the evaluation's collectives.
@@ -234,17 +234,17 @@ class TrainingLoop:
         if lifecycle.state is State.STOPPED and not coordinator.evaluates and self.exit is None:
             if self._saver is not None:
                 self._saver.at_end(State.STOPPED)
-            coordinator.evaluate(record)
+            coordinator.evaluator.evaluate(coordinator.step, record)
             self._callbacks.keep_users_columns(record)
             self._consider_best(record)
-        self._output.add(record, coordinator.worker_metrics)
+        self._output.add(record, coordinator.evaluator.worker_metrics)
         coordinator.mark_written()
 
     def _call_callbacks(self, record: Record, uses_final_model: bool) -> None:
         """Call the user's callbacks, which may stop the run or make it fail."""
         model = self._final_model if uses_final_model else self._coordinator.average_model
         try:
-            with self._coordinator.evaluation():
+            with self._coordinator.evaluator.evaluating():
                 if self._callbacks.call(record, lambda: model_and_loss(model())[0]):
                     self._lifecycle.end(State.STOPPED)
         except (Exception, SystemExit) as error:
@@ -258,7 +258,7 @@ class TrainingLoop:
 
     def _consider_best(self, record: Record) -> None:
         if self._config.record.metric_for_best_model is not None:
-            with self._coordinator.outside_training("checkpoints"):
+            with self._coordinator.training_time.excluding("checkpoints"):
                 self._output.best.consider(record, self._coordinator.average_model)
 
     def _evaluation_error(self) -> RunError:
@@ -268,7 +268,7 @@ class TrainingLoop:
             message += ", and --resume repeats the evaluation"
         return RunError(
             f"the training is complete, but its evaluation has failed; {message}. The error was:"
-            f" {self._coordinator.evaluation_error}"
+            f" {self._coordinator.evaluator.error}"
         )
 
     def _before_evaluation(self) -> None:

@@ -97,7 +97,7 @@ class Simulator(Engine):
         """
         experiment, config = self.experiment, self.experiment.config
         n = len(self.members)
-        sampler = experiment.sampler(list(self.members), self.members)
+        sampler = experiment.data.sampler(list(self.members), self.members)
         self._order: DataOrder | None = None  # of the sampler
         algorithm = experiment.algorithm
         groups = consecutive_groups(n, algorithm.schedule.groups)
@@ -151,7 +151,7 @@ class Simulator(Engine):
         experiment, device = self.experiment, self.experiment.config.sim.device
         model = experiment.flat_model(device)
         options = experiment.config.gradient.model_dump()
-        gradient = ModuleGradient(model, experiment.task, experiment.sampler([0]), **options)
+        gradient = ModuleGradient(model, experiment.task, experiment.data.sampler([0]), **options)
         with self._using_threads(), restoring(loss=experiment.task.loss):
             return np.full(experiment.config.workers, step_seconds(experiment, model, gradient))
 
@@ -159,7 +159,7 @@ class Simulator(Engine):
         """Run the step range `segment` on all workers and return its report; ignore `ahead`."""
         if (order := segment.order) is not None and order.has_changed and order != self._order:
             self._order, members = order, self.members
-            self._gradient.sampler = self.experiment.sampler([*members], members, order=order)
+            self._gradient.sampler = self.experiment.data.sampler([*members], members, order=order)
         self._gradient.begin_segment()
         segment = segment.of_workers(self.members)
         began = time.monotonic()

@@ -239,8 +239,8 @@ class TestOneMachine:
         assert [point.budget.seconds for point in alone] == [0.5, 1, 2, 4, 8]
         assert len({point.reference for point in points}) == 1
         one, many = (driver.prepare(point.config) for point in (alone[0], points[0]))
-        assert [len(shard) for shard in one.shards] == [sum(map(len, many.shards))]
-        assert one.validation.tolist() == many.validation.tolist()
+        assert [len(shard) for shard in one.split.shards] == [many.split.samples]
+        assert one.split.validation.tolist() == many.split.validation.tolist()
         assert one.config.task.batch_size == 2
 
     @pytest.mark.parametrize(

@@ -23,7 +23,7 @@ from decentral import RunError, UserError
 from decentral.config.reading import load
 from decentral.engines.checkpoints import state_files
 from decentral.engines.checkpoints.checkpoints import Checkpoints
-from decentral.engines.cluster.engine import why_unreadable
+from decentral.engines.cluster.transfers import why_unreadable
 from decentral.records.storage import Storage, StorageError
 from tests.helpers.command_line import call
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, use

@@ -5,6 +5,7 @@ import shutil
 import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import nullcontext
 from multiprocessing import get_context
 
 import pytest
@@ -12,9 +13,9 @@ import torch
 import yaml
 
 import decentral
-from decentral.engines.cluster.engine import RayEngine
 from decentral.records.failures import Failure
 from decentral.records.signals import STOPPING, handling
+from decentral.records.storage import Storage
 from tests.helpers.runs import Diary, command, crash, rows_of, same_model, saved, summary_of
 
 pytestmark = pytest.mark.slow
@@ -169,7 +170,7 @@ def test_failures_survive_a_killed_driver(small, tmp_path, monkeypatch):
 
 
 def test_a_stop_without_a_shared_folder_keeps_the_model(cluster, small, tmp_path, monkeypatch):
-    monkeypatch.setattr(RayEngine, "ask", lambda *_: [None, "no such file"])
+    monkeypatch.setattr(Storage, "probe", lambda _: nullcontext("a file that is not there"))
     small |= {"workers": 2, "checkpoint": {}}
     stop = [lambda progress: progress.stop()]
     with pytest.raises(decentral.UserError, match="does not see the files"):

@@ -9,7 +9,7 @@ from decentral.config.reading import load
 from decentral.engines import experiment as experiments
 from decentral.engines.checks.trial_loss import difference_from, trial_loss
 from decentral.engines.experiment import build
-from decentral.engines.preflight import tried
+from decentral.engines.preflight import with_trial
 from decentral.training.model.freed_gradients import freeing_gradients
 from tests.helpers.peak_bytes import PeakBytes
 
@@ -44,7 +44,7 @@ CONFIG = {
 def test_the_start_holds_two_models(monkeypatch):
     monkeypatch.setattr(experiments, "MIN_LARGE_PARAMETERS", 0)
     with PeakBytes() as memory:
-        experiment = tried(build(load(CONFIG)))
+        experiment = with_trial(build(load(CONFIG)))
         expected = trial_loss(experiment)
         assert expected is not None
         assert difference_from(expected, experiment) is None

@@ -57,7 +57,7 @@ def trained(rank, config, port):
             stack.enter_context(mock.patch.object(gradient_buckets, "MAX_BUCKET_BYTES", 8))
         worker = joined_worker(config, port, rank)
         records = [*Coordinator(worker._experiment, OneProcess(worker, config.workers)).run()]
-    x = np.concatenate([worker._trained.x, worker._trained.buffers])
+    x = np.concatenate([worker._replica.x, worker._replica.buffers])
     return [*filter(None, records)], x, next(parts)
 
 
@@ -187,10 +187,10 @@ class Watching(AdaptThenCombine):
 
 def last_gradient(rank, config, port):
     worker = joined_worker(config, port, rank)
-    x = worker._trained.x.clone()
+    x = worker._replica.x.clone()
     worker.run([Segment(0, 1, Averaging.NEIGHBOURS, False, record=False)])
-    worker._trained.x.copy_(x)
-    return torch.equal(worker._trained.state["gradient"], worker._trained.gradient())
+    worker._replica.x.copy_(x)
+    return torch.equal(worker._replica.state["gradient"], worker._replica.gradient())
 
 
 def test_no_average_overwrites_the_gradient_of_a_subclass_with_its_own_step():
@@ -208,8 +208,8 @@ def memory_after_a_failure(rank, config, port):
     worker = joined_worker(config, port, rank)
     memory = worker._gradient.memory
     if rank == 0:
-        worker._trained.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
-        assert worker._joined.failure is not None
+        worker._replica.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+        assert worker._comm.failure is not None
     worker.close()
     return worker._gradient.memory is not memory
 
@@ -222,10 +222,10 @@ def test_abandoned_messages_cannot_write_into_the_next_gradient():
 
 def test_timing_a_step_leaves_the_model_as_it_was():
     with alone(load(CONFIG, {"task.feature": "clamps"})) as worker:
-        before = worker._trained.x.clone()
+        before = worker._replica.x.clone()
         assert worker.step_seconds() > 0
-        assert torch.equal(worker._trained.x, before)
-        assert not worker._trained.optimizer.state
+        assert torch.equal(worker._replica.x, before)
+        assert not worker._replica.optimizer.state
 
 
 class Forgetful(AdaptThenCombine):
@@ -247,7 +247,7 @@ def forgetful(averages: bool):
 def refused_step(rank, config, port):
     worker = joined_worker(config, port, rank)
     with pytest.raises(UserError, match="must pass the result"):
-        worker._trained.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
+        worker._replica.run(Segment(0, 1, Averaging.NEIGHBOURS, False, record=False))
     worker.close()
 
 

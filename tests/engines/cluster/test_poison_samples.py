@@ -35,7 +35,7 @@ def die(samples, experiment, worker, step):
 def test_a_sample_that_kills_each_of_its_readers_is_named(small, method):
     experiment = experiment_of(small, method, batch_size=2)
     samples, certain = PoisonSamples(experiment), []
-    sampler = experiment.sampler([0, 1, 2], ORDER.members, order=ORDER)
+    sampler = experiment.data.sampler([0, 1, 2], ORDER.members, order=ORDER)
     with muted() as receiver:
         for step in range(4 * 240):  # four epochs
             for worker, _ in (sampler.indices(step) == POISON).nonzero().tolist():

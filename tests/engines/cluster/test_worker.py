@@ -113,7 +113,7 @@ def test_each_worker_is_tested_on_its_own_part_of_a_large_test_set(quick):
     own = {}
     for row, number in enumerate(simulator.members):
         with alone(config, number) as worker:
-            worker._trained.x.copy_(x[row])
+            worker._replica.x.copy_(x[row])
             [own[number]] = worker.evaluate(Request(0, [number], [], 1, [], {}, 0)).own[
                 "eval_accuracy"
             ]

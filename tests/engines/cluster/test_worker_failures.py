@@ -65,7 +65,7 @@ def test_a_death_in_the_middle_of_a_message_costs_no_timeout(cluster, quick, clo
     """The model has 34 MB, which is more than the buffers of a connection hold."""
 
     def die_after_sending(worker):
-        transport = worker._joined.transport
+        transport = worker._comm.transport
         start = transport.start_exchange
 
         def start_and_die(*arguments, **options):
@@ -142,7 +142,9 @@ def test_workers_may_be_killed_at_the_measurements_before_an_average(cluster, qu
     assert min(distances) > 0
     assert distances[1] == run.records[1]["consensus_distance"]  # no average was measured
     assert distances[6] == distances[7] > run.records[6]["consensus_distance"]
-    assert len((run.coordinator.worker_metrics or {})["eval_accuracy_before_average"]) == 2
+    assert (
+        len((run.coordinator.evaluator.worker_metrics or {})["eval_accuracy_before_average"]) == 2
+    )
 
 
 def test_a_worker_killed_at_a_checkpoint_does_not_affect_later_ones(
@@ -256,12 +258,12 @@ def test_a_worker_that_missed_an_average_rejoins_the_others(cluster, quick):
 
 
 def own_model(worker):
-    return worker._trained.x
+    return worker._replica.x
 
 
 def miss_average(worker, step):
     """Let the average of `step` fail on this worker, while the others get it."""
-    comm, finish = worker._joined, MeanExchange.finish
+    comm, finish = worker._comm, MeanExchange.finish
 
     def cut_off(exchange, into=None):
         own = exchange._x.clone()
@@ -409,7 +411,7 @@ def test_workers_reconnect_after_a_timeout(cluster, quick):
 
 def lose_patience(worker):
     """Let the next exchange fail."""
-    comm = worker._joined
+    comm = worker._comm
     comm.failure = PeerError(comm.rank, worker.steps, 0, "cut off")
 
 
@@ -605,7 +607,7 @@ def dies_at(worker, step):
 
 
 def anchor_of(worker):
-    return worker._trained.anchor.tolist()
+    return worker._replica.anchor.tolist()
 
 
 def test_workers_that_die_with_messages_in_flight_spoil_no_model_or_anchor(cluster, quick):

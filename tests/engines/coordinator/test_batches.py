@@ -135,7 +135,7 @@ def test_no_batch_is_drawn_twice(quick, monkeypatch):
     drawn = []
     config = decentral.config.reading.load(quick, GROWING)
     experiment = prepare(config)
-    sampler = type(experiment.sampler([0]))
+    sampler = type(experiment.data.sampler([0]))
     indices = sampler.indices
     engine = Simulator(experiment)
     monkeypatch.setattr(sampler, "indices", lambda self, k: drawn.append(k) or indices(self, k))

@@ -105,7 +105,7 @@ def records_of(config) -> dict[Any, Any]:
     experiment = prepare(config)
     coordinator = Coordinator(experiment, Simulator(experiment))
     records = filter(None, coordinator.run())
-    return {record["step"]: (record, coordinator.worker_metrics) for record in records}
+    return {record["step"]: (record, coordinator.evaluator.worker_metrics) for record in records}
 
 
 def regression(workers, seed):
@@ -124,7 +124,7 @@ def test_local_sgd_has_the_values_of_a_loop_by_hand():
     for step in range(1, STEPS + 1):
         if step % 5 == 0:
             losses = np.mean((a @ x.T - b) ** 2, axis=0)
-        for worker, rows in enumerate(map(np.asarray, experiment.shards)):
+        for worker, rows in enumerate(map(np.asarray, experiment.data.shards)):
             x[worker] -= 0.1 * 2 * a[rows].T @ (a[rows] @ x[worker] - b[rows, 0]) / len(rows)
         now = np.sqrt(np.sum((x - x.mean(axis=0)) ** 2) / 4)
         if step % 5 == 0:

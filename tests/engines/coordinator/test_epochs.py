@@ -110,8 +110,8 @@ def test_workers_that_read_equal_parts_have_equal_weights():
 
 def test_a_split_that_is_the_experiment_is_not_mixed(quick):
     experiment, order = build(load(quick)), DataOrder((0, 1, 2, 3), 4).changed(3, [0, 1, 2])
-    drawn = experiment.sampler([1], order.members, order=order).indices(5)
-    assert drawn.equal(experiment.sampler([1]).indices(5))
+    drawn = experiment.data.sampler([1], order.members, order=order).indices(5)
+    assert drawn.equal(experiment.data.sampler([1]).indices(5))
 
 
 def change_checkpoint(run, change):
@@ -144,7 +144,7 @@ def test_a_run_of_an_earlier_release_keeps_its_shards(request, tmp_path, engine)
     change_checkpoint(tmp_path, as_in_0_8)
     decentral.resume(tmp_path, callbacks=[reads, *stop_at(6)])
     assert "passes" not in decentral.resume(tmp_path, callbacks=[reads]).summary
-    last = build(load(config)).shards[2]
+    last = build(load(config)).data.shards[2]
     assert (reads.counts[20] - reads.counts[10])[last].tolist() == [1] * 20
 
 

@@ -300,12 +300,12 @@ def test_an_interrupted_average_is_completed():
 
 def test_remaining_workers_read_the_data_of_absent_ones(points):
     experiment = build(load(points | {"workers": 6}))
-    sampler = experiment.sampler([1, 4], members=[1, 4])
+    sampler = experiment.data.sampler([1, 4], members=[1, 4])
     drawn = [set(sampler.indices(step)[row].tolist()) for step in range(9) for row in (0, 1)]
     # Absent are 0, 2, 3 and 5, which go to 1, 4, 1 and 4.
     assert set.union(*drawn[::2]) == {1, 0, 3}
     assert set.union(*drawn[1::2]) == {4, 2, 5}
-    alone = experiment.sampler([1], members=[1, 4])
+    alone = experiment.data.sampler([1], members=[1, 4])
     assert alone.indices(5).tolist() == sampler.indices(5)[:1].tolist()
 
 

@@ -27,7 +27,7 @@ def test_the_norm_is_that_of_the_gradient_before_clipping(small, method, clip_no
     config = load(small, PLAIN | method | {"steps": 1, "gradient.clip_norm": clip_norm})
     experiment, gradients = build(config), []
     for worker in range(config.workers):
-        parts = experiment.flat_model(), experiment.task, experiment.sampler([worker])
+        parts = experiment.flat_model(), experiment.task, experiment.data.sampler([worker])
         (gradient := ModuleGradient(*parts))(0)
         gradients.append(gradient.value)
     stacked = torch.stack(gradients)

@@ -11,7 +11,6 @@ from torch.nn.functional import cross_entropy, mse_loss, normalize
 import decentral
 from decentral import Task, UserError
 from decentral.analysis.sweeps.spec import read_sweep
-from decentral.cli.tools import report
 from decentral.compat import data
 from decentral.engines.checkpoints import best_model
 
@@ -286,7 +285,7 @@ def test_the_best_model_the_worst_worker_and_reports_use_the_declared_direction(
     assert result.summary["best"]["value"] == result.metrics.eval_log_score.min()
     final = result.summary["final"]
     assert final["eval_log_score_worst"] > final["eval_log_score_workers"]
-    report.write([tmp_path], tmp_path / "report", figures=False)
+    decentral.write_report([tmp_path], tmp_path / "report", figures=False)
     head, _, bad, good = (tmp_path / "report/table.md").read_text().splitlines()[2:6]
     cells = zip(*(line.split(" | ") for line in (head, bad, good)), strict=True)
     bold = {title: ("*" in a, "*" in b) for title, a, b in cells}

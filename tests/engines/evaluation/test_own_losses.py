@@ -137,7 +137,7 @@ def test_metrics_without_samples_to_compute_them_on_are_refused():
     with pytest.raises(decentral.UserError, match=r"metrics \(error\) need samples"):
         prepare(load(CONFIG | {"task": task}))
     held_out = prepare(load(CONFIG | {"task": task | {"validation": 0.5}}))
-    assert held_out.validation is not None
+    assert held_out.split.validation is not None
 
 
 @pytest.mark.parametrize(

@@ -310,7 +310,11 @@ def test_a_large_model_has_fewer_extras_unless_an_earlier_release_began_the_run(
     as_format(tmp_path, 6)
     monkeypatch.setattr("decentral.engines.experiment.MIN_LARGE_PARAMETERS", 100)
     experiment = prepare(load(quick))
-    assert len(experiment.train_samples) == experiment.worker_test_size == 100
+    assert (
+        len(experiment.evaluation_data.train_samples)
+        == experiment.evaluation_data.worker_test_size
+        == 100
+    )
     assert experiment.evaluation.batch_size == quick["task"]["batch_size"]
     final = decentral.resume(tmp_path).summary["final"]
     for column in ("train_loss_of_mean", "eval_accuracy_workers"):

@@ -98,7 +98,7 @@ def average(models):
 def plain_loop(config, make_model, make_loss):
     """Local SGD by hand: the loss of each step, and the mean model's state and test loss."""
     n = config["workers"]
-    sampler = build(load(config)).sampler([*range(n)])
+    sampler = build(load(config)).data.sampler([*range(n)])
     models, losses = [make_model().double() for _ in range(n)], [make_loss() for _ in range(n)]
     kind, options = OPTIMIZERS[config["optimizer"]["name"]]
     optimizers = [kind([p for p in m.parameters() if p.requires_grad], **options) for m in models]

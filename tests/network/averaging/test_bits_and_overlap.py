@@ -16,7 +16,7 @@ from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.network.averaging.buffers import BufferAverages
-from decentral.network.averaging.models import Average
+from decentral.network.averaging.models import ModelAverage
 from decentral.network.codecs.quantization import Quantizer
 from decentral.network.stacked import StackedComm
 from decentral.training.measurements import sketch
@@ -341,7 +341,7 @@ def test_bits_selects_the_compiled_codec_of_choco_and_streaming_diloco():
 
 
 def test_a_rule_of_version_0_5_keeps_its_attributes_and_its_gossip():
-    class Plain(Average):
+    class Plain(ModelAverage):
         def encode(self, replica):
             return replica.x * (replica.lr / LR)
 

@@ -98,6 +98,6 @@ def test_a_worker_that_reads_ahead_gives_the_simulated_run(quick):
             report = simulator.run(segment)
             (own,), _ = worker.run([segment])
             np.testing.assert_allclose(own.loss, report.loss, rtol=1e-9)
-        x = worker._trained.x.clone()
+        x = worker._replica.x.clone()
     torch.testing.assert_close(x, simulator.replica.x[0], rtol=1e-9, atol=0)
     assert x.abs().max() > 0.01

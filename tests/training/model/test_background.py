@@ -50,7 +50,9 @@ def test_an_exception_reaches_the_caller_and_no_job_outlives_the_context():
 
 def test_buckets_are_released_in_the_thread_and_a_wait_after_the_pass_is_counted():
     experiment, clock, threads = build(load(LAYERED)), ManualClock(), []
-    gradient = ModuleGradient(experiment.flat_model(), experiment.task, experiment.sampler([0]))
+    gradient = ModuleGradient(
+        experiment.flat_model(), experiment.task, experiment.data.sampler([0])
+    )
     waits = Stopwatch(clock=clock)
     with gradient.releasing(lambda _: threads.append(threading.current_thread()), waits):
         gradient(0)  # verifies the buckets, and releases them at its end

@@ -50,7 +50,7 @@ def average_(tensors_by_worker):
 
 def with_grad_scaler(config, name):
     experiment, is_ddp = build(config), config.algorithm.name == "parallel_sgd"
-    (x, y), sampler = experiment.task.train.tensors, experiment.sampler([0, 1])
+    (x, y), sampler = experiment.task.train.tensors, experiment.data.sampler([0, 1])
     models = [copy.deepcopy(experiment.task.model) for _ in range(2)]
     optimizers = [getattr(torch.optim, name)(m.parameters(), **OPTIMIZERS[name]) for m in models]
     scalers = [torch.amp.GradScaler("cpu", growth_interval=3) for _ in models]

@@ -37,7 +37,7 @@ def test_the_gradient_is_the_mean_of_what_each_micro_batch_leaves(discards, send
         gradients.append(torch.cat([part.flatten() for part in parts]))
 
     experiment = build(load(CONFIG, {"task.discards": discards}))
-    parts = experiment.flat_model(), experiment.task, experiment.sampler([0])
+    parts = experiment.flat_model(), experiment.task, experiment.data.sampler([0])
     gradient, sent = ModuleGradient(*parts, accumulate=2, bucket_bytes=1), []
     for _ in range(2):  # buckets leave early from the second pass on
         if sends_early:

@@ -331,7 +331,7 @@ def test_a_resumed_training_and_one_with_zero_continue_exactly():
 
 def like_a_run(rank, config, uses_hook):
     experiment = build(load(config))
-    task, sampler = experiment.task, experiment.sampler([rank])
+    task, sampler = experiment.task, experiment.data.sampler([rank])
     model = forward = task.model.double()
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     if uses_hook:

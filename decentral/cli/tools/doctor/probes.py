@@ -277,9 +277,8 @@ class Probe:
 
     def look(self) -> Node:
         """Read this node's host name, interface, versions, GPUs and TCP settings."""
-        from decentral.engines.cluster.processes.nccl_setup import (
-            restore_visible_gpus,  # imports Ray
-        )
+        # Imported here, because it imports Ray.
+        from decentral.engines.cluster.processes.nccl_setup import restore_visible_gpus
 
         host = socket.gethostname()
         interface = None

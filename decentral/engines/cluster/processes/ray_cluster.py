@@ -84,9 +84,8 @@ def connect(
             if check:
                 check_addresses()
         else:
-            from decentral.engines.cluster.processes.local_head import (
-                local_cluster,  # imports ray._private
-            )
+            # Imported here, because it imports ray._private.
+            from decentral.engines.cluster.processes.local_head import local_cluster
 
             warn_about_memory(config, workers, model_bytes)
             # Ray counts CPUs, and a laptop may run more workers than it has cores.

@@ -1,0 +1,139 @@
+"""Has the engine evaluate the models, adds the results to records, and handles failures of that.
+
+engines/evaluation/ computes the losses and metrics.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from decentral.config.user_code import user_traceback
+from decentral.engines.coordinator.before_average import BeforeAverage
+from decentral.engines.coordinator.progress import RunProgress
+from decentral.engines.coordinator.training_time import TrainingTime
+from decentral.engines.engine import Engine
+from decentral.engines.evaluation import own_models
+from decentral.engines.evaluation.directions import directions_of
+from decentral.engines.evaluation.optimality import optimality_of
+from decentral.engines.evaluation.scoring import FailedValue
+from decentral.engines.experiment import Experiment
+from decentral.errors import EvaluationInterrupted, RunError, WorkerError
+from decentral.records.run_directory import OF_TRAINING, Record
+from decentral.records.summary import has_diverged
+from decentral.utils.messages import warn
+
+
+class Evaluator:
+    """Evaluates the models of a run. The coordinator decides when.
+
+    Args:
+        experiment: The experiment that runs.
+        engine: The engine that holds the workers.
+        progress: Knows the last step.
+        before_average: Keeps the metrics of the workers' own models before an average.
+        time: The training time, which excludes evaluations.
+        on_evaluation: Called before each evaluation.
+
+    Attributes:
+        worker_metrics: The per-worker metrics of the last evaluation, or None.
+        error: Why the last evaluation has failed, or None.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        engine: Engine,
+        progress: RunProgress,
+        before_average: BeforeAverage,
+        time: TrainingTime,
+        on_evaluation: Callable[[], None],
+    ):
+        self.worker_metrics: dict[str, Any] | None = None
+        self.error: str | None = None
+        self._experiment = experiment
+        self._engine = engine
+        self._progress = progress
+        self._before_average = before_average
+        self._time = time
+        self._on_evaluation = on_evaluation
+        self._optimality = optimality_of(experiment)
+
+    @contextmanager
+    def evaluating(self) -> Iterator[None]:
+        """Count the time within the context as evaluation time rather than training time."""
+        with self._time.excluding("evaluation"):
+            self._on_evaluation()
+            yield
+
+    def evaluate(self, step: int, record: Record, grace_s: float = math.inf) -> None:
+        """Evaluate the models after `step` steps, and add the results to `record`.
+
+        If that fails while there is a trained model to keep, warn and set `error`. A metric that
+        fails is NaN. It sets `error` only for the final averaged model.
+
+        Raises:
+            EvaluationInterrupted: If a stop is requested, after at least `grace_s` seconds.
+        """
+        is_last_step = self._progress.is_finished(step)
+        try:
+            with self.evaluating():
+                columns, per_worker = self._engine.evaluate(grace_s)
+                if self._optimality is not None:
+                    columns |= self._optimality.columns(self._engine.average_model(), columns)
+        except EvaluationInterrupted:
+            raise
+        except Exception as error:
+            if step == 0 or (isinstance(error, WorkerError) and not is_last_step):
+                raise
+            self.error = _reason_of(error)
+            warn(f"the evaluation at step {step} has failed: {self.error}")
+            return
+        self.error = None
+        failed = {name: each for name, each in columns.items() if isinstance(each, FailedValue)}
+        columns |= dict.fromkeys(failed, math.nan)
+        # Many metrics reject the outputs of a diverged model, and would do so in a resume too.
+        if failed and is_last_step and not has_diverged(columns):
+            self.error = next(iter(failed.values())).reason
+        for name, values in self._before_average.metrics_for(per_worker).items():
+            per_worker.setdefault(name, values)
+        self._add_columns(record, columns, per_worker)
+        self.worker_metrics = {"step": step, **per_worker} if per_worker else None
+
+    def _add_columns(
+        self, record: Record, columns: dict[str, float], per_worker: dict[str, list[float]]
+    ) -> None:
+        """Add the averaged model's `columns`, a summary of `per_worker`, and the training loss."""
+        of_training = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
+        record.update(columns)
+        directions = directions_of(self._experiment)
+        with_losses = self._experiment.evaluation.scores_positions
+        for name, value in own_models.columns(per_worker, directions, with_losses).items():
+            if name not in columns:  # a user-defined metric wins if names collide
+                record[name] = value
+        for name, value in of_training.items():
+            record.setdefault(name, value)
+
+    def evaluate_workers(self, step: int, grace_s: float) -> None:
+        """Evaluate the workers' own models before an average. If the task fails, only warn."""
+        try:
+            with self._time.excluding("evaluation"):
+                metrics = self._engine.evaluate_workers(grace_s)
+                self._before_average.add_metrics(step, metrics)
+        except (WorkerError, EvaluationInterrupted):
+            raise
+        except Exception as error:
+            warn(
+                f"the evaluation of the workers' own models at step {step} has"
+                f" failed: {_reason_of(error)}"
+            )
+
+    def diagnose(self, step: int, record: Record) -> None:
+        """Add the diagnostics of the averaged model after `step` steps to `record`."""
+        with self.evaluating():
+            record.update(self._engine.diagnose(step))
+
+
+def _reason_of(error: Exception) -> str:
+    """Describe why an evaluation has failed, with a traceback if the cause is the user's code."""
+    return str(error) if isinstance(error, RunError) else user_traceback(error)
