@@ -307,6 +307,14 @@ def test_a2cid2_takes_the_papers_options_unless_they_are_given():
     assert (rule.eta, rule.alpha) == (0.1, 0.6)
 
 
+def test_the_default_alpha_of_a2cid2_is_the_same_at_a_tiny_rate_of_exchanges():
+    matchings = Matchings(nx.path_graph(4), 0)
+    usual = A2CiD2(1.0).prepared(matchings)
+    rare = A2CiD2(1e-308).prepared(matchings)
+    assert rare.alpha == pytest.approx(usual.alpha)
+    assert rare.eta == pytest.approx(0)
+
+
 def test_gradients_take_the_learning_rate_of_their_step():
     """With two workers, gradients 0 and 1 belong to step 0, and 2 and 3 to step 1, whoever computes
     them.

@@ -9,6 +9,9 @@ from decentral.network.matchings import Matchings, acceleration
 from decentral.training.asynchronous import AsynchronousRule, OwnModel
 from decentral.training.rule import RuleState
 
+# The defaults of eta and alpha overflow at lower rates, at which no run has an exchange.
+MIN_EXCHANGES = 1e-100
+
 
 class A2CiD2(AsynchronousRule):
     """AD-PSGD in which each worker has a second model y, and x and y decay towards each other.
@@ -38,7 +41,8 @@ class A2CiD2(AsynchronousRule):
 
     def prepared(self, matchings: Matchings) -> "A2CiD2":
         """Return a copy with defaults for eta and alpha, derived from how often workers pair up."""
-        return self.accelerated(*acceleration(matchings.laplacian(self.exchanges)))
+        laplacian = matchings.laplacian(max(self.exchanges, MIN_EXCHANGES))
+        return self.accelerated(*acceleration(laplacian))
 
     def accelerated(self, chi1: float, chi2: float) -> "A2CiD2":
         """Return a copy of the rule in which an unset eta or alpha has the paper's value.
