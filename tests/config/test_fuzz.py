@@ -1,29 +1,36 @@
 """Random configs, graph files and damage to a run: they work, or exit code 2 and one message.
 
-The examples are random, but the same in each test run.
+The examples are random, but the same in each test run. A program that refuses everything would
+pass these tests, so another test shows that each input works before it is changed.
 """
 
 import contextlib
 import copy
+import gzip
+import inspect
 import io
 import json
+import random
+import re
 import shutil
 from pathlib import Path
 
 import networkx as nx
 import pytest
+import torch
 import yaml
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from rich.console import Console
 
 from decentral import UserError, topology
-from decentral.algorithms import PRESETS
+from decentral.algorithms import PRESETS, typical
 from decentral.cli.tools.watch import watch
 from decentral.config.reading import load, parse_overrides
 from decentral.config.schema import Config
+from decentral.records.run_directory import locked
 from decentral.topology.files import READERS
-from tests.helpers.runs import command, contents, small_config
+from tests.helpers.runs import command, contents, small_config, summary_of
 
 pytestmark = pytest.mark.slow
 
@@ -38,12 +45,14 @@ settings.register_profile(
 BOUNDED = settings.get_profile("fuzz")
 
 # 10**12 is beyond any machine's memory: a smaller number might be tried on a large one.
-NUMBERS = st.sampled_from([0, -1, 1, 2, 7, 10**12, 2**63 - 1, 2**63, -(2**70), 2**200])
-FLOATS = st.sampled_from([0.0, -0.5, 1e-308, 1e308, float("nan"), float("inf"), -float("inf")])
+NUMBERS = [0, -1, 1, 2, 7, 10**12, 2**63 - 1, 2**63, -(2**70), 2**200]
+FLOATS = [0.0, -0.5, 1e-308, 1e308, float("nan"), float("inf"), -float("inf")]
 WORDS = st.sampled_from(
     ["", " ", "sgd", "ring", "null", "1e-3", "\0", "\ud800", "é", "../x", "a" * 5000, "a.b:c", "{"]
 )
-LEAVES = st.one_of(st.none(), st.booleans(), NUMBERS, FLOATS, WORDS)
+LEAVES = st.one_of(
+    st.none(), st.booleans(), st.sampled_from(NUMBERS), st.sampled_from(FLOATS), WORDS
+)
 JUNK = st.recursive(
     LEAVES,
     lambda inner: st.one_of(
@@ -99,16 +108,31 @@ def folder(tmp_path_factory):
     return tmp_path_factory.mktemp("fuzz")
 
 
-def run(folder, config):
-    """The exit code of `decentral run` with a config. It leaves a run directory, or nothing."""
-    (folder / "config.yaml").write_text(yaml.safe_dump(config))
-    words = "steps=2", "engine=sim", "--out", folder / "out"
-    code, said = command("run", folder / "config.yaml", *words)
-    assert code in (0, 2), said
-    left = sorted(path.name for path in folder.iterdir())
-    assert left == (["config.yaml", "out"] if code == 0 else ["config.yaml"])
-    shutil.rmtree(folder / "out", ignore_errors=True)
+def exit_code(*arguments):
+    """Run a command, which must succeed, or exit with code 2 and one message."""
+    code, said = command(*arguments)
+    errors = re.findall(r"^error: \S", said, re.MULTILINE)
+    assert (code, len(errors)) in [(0, 0), (2, 1)], said
     return code
+
+
+def run(folder, config):
+    """Return the model that `decentral run` trains in two steps, or None if it refuses the config.
+
+    The command must leave a run directory, or nothing.
+    """
+    file, out = folder / "config.yaml", folder / "out"
+    file.write_text(yaml.safe_dump(config))
+    try:
+        code = exit_code("run", file, "steps=2", "engine=sim", "--out", out)
+        if code == 2:
+            assert set(folder.iterdir()) == {file}
+            return None
+        assert set(folder.iterdir()) == {file, out}
+        assert summary_of(out)["final"]["step"] == 2
+        return torch.load(out / "model.pt")
+    finally:
+        shutil.rmtree(out, ignore_errors=True)
 
 
 KEYS = [path for path in paths(WHOLE) if path != ("steps",)]
@@ -117,7 +141,7 @@ NEW_KEYS = st.builds(lambda section, key: (*section, key), SECTIONS, WORDS)
 
 
 def test_the_config_that_is_changed_runs(folder):
-    assert run(folder, WHOLE) == 0
+    assert run(folder, WHOLE) is not None
 
 
 @settings(BOUNDED, max_examples=40)
@@ -126,17 +150,45 @@ def test_a_config_with_a_wrong_key_or_value_runs_or_is_refused(folder, path, val
     run(folder, put(WHOLE, path, value))
 
 
-@settings(BOUNDED, max_examples=12)
-@given(st.sampled_from(sorted(PRESETS)), st.dictionaries(WORDS, JUNK, max_size=2), NUMBERS)
-def test_options_of_every_method_run_or_are_refused(folder, name, junk, period):
-    base = WHOLE | {"optimizer": {"name": "sgd", "lr": 0.01}, "lr_schedule": None}
-    run(folder, base | {"algorithm": {"name": name, "period": period, **junk}})
-    run(folder, base | {"algorithm": {"name": name}})
+def config_of(method, options):
+    """Return a config whose optimizer and topology all methods accept."""
+    return small_config() | {
+        "optimizer": {"name": "sgd", "lr": 0.01},
+        "topology": {"name": "path", "weights": "lazy"},
+        "algorithm": {"name": method, **typical(PRESETS[method]), **options},
+        "checkpoint": None,
+    }
+
+
+@pytest.mark.parametrize("method", PRESETS)
+def test_every_method_trains_with_the_config_that_is_changed(folder, method):
+    model = run(folder, config_of(method, {}))
+    assert model is not None, "the config is refused"
+    (x,) = model.values()
+    assert x.isfinite().all()
+    assert x.any()  # the quadratic task starts at 0
+
+
+@pytest.mark.parametrize("method", PRESETS)
+def test_every_method_refuses_an_unknown_option(folder, method):
+    assert run(folder, config_of(method, {"unknown": 1})) is None
+
+
+@pytest.mark.parametrize("method", PRESETS)
+@pytest.mark.nightly_except("gossip_pga", "local_sgd", "diloco", "a2cid2")
+def test_an_extreme_value_of_each_option_of_a_method_runs_or_is_refused(folder, method):
+    rng = random.Random(method)
+    options = {*inspect.signature(PRESETS[method]).parameters, "period"}
+    for option in sorted(options):
+        changed = {option: rng.choice(NUMBERS + FLOATS)}
+        print(changed)
+        run(folder, config_of(method, changed))
 
 
 @pytest.mark.parametrize("file", sorted((ROOT / "configs").glob("*.yaml")), ids=lambda p: p.stem)
 def test_shipped_configs_with_a_wrong_value_load_or_are_refused(file):
     shipped = yaml.safe_load(file.read_text())
+    assert isinstance(load(shipped), Config)
 
     @settings(BOUNDED, max_examples=20)
     @given(st.sampled_from(list(paths(shipped))), JUNK)
@@ -145,6 +197,10 @@ def test_shipped_configs_with_a_wrong_value_load_or_are_refused(file):
             assert isinstance(load(put(shipped, path, value)), Config)
 
     check()
+
+
+def test_a_valid_override_is_read():
+    assert load(WHOLE, parse_overrides(["workers=6"])).workers == 6
 
 
 @settings(BOUNDED, max_examples=100)
@@ -190,22 +246,29 @@ GRAPHS = {
     ".txt": b"0 1 2.5\n1 2 1\n",
     ".json": b'{"nodes": [{"id": 1}, {"id": 2}], "edges": [{"source": 1, "target": 2}]}',
 }
-SHIPPED = [(".gml", path.read_bytes()[:4000]) for path in (ROOT / "topologies").glob("*.gml")]
+SHIPPED = [(".gml", path.read_bytes()) for path in sorted((ROOT / "topologies").glob("*.gml"))]
+PLAIN_FILES = [*GRAPHS.items(), *SHIPPED]
+PACKED_FILES = [
+    (f"{suffix}.gz", gzip.compress(content, mtime=0)) for suffix, content in PLAIN_FILES
+]
 
 
 def test_every_format_is_fuzzed():
     assert set(GRAPHS) == set(READERS)
 
 
+def test_the_graph_files_are_read_before_they_are_damaged(tmp_path):
+    for suffix, content in PLAIN_FILES + PACKED_FILES:
+        file = tmp_path / f"graph{suffix}"
+        file.write_bytes(content)
+        assert topology.read(file).number_of_edges() > 0, suffix
+
+
 @settings(BOUNDED, max_examples=150)
-@given(
-    st.sampled_from([*GRAPHS.items(), *sorted(SHIPPED)]),
-    st.lists(EDITS, max_size=4),
-    st.sampled_from(["", ".gz"]),
-)
-def test_a_damaged_graph_file_is_read_or_refused(folder, graph, edits, packed):
+@given(st.sampled_from(PLAIN_FILES + PACKED_FILES), st.lists(EDITS, max_size=4))
+def test_a_damaged_graph_file_is_read_or_refused(folder, graph, edits):
     suffix, content = graph
-    file = folder / f"graph{suffix}{packed}"
+    file = folder / f"graph{suffix}"
     file.write_bytes(cut(content, edits))
     with contextlib.suppress(UserError):
         assert topology.read(file).number_of_nodes() > 0
@@ -253,6 +316,11 @@ def damaged(crashed_run, folder, name, change, options):
         shutil.rmtree(run)
 
 
+def test_the_run_resumes_before_it_is_damaged(crashed):
+    assert exit_code("run", "--resume", crashed) == 0
+    assert summary_of(crashed)["final"]["step"] == small_config()["steps"]
+
+
 @settings(BOUNDED, max_examples=24)
 @given(
     damage(
@@ -267,30 +335,46 @@ def damaged(crashed_run, folder, name, change, options):
 def test_a_damaged_run_resumes_or_is_refused_and_unchanged(crashed_run, folder, damage):
     with damaged(crashed_run, folder, *damage) as run:
         before = contents(run)
-        code, said = command("run", "--resume", run)
-        assert code in (0, 2), said
-        assert code == 0 or contents(run) == before
+        if exit_code("run", "--resume", run) == 0:
+            assert summary_of(run)["final"]["step"] == small_config()["steps"]
+        else:
+            assert contents(run) == before
 
 
 class WaitsForMore(Exception):
     pass
 
 
-@settings(BOUNDED, max_examples=60)
-@given(damage("config.yaml", "metrics.jsonl", "summary.json"), st.booleans())
-def test_a_damaged_run_can_be_watched_or_is_refused(crashed_run, folder, damage, terminal):
-    """Watch it three times. That ends early if there is a summary, and only then."""
-    looks = iter(range(2))
+def watching_ends(run, terminal):
+    """Return whether `watch` ends within three polls, while a process holds the run's lock."""
+    waits = iter(range(2))
 
     def wait():
-        if next(looks, None) is None:
+        if next(waits, None) is None:
             raise WaitsForMore
 
-    console = Console(file=io.StringIO(), force_terminal=terminal)
-    with damaged(crashed_run, folder, *damage) as run, contextlib.suppress(UserError):
-        try:
-            watch([run], console, wait)
-            ended = True
-        except WaitsForMore:
-            ended = False
-        assert ended == (run / "summary.json").exists()
+    try:
+        with locked(run):
+            watch([run], Console(file=io.StringIO(), force_terminal=terminal), wait)
+    except WaitsForMore:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("terminal", [False, True])
+def test_an_undamaged_run_is_watched_until_it_has_a_summary(crashed, terminal):
+    assert watching_ends(crashed, terminal)
+    (crashed / "summary.json").unlink()
+    assert not watching_ends(crashed, terminal)
+
+
+@settings(BOUNDED, max_examples=60)
+@given(damage("config.yaml", "metrics.jsonl", "summary.json"), st.booleans(), st.booleans())
+def test_a_damaged_run_is_watched_until_it_has_a_summary_or_is_refused(
+    crashed_run, folder, damage, has_summary, terminal
+):
+    with damaged(crashed_run, folder, *damage) as run:
+        if not has_summary:
+            (run / "summary.json").unlink()
+        with contextlib.suppress(UserError):
+            assert watching_ends(run, terminal) == has_summary
