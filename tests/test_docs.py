@@ -2,7 +2,6 @@
 
 import re
 import sys
-from dataclasses import replace
 from typing import Any, Literal, get_args, get_origin
 
 import numpy as np
@@ -30,8 +29,9 @@ from tests.helpers.pages import (
     QUICKSTART,
     README,
     ROOT,
-    assert_same_output,
+    assert_prints_table,
     blocks,
+    blocks_compared_in,
     one_block,
     run_page,
 )
@@ -76,25 +76,55 @@ def test_every_block_runs_or_says_why_not(page):
             {"python", "bash", "yaml", "gml", "csv"} if block.reason is None else {block.language}
         )
         assert block.language in known | NO_CODE, block
-        if block.mark.startswith("compared by "):
-            assert page.stem in (ROOT / block.mark.split()[-1]).read_text(), block
-        elif block.language in ("", "text"):
-            assert block.is_output or block.mark.startswith("not compared: "), block
+        if block.language in ("", "text"):
+            has_reason = re.fullmatch(r"not compared: .+", block.mark)
+            assert block.is_output or block.compared_by or has_reason, f"{block}: {block.mark}"
         else:
             assert not block.mark or block.reason, f"{block}: {block.mark}"
     assert page.read_text().count("```") == 2 * len(blocks(page)), "a block that is not seen"
 
 
+@pytest.mark.parametrize("page", PAGES, ids=lambda page: page.stem)
+def test_a_block_is_compared_by_the_file_that_its_mark_names(page):
+    names = []
+    for block in blocks(page):
+        if block.compared_by is None:
+            continue
+        file, name = block.compared_by
+        assert re.fullmatch(r"tests/(\w+/)*test_\w+\.py", file), f"{block}: pytest ignores {file}"
+        compared = blocks_compared_in((ROOT / file).read_text())
+        path = page.relative_to(ROOT).as_posix()
+        assert (path, name) in compared, f"{block}: no test in {file} compares {name!r} of {path}"
+        names.append(name)
+    assert len(names) == len(set(names)), "two blocks have the same name"
+
+
+def test_only_a_comparison_that_a_test_always_reaches_counts():
+    source = """
+def test_compares():
+    assert_prints_lines("a.md", "compared", printed)
+    # assert_prints_lines("a.md", "in a comment", printed)
+    print("a.md", "in another call", printed)
+    if printed:
+        assert_prints_lines("a.md", "under a condition", printed)
+
+def helper():
+    assert_prints_lines("a.md", "outside of a test", printed)
+
+@pytest.mark.skip
+def test_is_skipped():
+    assert_prints_lines("a.md", "skipped", printed)
+"""
+    assert blocks_compared_in(source) == {("a.md", "compared")}
+
+
 @pytest.mark.nightly
 def test_the_race_prints_the_table_on_its_page(tmp_path, monkeypatch):
-    page = blocks(DOCS / "compare.md")
     (tmp_path / "race.yaml").write_text(one_block(DOCS / "compare.md", "yaml", "name: race"))
     (tmp_path / "mine.py").write_text(one_block(DOCS / "tutorial.md", "python", "def digits"))
     monkeypatch.setenv("COLUMNS", "80")
     printed = python("-m", "decentral", "compare", "race.yaml", "--no-figures", cwd=tmp_path)
-    (shown,) = [block for block in page if block.mark.startswith("compared by")]
-    shown = replace(shown, mark="output, of training", text=shown.text + "...")
-    assert_same_output(printed[printed.index("race: mean") :], shown)
+    assert_prints_table("docs/compare.md", "race", printed[printed.index("race: mean") :])
 
 
 @pytest.mark.nightly
@@ -140,10 +170,12 @@ def test_the_page_on_topologies_lists_all_with_their_beta():
     table, sections = reference.topology_table(), f"\n{reference.topology_sections()}"
     rows = {line.split("[")[1].split("]")[0]: line for line in table.splitlines()[2:]}
     assert list(rows) == list(GENERATORS)
+    column = table.splitlines()[0].split(" | ").index("beta, 16 workers")
     for name in GENERATORS:
         assert f"\n### {name}\n" in sections
         beta = topologies.beta(topologies.build(16, name))
-        assert f"{beta:.4f}" in rows[name] or beta == 0
+        shown = float(rows[name].split(" | ")[column])
+        assert shown == round(beta, 4), name
     assert "| 0.9493 | 0.9968 |" in rows["ring"]  # 1/3 + 2/3 cos(2 pi / n)
 
 
@@ -181,8 +213,9 @@ def test_the_page_on_the_config_has_the_limits_of_the_code():
     assert numbers == [f"{limit:,}" for limit in limits]
 
 
-@pytest.mark.parametrize("section", [Config, CompareConfig])
-def test_every_key_of_a_config_has_a_description(section):
+@pytest.mark.parametrize(("section", "nested_key"), [(Config, "slowdown"), (CompareConfig, "by")])
+def test_every_key_of_a_config_has_a_description(section, nested_key):
+    assert any(nested_key in schema.model_fields for schema in schemas(section))
     for schema in schemas(section):
         for key, field in schema.model_fields.items():
             says_it_itself = key == "kind" and get_origin(field.annotation) is Literal
@@ -238,6 +271,7 @@ def test_the_pages_name_all_methods_that_cannot_do_something():
 def test_the_docstrings_of_a_replica_have_all_that_a_rule_may_use():
     offered = {name for name in vars(Replica) if not name.startswith("_")}
     rules = "".join(file.read_text() for file in (ROOT / "decentral/algorithms").rglob("*.py"))
+    assert "replica.local_step(" in rules, "the rules are in another folder"
     rules += (DOCS / "own_method.md").read_text()
     used = {*re.findall(r"(?<![.\w])replica\.(\w+)", rules)} - {"run_step"}  # stability.py runs one
     documented = {name for name in offered if getattr(Replica, name).__doc__}

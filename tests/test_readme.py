@@ -12,7 +12,7 @@ import pytest
 
 from decentral.config.reading import load, parse_overrides
 from decentral.engines.experiment import build
-from tests.helpers.pages import README, ROOT, blocks, one_block
+from tests.helpers.pages import README, ROOT, assert_prints_lines, blocks, one_block
 from tests.helpers.runs import python
 
 
@@ -53,20 +53,6 @@ def test_the_keys_that_the_manual_recommends_are_valid():
         build(load("quickstart", parse_overrides(keys.split())))
 
 
-def lines_of(text):
-    """The numbers of each line, by the rest of its text."""
-    text = re.sub(r"\n +eval", " eval", text)  # the pages show a terminal, which breaks this line
-    return {
-        re.sub(r"\d+\.\d+", "0", line): [float(x) for x in re.findall(r"\d+\.\d+", line)]
-        for line in (" ".join(line.split()) for line in text.splitlines())
-    }
-
-
-def approximately(lines):
-    # Rounding differs between processors, and grows over 400 float32 steps.
-    return {line: pytest.approx(numbers, rel=0.1, abs=0.02) for line, numbers in lines.items()}
-
-
 @pytest.mark.system
 def test_the_quickstart_prints_what_the_readme_shows(tmp_path):
     command = one_block(README, "bash", "quickstart.yaml\n").split("&& decentral ")[-1]
@@ -79,10 +65,7 @@ def test_the_quickstart_prints_what_the_readme_shows(tmp_path):
         env={"PATH": "/usr/bin:/bin", "COLUMNS": "80", "OMP_NUM_THREADS": "1", "HOME": "/tmp"},
     )
     assert process.returncode == 0, process.stderr
-    shown = lines_of(one_block(README, "text", "consensus"))
-    del shown["..."]
-    printed = lines_of(process.stdout)
-    assert {line: printed.get(line) for line in shown} == approximately(shown)
+    assert_prints_lines("README.md", "quickstart", process.stdout)
 
 
 @pytest.mark.slow
@@ -91,7 +74,5 @@ def test_the_tutorials_model_prints_what_its_page_shows(tmp_path):
     for block in blocks(page):
         if block.title:
             (tmp_path / block.title).write_text(block.text)
-    printed = lines_of(python("-m", *one_block(page, "bash", "engine=sim").split(), cwd=tmp_path))
-    shown = lines_of(one_block(page, "text", "consensus"))
-    del shown["..."]
-    assert {line: printed.get(line) for line in shown} == approximately(shown)
+    printed = python("-m", *one_block(page, "bash", "engine=sim").split(), cwd=tmp_path)
+    assert_prints_lines("docs/tutorial.md", "first run", printed)

@@ -3,15 +3,17 @@
 A page's blocks run one after the other, in a folder of the page's own: Python shares its names
 from block to block, a block with a title is a file, and what a page shows as output is compared.
 Where a block cannot run, a comment before it says why: <!-- not run: it needs AWS -->. An
-output that is not compared here says <!-- compared by TEST FILE --> or <!-- not compared: WHY -->.
+output that is not compared here says <!-- not compared: WHY --> or <!-- compared by FILE: NAME -->.
+A test in FILE then calls `assert_prints_lines` or `assert_prints_table` with the page and NAME.
 """
 
+import ast
 import importlib
 import re
 import shlex
 import subprocess
 import sys
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -61,6 +63,12 @@ class Block:
     def is_output(self) -> bool:
         """Whether it is what the block before it prints."""
         return self.mark in TOLERANCES
+
+    @property
+    def compared_by(self) -> tuple[str, str] | None:
+        """The test file that compares it and its name there, if its mark gives both."""
+        found = re.fullmatch(r"compared by (\S+): (.+)", self.mark)
+        return (found[1], found[2]) if found else None
 
     @property
     def commands(self) -> list[list[str]]:
@@ -170,6 +178,7 @@ def assert_same_output(printed: str, block: Block) -> None:
     if shown[-1] == "...":
         shown = shown[:-1]
         words = words[: len(shown)]
+    assert shown, f"{block} shows nothing"
     relative, absolute = TOLERANCES[block.mark]
     assert len(shown) == len(words), f"{block} is no longer what is printed:\n{printed}"
     for one, other in zip(shown, words, strict=True):
@@ -186,3 +195,69 @@ def _number(word: str) -> float | None:
         return float(word.removeprefix("±"))
     except ValueError:
         return None
+
+
+def assert_prints_lines(page: str, name: str, printed: str) -> None:
+    """Assert that each line of a named block, except "...", is among the `printed` lines.
+
+    `page` is relative to the repository. Numbers have the tolerance of training, because rounding
+    differs between processors and grows over hundreds of float32 steps.
+    """
+    block = _named_block(page, name)
+    shown, found = _numbers_by_line(block.text), _numbers_by_line(printed)
+    shown.pop("...", None)
+    assert shown, f"{block} shows nothing"
+    relative, absolute = TOLERANCES["output, of training"]
+    for line, numbers in shown.items():
+        expected = pytest.approx(numbers, rel=relative, abs=absolute)
+        assert found.get(line) == expected, f"{block} shows {line} with {numbers}:\n{printed}"
+
+
+def assert_prints_table(page: str, name: str, printed: str) -> None:
+    """Assert that `printed` begins with the words of a named block, in the same order.
+
+    `page` is relative to the repository. Numbers have the tolerance of training.
+    """
+    block = _named_block(page, name)
+    assert_same_output(printed, replace(block, mark="output, of training", text=block.text + "..."))
+
+
+def blocks_compared_in(source: str) -> set[tuple[str, str]]:
+    """Return the page and the name of each block that a test in the module `source` compares.
+
+    A comparison counts only if it is a statement of the test's own body, with the page and the name
+    as literals, and if the test is not marked `skip`, `skipif` or `xfail`.
+    """
+    comparisons = assert_prints_lines.__name__, assert_prints_table.__name__
+    compared = set()
+    for test in ast.parse(source).body:
+        if not (isinstance(test, ast.FunctionDef) and test.name.startswith("test_")):
+            continue
+        marks = [ast.unparse(decorator) for decorator in test.decorator_list]
+        if any(mark.startswith(("pytest.mark.skip", "pytest.mark.xfail")) for mark in marks):
+            continue
+        for statement in test.body:
+            match statement:
+                case ast.Expr(
+                    ast.Call(
+                        ast.Name(called), [ast.Constant(str(page)), ast.Constant(str(name)), _]
+                    )
+                ) if called in comparisons:
+                    compared.add((page, name))
+    return compared
+
+
+def _named_block(page: str, name: str) -> Block:
+    """Return the only block of `page` with the mark `compared by FILE: name`."""
+    found = [b for b in blocks(ROOT / page) if b.compared_by and b.compared_by[1] == name]
+    assert len(found) == 1, f"{page} must have one block named {name!r}, but has {len(found)}"
+    return found[0]
+
+
+def _numbers_by_line(text: str) -> dict[str, list[float]]:
+    """Return the decimal numbers of each line, by the rest of its text."""
+    text = re.sub(r"\n +eval", " eval", text)  # the pages show a terminal, which breaks this line
+    return {
+        re.sub(r"\d+\.\d+", "0", line): [float(x) for x in re.findall(r"\d+\.\d+", line)]
+        for line in (" ".join(line.split()) for line in text.splitlines())
+    }
