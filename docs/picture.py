@@ -1,6 +1,6 @@
-"""Draw two pictures: who averages with whom, and how three methods train the quickstart.
+"""Draw who averages with whom in four methods.
 
-python docs/picture.py        # writes docs/methods.png and docs/quickstart.png; about ten seconds
+python docs/picture.py        # writes docs/methods.png
 """
 
 import itertools
@@ -11,10 +11,7 @@ import matplotlib.pyplot as plt
 import numpy as np
 from matplotlib.collections import LineCollection
 
-import decentral
-
 HERE = Path(__file__).parent
-CONFIG = HERE.parent / "configs" / "quickstart.yaml"
 
 WORKERS, STEPS = 8, 8
 # Everyone averages every so many steps; whether neighbours average at the other steps.
@@ -24,19 +21,6 @@ AVERAGES = {
     "Gossip SGD": (None, True),
     "Gossip-PGA, H = 4": (4, True),
 }
-
-METHODS = {
-    "Gossip-PGA, H = 8": {"algorithm.name": "gossip_pga"},
-    "Gossip SGD": {"algorithm.name": "gossip_sgd", "algorithm.period": None},
-    "Local SGD, H = 8": {"algorithm.name": "local_sgd"},
-}
-# These steps are not those of a global average, after which the distance is always small.
-RECORD = {"record.every": 5, "record.evaluate_every": 25}
-PANELS = [
-    ("loss", "training loss"),
-    ("consensus_distance", "consensus distance"),
-    ("eval_accuracy", "test accuracy of the mean model"),
-]
 
 
 def draw_averages() -> None:
@@ -67,28 +51,5 @@ def draw_averages() -> None:
     figure.savefig(HERE / "methods.png", dpi=120)
 
 
-def draw_quickstart() -> None:
-    """Loss, consensus distance and accuracy of three methods against the step."""
-    runs = {
-        name: decentral.run(CONFIG, engine="sim", **RECORD, **overrides).metrics
-        for name, overrides in METHODS.items()
-    }
-    figure, axes = plt.subplots(1, 3, figsize=(12, 3.4), layout="constrained")
-    for axis, (column, title) in zip(axes, PANELS, strict=True):
-        for (name, metrics), colour in zip(runs.items(), ("C0", "C1", "C2"), strict=True):
-            rows = metrics.dropna(subset=[column])
-            axis.plot(rows["step"], rows[column], label=name, color=colour, lw=1.6, alpha=0.9)
-        axis.set_title(title)
-        axis.set_xlabel("step")
-        axis.spines[["top", "right"]].set_visible(False)
-        axis.grid(alpha=0.25)
-        if column != "eval_accuracy":
-            axis.set_yscale("log")
-    axes[2].set_ylim(0.8, 1.0)
-    axes[1].legend(frameon=False)
-    figure.savefig(HERE / "quickstart.png", dpi=110)
-
-
 if __name__ == "__main__":
     draw_averages()
-    draw_quickstart()
