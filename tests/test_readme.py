@@ -46,6 +46,17 @@ def test_its_headline_has_the_measured_times():
     assert [[*map(float, row)] for row in rows] == measured
 
 
+def test_it_has_the_measured_speeds_of_the_job_that_the_fp16_hook_wins():
+    file = ROOT / "benchmarks/results/networks/beside_ray_train.json"
+    runs = json.loads(file.read_text())["runs"]
+    seconds = {run["method"]: run["parts_s"]["training"] for run in runs}
+    assert min(seconds, key=seconds.__getitem__) == "DDP, fp16 hook"
+    methods = "gossip_pga", "gossip_pga, 4 bits", "parallel_sgd, 4 bits"
+    measured = [f"{seconds['DDP, fp16 hook'] / seconds[method]:.2f}" for method in methods]
+    paragraph = README.read_text().partition("#a-resnet)")[2].partition("\n\n")[0]
+    assert re.findall(r"\d\.\d+", paragraph) == measured
+
+
 def test_the_keys_that_the_manual_recommends_are_valid():
     recommended = re.findall(r"`(algorithm=.*?)`", (ROOT / "docs/plan.md").read_text())
     assert recommended
