@@ -96,7 +96,8 @@ def gt_pga(period: PositiveInt) -> Algorithm:
 
     Take it when workers have different data and the topology is sparse.
     """
-    return gossip(GradientTracking(), Every(period))
+    algorithm = gossip(GradientTracking(), Every(period))
+    return replace(algorithm, source="Feng and Jiang 2024, arXiv 2403.11293")
 
 
 def d2() -> Algorithm:

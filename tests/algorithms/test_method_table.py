@@ -46,3 +46,15 @@ def test_the_page_of_methods_is_the_table(capsys):
     page = call(capsys, "methods", "--markdown")
     assert page == (Path(__file__).parents[2] / "docs/methods.md").read_text()
     assert all(f"## {name}\n" in page for name in PRESETS)
+
+
+def test_no_line_of_the_page_ends_inside_an_equation(capsys):
+    """Markdown would start a new bullet at a line that continues with a minus sign."""
+    lines = call(capsys, "methods", "--markdown").splitlines()
+    assert [line for line in lines if line.count("`") % 2] == []
+    assert [line for line in lines if line.startswith(("  -", "  +"))] == []
+
+
+def test_gt_pga_cites_its_own_paper():
+    sources = {row["name"]: row["source"] for row in describe()}
+    assert sources["gt_pga"] == "Feng and Jiang 2024, arXiv 2403.11293"

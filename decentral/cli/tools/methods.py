@@ -83,7 +83,8 @@ def page(rows: list[dict[str, str]]) -> str:
         for row in map(_with_sending_options, group):
             about = _wrapped(_ADVICE.sub("", row["summary"]))
             lines += ["", f"### {row['name']}", "", about, ""]
-            lines += [_wrapped(f"- {fact}", "  ") for fact in _facts(row, shown)]
+            # Facts are not wrapped: Markdown reads a line that begins with a minus as a new bullet.
+            lines += [f"- {fact}" for fact in _facts(row, shown)]
         lines.append("")
     lines.append(IN_OTHER_PAPERS)
     for other in OTHER_NAMES:
@@ -136,6 +137,9 @@ def _facts(row: dict[str, str], shown: set[str]) -> list[str]:
     return [*facts, re.sub(r"(\w[^;:,]*), arXiv ([\d.]+)", link, row["source"])]
 
 
-def _wrapped(text: str, indent: str = "") -> str:
-    """Wrap `text` to 100 columns, prefixing all lines but the first with `indent`."""
-    return fill(text, 100, subsequent_indent=indent, break_long_words=False, break_on_hyphens=False)
+def _wrapped(text: str) -> str:
+    """Wrap `text` to 100 columns, but never inside a code span."""
+    parts = " ".join(text.split()).split("`")
+    parts[1::2] = [code.replace(" ", "\N{NO-BREAK SPACE}") for code in parts[1::2]]
+    wrapped = fill("`".join(parts), 100, break_long_words=False, break_on_hyphens=False)
+    return wrapped.replace("\N{NO-BREAK SPACE}", " ")
