@@ -43,7 +43,7 @@ SMALL, LARGE = 16, 64  # workers, for the metrics of a topology
 KEYS_HEAD = ["| key | type | default | |", "|---|---|---|---|"]
 # Tables of names that a config chooses from: the key, the table, parameters that are no options.
 CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]] = {
-    "Tasks": ("task.name", TASKS, ("workers", "seed")),
+    "Tasks": ("task.name", TASKS, ("workers", "seed", "reading")),
     "Images by name": ("task.data.name", IMAGES, ()),
     "Texts by name": ("task.data.name", TEXTS, ()),
     "Models": ("task.model.name", {**MODELS, **TEXT_MODELS}, ("shape", "classes")),
@@ -56,6 +56,13 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
     "Codecs of CHOCO-SGD and of pseudo-gradients": ("algorithm.compression.name", COMPRESSORS, ()),
     "Variation of compute times": ("network.jitter.kind", JITTERS, ()),
 }
+# Users do not set these keys. config.md lists them in a section of their own.
+SET_BY_DECENTRAL = (
+    "lr_schedule.stretched_from",
+    "over.format",
+    "ray.fragments_per_shard",
+    "task.reading",
+)
 # The public functions and classes, with the public members of each class. An entry is a promise to
 # users that cannot be withdrawn: see "Releases" in CONTRIBUTING.md.
 PUBLIC: dict[str, dict[str, str]] = {
@@ -125,7 +132,8 @@ WITH_ARGUMENTS = ("decentral.Task", "decentral.wrap")
 COMMON = {
     "decentral.training.replica.Replica": """
         x state step lr gradient descend local_step average mix_ mean_ comm key shared_key""",
-    "decentral.training.rule.Rule": "requires equation source sends keeps plain_sgd uses_lr",
+    "decentral.training.rule.Rule": """
+        requires equation source sends keeps plain_sgd uses_lr plain_average""",
     "decentral.algorithms.RuleState": "remembers model_copies",
 }
 
@@ -177,6 +185,8 @@ def _key_rows(section: type[BaseModel], prefix: str) -> list[str]:
     """A row for each key, and for the keys of the sections inside, named as on the command line."""
     rows = []
     for name, field in section.model_fields.items():
+        if prefix + name in SET_BY_DECENTRAL:
+            continue
         rows.append(_key_row(prefix + name, field))
         inner = section_of(field.annotation)
         if inner is not None and inner not in (Component, OptimizerPart):
@@ -248,8 +258,9 @@ def _sentence(text: str) -> str:
         title = (ROOT / match[0]).read_text().split("# ", 1)[1].split("\n", 1)[0]
         return f"[{title}]({match[1]})"
 
-    text = " ".join(text.split()).replace("|", "\\|").replace("*", "\\*")
-    return re.sub(r"docs/(\w+\.md)", link, text)
+    parts = " ".join(text.split()).replace("|", "\\|").split("`")
+    parts[::2] = [prose.replace("*", "\\*") for prose in parts[::2]]  # code needs no escapes
+    return re.sub(r"docs/(\w+\.md)", link, "`".join(parts))
 
 
 def topology_table() -> str:
