@@ -29,8 +29,8 @@ import typer
 from rich import box
 from rich.table import Table
 
-from benchmarks.buckets import sites
 from benchmarks.common import ranks
+from benchmarks.common.bucket import URL, Server
 from benchmarks.common.driver import (
     Report,
     Seed,
@@ -47,7 +47,7 @@ ONCE = ("stall", "stop", "hang")  # these take minutes
 WITH_BUCKET = ("outage", "crash")  # only for `run`, which then saves its checkpoints to a bucket
 STALL_S, BAD_S, OUTAGE_S, PATIENCE_S = 120, 35, 180, 900
 CHECKPOINT_EVERY = 100
-LIST_CHECKPOINTS = f"import s3fs; print(*s3fs.S3FileSystem().glob('{sites.URL}/*/checksums.json'))"
+LIST_CHECKPOINTS = f"import s3fs; print(*s3fs.S3FileSystem().glob('{URL}/*/checksums.json'))"
 
 
 def run(
@@ -80,8 +80,8 @@ def run(
         ):
             bucket = {}
             if has_bucket:  # the server ends with its host
-                server = sites.Part(made.names[0], {"TMPDIR": folder}, sites.serve)
-                bucket = server.pipe.recv()
+                server = Server(made.names[0], folder)
+                bucket = server.environment
             day = Day(name, Path(folder), made, environment, bucket, build_s, steps, seed)
             return day.go(kinds)
 
@@ -260,7 +260,7 @@ class Day:
         }
         if self._bucket:
             config["ray"]["env"] = [*self._bucket]
-            config["checkpoint"] = {"every": CHECKPOINT_EVERY, "path": sites.URL}
+            config["checkpoint"] = {"every": CHECKPOINT_EVERY, "path": URL}
         (self._folder / "config.yaml").write_text(json.dumps(config))
         return ["config.yaml"]
 

@@ -3,7 +3,7 @@
     python -m benchmarks.methods.vocabulary --books books.jsonl \
         --out benchmarks/results/methods/vocabulary.json
 
-language_models.py describes the file. Runs that are already in the result are not repeated. The
+common/books.py builds the file. Runs that are already in the result are not repeated. The
 stored result also has the runs with which the rows were tuned, by the first seed's validation loss.
 """
 

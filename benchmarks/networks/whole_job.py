@@ -3,7 +3,7 @@
     python -m benchmarks.networks.whole_job --books books.jsonl \
         --out benchmarks/results/networks/whole_job.json
 
-Two hosts fine-tune MiniLM to tell eight novels apart; methods/language_models.py describes the
+Two hosts fine-tune MiniLM to tell eight novels apart; common/books.py builds the
 file. Hosts are network namespaces on which Ray is already running, so this needs root and iproute2.
 """
 

@@ -170,6 +170,7 @@ def sparseloco(
     """DiLoCo that sends only the largest few percent of the pseudo-gradient, with two bits each.
 
     Take it on the slowest networks. The unsent remainder accumulates, and replaces outer momentum.
+    A short run ends before much of that remainder is sent.
     """
     step = diloco_step(lr, momentum=0.0)
     rule = OuterSteps(step, period, fragments, delay, keep, TopKTwoBits(density), decay)

@@ -19,6 +19,7 @@ ROOT = Path(__file__).parents[2]
 HELPERS = {
     "bad_days_program",
     "baseline",
+    "language_models",
     "long_job_program",
     "outer_tasks",
     "race_figure",
@@ -45,9 +46,6 @@ SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentra
 SMALL = {
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
-    "papers": ["--only", "deep_digits", "--steps", "6", "--seeds", "1", "--processes", "1"],
-    # The first 14 runs have all methods.
-    "language_models": ["--width", "16", "--steps", "8", "--runs", "14"],
     "local_adam": ["--steps", "1"],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
     "many_workers": ["--workers", "3"],
@@ -80,10 +78,6 @@ NEEDS_HOSTS = {
     "whole_job": ["--workers", "2", "--steps", "10", "--method", "gossip_pga"],
     "beside_ray_train": ["--steps", "3", "--method", "DDP, fp16 hook", "--method", "gossip_pga"],
     "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1"],
-    "sites": [
-        *("--seconds", "20", "--step-ms", "10", "--period", "20"),
-        *("--grace", "0.2", "--width", "8"),
-    ],
     "race_on_hosts": ["--step-ms", "2"],
     "two_machines": [
         *("--method", "DDP", "--pairs", "1"),
@@ -100,7 +94,6 @@ AS_A_USER = (
     "map_runs",
     "race_on_hosts",
     "sample_order",
-    "sites",
     "sites_lora",
 )
 # Of the same scripts.
@@ -112,8 +105,6 @@ MORE_RESULTS = {
     "exchange_100ms_2_advised",
     "exchange_100ms_4_advised",
     "exchange_1ms",
-    "language_models_larger",
-    "language_models_million",
     "lost_workers_hosts",
     "ray_train_tuning_transformer",
 }
@@ -133,7 +124,7 @@ class Outputs:
     def __getitem__(self, name):
         if name in NEEDS_HOSTS and (reason := hosts.why_not()):
             pytest.skip(reason)
-        if name in {"sites", *NEEDS_S3} and (reason := s3.why_not()):
+        if name in NEEDS_S3 and (reason := s3.why_not()):
             pytest.skip(reason)
         if name not in self._made:
             out = self.folder / f"{name}.json"
@@ -151,7 +142,7 @@ def write_books(folder, length=4000):
     texts = [" ".join(rng.choices(words, k=length)) for _ in range(8)]
     books = [{"author": f"{n}", "title": "", "text": text} for n, text in enumerate(texts)]
     path.write_text("".join(json.dumps(book) + "\n" for book in books))
-    return ["--texts", str(path)]
+    return ["--books", str(path)]
 
 
 def write_text_and_books(folder):
@@ -186,7 +177,6 @@ def write_novels_and_encoder(folder):
 
 
 DATA = {
-    "language_models": write_books,
     "local_adam": lambda folder: ["--books", write_books(folder)[1]],
     "lora": write_pretrained,
     "outer_settings": write_text_and_books,

@@ -1,7 +1,4 @@
-"""Sites that exchange through an S3 server lose no round, whoever is slow, late, broken or killed.
-
-`benchmarks/buckets/sites.py` does the same with slow lines, and measures what it costs.
-"""
+"""Sites that share an S3 server lose no round, whoever is slow, late, broken or killed."""
 
 import os
 import subprocess
