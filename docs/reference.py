@@ -28,7 +28,7 @@ from decentral.config.keys import section_of
 from decentral.config.schema import Config, OptimizerPart
 from decentral.config.types import Component
 from decentral.engines.clock.jitter import JITTERS
-from decentral.network.codecs.compression import COMPRESSORS, WIRE
+from decentral.network.codecs.compression import COMPRESSORS
 from decentral.tasks import MODELS, PARTITIONS, TASKS
 from decentral.tasks.image_data import IMAGES
 from decentral.tasks.table import TABLE_MODELS
@@ -52,7 +52,6 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
     "Mixing weights": ("topology.weights", WEIGHTS, ("graph",)),
     "Schedules of global averages": ("algorithm.schedule.name", SCHEDULES, ()),
     "Outer optimizers": ("algorithm.outer.name", OUTER, ()),
-    "Codecs": ("algorithm.wire.name", WIRE, ()),
     "Codecs of CHOCO-SGD and of pseudo-gradients": ("algorithm.compression.name", COMPRESSORS, ()),
     "Variation of compute times": ("network.jitter.kind", JITTERS, ()),
 }
@@ -147,7 +146,7 @@ def config_keys() -> str:
         rows = _fault_rows() if name == "faults" else []
         if section is not None and section is not Component:
             rows = _key_rows(section, f"{name}.")
-        if rows:
+        if len(rows) > 1:  # a section with only `name` is described in the overview
             parts.append("\n".join([f"### {name}", "", *KEYS_HEAD, *rows]))
             row = row.replace(f"`{name}`", f"[`{name}`](#{name})", 1)
         overview.append(row)
@@ -284,12 +283,13 @@ def topology_table() -> str:
 
 
 def topology_sections() -> str:
-    """A section for each generator: its docstring and its options."""
+    """A section for each generator: its docstring without the section `Note`, and its options."""
     sections = []
     for name, generator in GENERATORS.items():
         options = list(inspect.signature(generator).parameters.values())[1:]  # all but n
         listed = ", ".join(f"{option.name}={option.default}" for option in options)
-        sections += [f"### {name}", plain_to_markdown(inspect.getdoc(generator) or "")]
+        about = (inspect.getdoc(generator) or "").partition("\nNote:\n")[0]
+        sections += [f"### {name}", plain_to_markdown(about)]
         sections += [f"Options: `{listed}`"] if listed else []
     return "\n\n".join(sections)
 

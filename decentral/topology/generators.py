@@ -72,8 +72,11 @@ def random_matchings(
     Use it for noloco, or to send one message per step. The pairs are neighbours in `graph`, which
     names a static, undirected topology. The sequence repeats after `rounds` steps.
 
-    On the complete graph with even n, ||E[W'W] - J|| = (n-2) / (2(n-1)). After the pairwise gossip
-    of Boyd et al., "Randomized gossip algorithms", IEEE Trans. Inf. Theory 52 (2006).
+    After the pairwise gossip of Boyd et al., "Randomized gossip algorithms", IEEE Trans. Inf.
+    Theory 52 (2006).
+
+    Note:
+        On the complete graph with even n, ||E[W'W] - J|| = (n-2) / (2(n-1)).
     """
     random_graphs.require_links("random_matchings", n * rounds, "topology.rounds")
     rng = random.Random(seed)

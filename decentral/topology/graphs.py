@@ -87,11 +87,11 @@ def hypercube(n: int) -> nx.Graph:
 def exponential(n: int) -> nx.DiGraph:
     """Let each worker send to the workers 1, 2, 4, 8, ... positions ahead, at every step.
 
-    It mixes fast for any number of workers, with about log2 n messages per worker. Worker i sends
-    to i + 2^t mod n for every t = 0 .. ceil(log2 n) - 1.
-
-    Ying et al., "Exponential graph is provably efficient for decentralized deep training", NeurIPS
+    It mixes fast for any number of workers, with about log2 n messages per worker. Ying et al.
     2021, arXiv 2110.13363.
+
+    Note:
+        Worker i sends to i + 2^t mod n for every t = 0 .. ceil(log2 n) - 1.
     """
     return shifts(n, [2**t for t in range(log2_ceil(n))])
 

@@ -45,8 +45,10 @@ def random_regular(n: int, degree: int = 4, seed: int = 0) -> nx.Graph:
 def erdos_renyi(n: int, p: Probability | None = None, seed: int = 0) -> nx.Graph:
     """Link each pair of workers with probability `p`, redrawing until the graph is connected.
 
-    p defaults to min(1, 2 ln n / n), twice the threshold for connectivity. A worker is then
-    isolated with probability about 1/n^2.
+    p defaults to min(1, 2 ln n / n), twice the threshold for connectivity.
+
+    Note:
+        With that default, a worker is isolated with probability about 1/n^2.
     """
     default_p = min(1.0, 2 * math.log(n) / n)
     p = default_p if p is None else p
@@ -92,15 +94,14 @@ def equi_static(
     """Let each worker send at several random offsets, which are equal for all workers and steps.
 
     Worker i sends to i + s mod n for M = `shifts` distinct random shifts s. By default M =
-    ceil(log2 n), as many messages as the exponential graph sends.
+    ceil(log2 n), as many messages as the exponential graph sends. If `directed` is false, it also
+    sends to i - s. This is EquiStatic of Song et al. 2022, arXiv 2210.07881.
 
-    W = (1/n) I + (n-1)/n (1/M) sum_s P_s, where P_s is the shift by s, or (P_s + P_s') / 2 if
-    `directed` is false. M = n - 1 averages exactly. The mixing rate beta is below eps with
-    probability >= 1 - p if M >= 8 ln(2n/p) / (3 eps^2).
-
-    This is EquiStatic of Song et al., "Communication-efficient topologies for decentralized
-    learning with O(1) consensus rate", NeurIPS 2022, arXiv 2210.07881. They draw the shifts with
-    replacement; the bound also holds without replacement (Gross and Nesme 2010, arXiv 1001.2738).
+    Note:
+        W = (1/n) I + (n-1)/n (1/M) sum_s P_s, where P_s is the shift by s, or (P_s + P_s') / 2 if
+        `directed` is false. M = n - 1 averages exactly. The mixing rate beta is below eps with
+        probability >= 1 - p if M >= 8 ln(2n/p) / (3 eps^2). The paper draws the shifts with
+        replacement; the bound also holds without (Gross and Nesme 2010, arXiv 1001.2738).
     """
     max_shifts = max(n - 1, 0)
     count = (n - 1).bit_length() if shifts is None else shifts
@@ -139,14 +140,15 @@ def equi_dynamic(
     """Let each worker send to one other, at a common offset that is drawn anew at each step.
 
     Worker i sends to i + s mod n. If `directed` is false, pairs (i, i+s) exchange instead. The
-    sequence repeats after `rounds` steps.
+    sequence repeats after `rounds` steps. These are OD- and OU-EquiDyn of Song et al. 2022, arXiv
+    2210.07881.
 
-    W = (1 - eta) I + eta ((1/n) I + (n-1)/n A), where eta = 1/2 and A is the shift or the swap of
-    the pairs. In the directed case, ||E[W'W] - J|| = (n-1) / (2n) < 1/2 for every n.
+    Note:
+        W = (1 - eta) I + eta ((1/n) I + (n-1)/n A), where eta = 1/2 and A is the shift or the swap
+        of the pairs. In the directed case, ||E[W'W] - J|| = (n-1) / (2n) < 1/2 for every n.
 
-    These are OD- and OU-EquiDyn of Song et al. 2022, arXiv 2210.07881, who find the pairs greedily.
-    Here every second link of each cycle of the shift is a pair, so at most one worker per cycle is
-    unpaired.
+        The paper finds the pairs greedily. Here every second link of each cycle of the shift is a
+        pair, so at most one worker per cycle is unpaired.
     """
     require_links("equi_dynamic", n * rounds, "topology.rounds")
     rng = random.Random(seed)

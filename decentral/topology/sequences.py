@@ -19,12 +19,14 @@ Weighted = list[tuple[int, int, float]]  # edges of one step, with their mixing 
 def one_peer_exponential(n: int) -> list[nx.Graph]:
     """Let each worker send to one other per step: 1, then 2, 4, 8, ... positions ahead.
 
-    It mixes almost as fast as `exponential`, with one message per step. At step k worker i sends to
-    i + 2^(k mod tau) mod n, where tau = ceil(log2 n). With weights 1/2, the product over tau steps
-    is the exact average if and only if n is a power of two.
+    It mixes almost as fast as `exponential`, with one message per step. If n is a power of two,
+    log2 n steps give the exact average.
 
-    Assran et al., "Stochastic gradient push", ICML 2019, arXiv 1811.10792; Ying et al., NeurIPS
-    2021, arXiv 2110.13363.
+    Assran et al. 2019, arXiv 1811.10792; Ying et al. 2021, arXiv 2110.13363.
+
+    Note:
+        At step k worker i sends to i + 2^(k mod tau) mod n, where tau = ceil(log2 n). With weights
+        1/2, the product over tau steps is the exact average if and only if n is a power of two.
     """
     return [shifts(n, [2**t]) for t in range(log2_ceil(n))] or [shifts(n, [])]
 
@@ -32,10 +34,12 @@ def one_peer_exponential(n: int) -> list[nx.Graph]:
 def hyper_hypercube(n: int, k: PositiveInt = 1) -> list[nx.Graph]:
     """Reach the exact average in a few steps, with at most `k` neighbours per step.
 
-    n must have no prime factor above k + 1. Write n = n_1 n_2 ... n_L with every n_l <= k + 1, and
-    write the workers' numbers with digits in these bases. At step l, workers whose numbers differ
-    only in digit l average with each other. After L steps the average is exact. Takezawa et al.
-    2023.
+    n must have no prime factor above k + 1. Takezawa et al. 2023.
+
+    Note:
+        Write n = n_1 n_2 ... n_L with every n_l <= k + 1, and write the workers' numbers with
+        digits in these bases. At step l, workers whose numbers differ only in digit l average with
+        each other. After L steps the average is exact.
     """
     if _rough_part(n, k) > 1:
         factors = f"prime factors up to {k + 1}"
@@ -62,9 +66,12 @@ def base(n: int, k: PositiveInt = 1) -> list[nx.Graph]:
     """Reach the exact average for any n, often in fewer steps than `simple_base`.
 
     This is the Base-(k+1) graph of Takezawa et al. 2023, with at most `k` neighbours per step.
-    Write n = p q, where p holds the prime factors up to k + 1. First, each of p groups of q workers
-    averages by `simple_base`. Then workers at the same position in their groups average by
-    `hyper_hypercube`. If `simple_base` on all n workers takes fewer steps, it is used instead.
+
+    Note:
+        Write n = p q, where p holds the prime factors up to k + 1. First, each of p groups of q
+        workers averages by `simple_base`. Then workers at the same position in their groups average
+        by `hyper_hypercube`. If `simple_base` on all n workers takes fewer steps, it is used
+        instead.
     """
     q = _rough_part(n, k)
     p = n // q
