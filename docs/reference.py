@@ -125,7 +125,7 @@ PUBLIC: dict[str, dict[str, str]] = {
 }
 
 # Names whose arguments the reference describes. Other pages explain those of the other names.
-WITH_ARGUMENTS = ("decentral.Task", "decentral.wrap")
+WITH_ARGUMENTS = ("decentral.Task",)
 # The members that most step rules need. The other public members of these classes are listed
 # without a description.
 COMMON = {

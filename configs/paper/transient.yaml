@@ -1,7 +1,12 @@
 # The main claim of Gossip-PGA (Chen et al. 2021, arXiv 2105.09080): periodic global averages shorten
 # the transient stage of gossip, and it is shorter than that of Local SGD. The task is the paper's
 # logistic regression on a ring, with non-iid data and H = 16, changed so that a few seeds resolve
-# the stages. docs/paper.md lists the changes from logistic.yaml, the original.
+# the stages. These are the changes from logistic.yaml, the original:
+# - 100 features instead of 10, so that the distance varies less between seeds.
+# - 125 samples for each worker and batches of 16, instead of 8,000 and 8, so that the workers'
+#   differences matter more than gradient noise.
+# - A first rate of 0.07, halved every 360 steps, instead of 0.2 and 1,000, so that the mean gap falls
+#   from the start. At 0.2, noise would first make all methods worse than the untrained model.
 #   decentral compare paper/transient
 # Expect: stages of about 430 steps for Gossip-PGA and at least twice that for Local SGD. Gossip SGD
 # is still behind at the end. 80 runs, four minutes on two cores.

@@ -241,7 +241,7 @@ class GradientConfig(Keys):
     batches, a worker's processes and, with `parallel_sgd`, all workers."""
     autocast: Literal["bfloat16", "float16"] | None = None
     """The precision of matrix products in the forward and backward pass. `float16` includes loss
-    scaling, and suits GPUs without fast bfloat16, such as the T4 and V100."""
+    scaling."""
 
 
 class ScaleConfig(Keys):
@@ -425,9 +425,8 @@ class CheckpointConfig(Keys):
     """When and where the run saves checkpoints; see docs/run_directory.md."""
 
     every: CheckpointInterval | None = None
-    """Steps between checkpoints, `epoch`, a duration such as `5m`, or `never`. With an interval,
-    the last step has one too. By default, the run saves about every 10 minutes, and removes that
-    checkpoint when it finishes."""
+    """Steps between checkpoints, `epoch`, a duration such as `5m`, or `never`; by default about 10
+    minutes."""
     keep: PositiveInt = 2
     """The number of most recent checkpoints to keep."""
     path: Annotated[str, Field(min_length=1)] | None = None

@@ -24,7 +24,7 @@ LABELS = {
 HEAD = """# Methods
 
 The two tables say when to use each method. [`decentral plan`](plan.md) ranks methods by their
-training time on your network, and `decentral methods NAME` prints what this page says about one.
+training time on your network.
 
 - x is a worker's model with D parameters, g its stochastic gradient, gamma the learning rate, and W
   the [mixing matrix](theory.md#one-equation-for-all-methods). H is the period, and Q compresses.
