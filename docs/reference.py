@@ -28,7 +28,7 @@ from decentral.config.keys import section_of
 from decentral.config.schema import Config, OptimizerPart
 from decentral.config.types import Component
 from decentral.engines.clock.jitter import JITTERS
-from decentral.network.codecs.compression import COMPRESSORS, WIRE
+from decentral.network.codecs.compression import COMPRESSORS
 from decentral.tasks import MODELS, PARTITIONS, TASKS
 from decentral.tasks.image_data import IMAGES
 from decentral.tasks.table import TABLE_MODELS
@@ -43,7 +43,7 @@ SMALL, LARGE = 16, 64  # workers, for the metrics of a topology
 KEYS_HEAD = ["| key | type | default | |", "|---|---|---|---|"]
 # Tables of names that a config chooses from: the key, the table, parameters that are no options.
 CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]] = {
-    "Tasks": ("task.name", TASKS, ("workers", "seed")),
+    "Tasks": ("task.name", TASKS, ("workers", "seed", "reading")),
     "Images by name": ("task.data.name", IMAGES, ()),
     "Texts by name": ("task.data.name", TEXTS, ()),
     "Models": ("task.model.name", {**MODELS, **TEXT_MODELS}, ("shape", "classes")),
@@ -52,10 +52,16 @@ CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]
     "Mixing weights": ("topology.weights", WEIGHTS, ("graph",)),
     "Schedules of global averages": ("algorithm.schedule.name", SCHEDULES, ()),
     "Outer optimizers": ("algorithm.outer.name", OUTER, ()),
-    "Codecs": ("algorithm.wire.name", WIRE, ()),
     "Codecs of CHOCO-SGD and of pseudo-gradients": ("algorithm.compression.name", COMPRESSORS, ()),
     "Variation of compute times": ("network.jitter.kind", JITTERS, ()),
 }
+# Users do not set these keys. config.md lists them in a section of their own.
+SET_BY_DECENTRAL = (
+    "lr_schedule.stretched_from",
+    "over.format",
+    "ray.fragments_per_shard",
+    "task.reading",
+)
 # The public functions and classes, with the public members of each class. An entry is a promise to
 # users that cannot be withdrawn: see "Releases" in CONTRIBUTING.md.
 PUBLIC: dict[str, dict[str, str]] = {
@@ -119,13 +125,14 @@ PUBLIC: dict[str, dict[str, str]] = {
 }
 
 # Names whose arguments the reference describes. Other pages explain those of the other names.
-WITH_ARGUMENTS = ("decentral.Task", "decentral.wrap")
+WITH_ARGUMENTS = ("decentral.Task",)
 # The members that most step rules need. The other public members of these classes are listed
 # without a description.
 COMMON = {
     "decentral.training.replica.Replica": """
         x state step lr gradient descend local_step average mix_ mean_ comm key shared_key""",
-    "decentral.training.rule.Rule": "requires equation source sends keeps plain_sgd uses_lr",
+    "decentral.training.rule.Rule": """
+        requires equation source sends keeps plain_sgd uses_lr plain_average""",
     "decentral.algorithms.RuleState": "remembers model_copies",
 }
 
@@ -139,7 +146,7 @@ def config_keys() -> str:
         rows = _fault_rows() if name == "faults" else []
         if section is not None and section is not Component:
             rows = _key_rows(section, f"{name}.")
-        if rows:
+        if len(rows) > 1:  # a section with only `name` is described in the overview
             parts.append("\n".join([f"### {name}", "", *KEYS_HEAD, *rows]))
             row = row.replace(f"`{name}`", f"[`{name}`](#{name})", 1)
         overview.append(row)
@@ -177,6 +184,8 @@ def _key_rows(section: type[BaseModel], prefix: str) -> list[str]:
     """A row for each key, and for the keys of the sections inside, named as on the command line."""
     rows = []
     for name, field in section.model_fields.items():
+        if prefix + name in SET_BY_DECENTRAL:
+            continue
         rows.append(_key_row(prefix + name, field))
         inner = section_of(field.annotation)
         if inner is not None and inner not in (Component, OptimizerPart):
@@ -248,8 +257,9 @@ def _sentence(text: str) -> str:
         title = (ROOT / match[0]).read_text().split("# ", 1)[1].split("\n", 1)[0]
         return f"[{title}]({match[1]})"
 
-    text = " ".join(text.split()).replace("|", "\\|").replace("*", "\\*")
-    return re.sub(r"docs/(\w+\.md)", link, text)
+    parts = " ".join(text.split()).replace("|", "\\|").split("`")
+    parts[::2] = [prose.replace("*", "\\*") for prose in parts[::2]]  # code needs no escapes
+    return re.sub(r"docs/(\w+\.md)", link, "`".join(parts))
 
 
 def topology_table() -> str:
@@ -273,12 +283,13 @@ def topology_table() -> str:
 
 
 def topology_sections() -> str:
-    """A section for each generator: its docstring and its options."""
+    """A section for each generator: its docstring without the section `Note`, and its options."""
     sections = []
     for name, generator in GENERATORS.items():
         options = list(inspect.signature(generator).parameters.values())[1:]  # all but n
         listed = ", ".join(f"{option.name}={option.default}" for option in options)
-        sections += [f"### {name}", plain_to_markdown(inspect.getdoc(generator) or "")]
+        about = (inspect.getdoc(generator) or "").partition("\nNote:\n")[0]
+        sections += [f"### {name}", plain_to_markdown(about)]
         sections += [f"Options: `{listed}`"] if listed else []
     return "\n\n".join(sections)
 

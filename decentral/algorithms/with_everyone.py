@@ -41,8 +41,7 @@ def parallel_sgd(bits: Bits | None = None) -> Algorithm:
     """All workers average their gradients at every step, as DDP does.
 
     Take it as the baseline, and with `bits` when sending the model takes a few steps. `bits`
-    quantizes the gradients to 8, 4, 2 or 1 bits. `gradient.clip_norm` clips the mean gradient. Your
-    own training loop does so if it calls `optimizer.average_gradients()` before it clips.
+    quantizes the gradients to 8, 4, 2 or 1 bits.
     """
     rule = Parallel() if bits is None else QuantizedParallel(bits)
     return Algorithm(rule, Averaging.NOBODY, Never())
@@ -170,6 +169,7 @@ def sparseloco(
     """DiLoCo that sends only the largest few percent of the pseudo-gradient, with two bits each.
 
     Take it on the slowest networks. The unsent remainder accumulates, and replaces outer momentum.
+    A short run ends before much of that remainder is sent.
     """
     step = diloco_step(lr, momentum=0.0)
     rule = OuterSteps(step, period, fragments, delay, keep, TopKTwoBits(density), decay)
