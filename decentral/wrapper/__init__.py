@@ -26,6 +26,13 @@ _MODULES = {"AveragingOptimizer": "optimizer", "wrap": "wrapping"}
 
 def __getattr__(name: str) -> Any:
     """Import `name` when it is first used, so that bucket/ and comm_hook/ load without `wrap`."""
+    if name in ("checkpoint", "optimizer"):  # modules that the manual of a release has named
+        return import_module(f"{__name__}.{name}")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
+
+
+def __dir__() -> list[str]:
+    """Return the public names, for tab completion."""
+    return __all__

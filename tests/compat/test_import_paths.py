@@ -46,7 +46,7 @@ def test_a_documented_path_gives_the_same_object_however_it_is_used(path, name):
     for statement in f"from {module} import {attribute}", f"from {module} import *":
         exec(statement, names := {})
         assert names[attribute] is expected
-    assert attribute in dir(importlib.import_module(module)) or module == "decentral.wrapper"
+    assert attribute in dir(importlib.import_module(module))
     assert pickle.loads(f"c{module}\n{attribute}\n.".encode()) is expected
 
 
@@ -56,6 +56,7 @@ def test_old_paths_are_attributes_without_an_import_of_their_own():
 import decentral
 assert decentral.tools.report.write is decentral.write_report
 assert decentral.training.optimizers.OPTIMIZERS["sgd"]
+assert decentral.wrapper.optimizer.AveragingOptimizer is decentral.wrapper.AveragingOptimizer
 assert decentral.runner.Result is decentral.Result
 assert decentral.sites.Bucket is decentral.Bucket
 print(hasattr(decentral, "runners"), hasattr(decentral.tools, "reports"))
