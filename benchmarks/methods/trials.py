@@ -46,7 +46,7 @@ class Trials:
                 config=config.model_copy(update={"workers": config.workers * trials}),
                 topology=_copies(experiment.topology, trials),
                 algorithm=_within(algorithm, trials),
-                shards=list(experiment.data.shards) * trials,
+                split=experiment.split._replace(shards=experiment.split.shards * trials),
             )
         )
         self.step = 0

@@ -80,9 +80,9 @@ def trained(experiment, change, processes=1, local_rank=0):
     return SimpleNamespace(
         _model=model,
         _evaluation=evaluation,
-        _trained=SimpleNamespace(counters=model.counters()),
+        _replica=SimpleNamespace(counters=model.counters()),
         _local_rank=local_rank,
-        _answers=local_rank == 0 or model.has_collective_passes,
+        _computes_results=local_rank == 0 or model.has_collective_passes,
     )
 
 
