@@ -9,6 +9,7 @@ worker is lost, or if the passes differ from `epochs`. Needs root and iproute2.
 """
 
 import json
+import math
 import os
 import shutil
 import signal
@@ -163,13 +164,16 @@ class Job:
         steps = [row["step"] for row in run_directory.read(self._folder / "run" / "metrics.jsonl")]
         lost = sum(len(failure["lost"]) for failure in summary["failures"])
         passes = summary.get("passes")
-        passes_per_step = WORKERS * program.BATCH_SIZE / program.TRAIN_SAMPLES
+        # An epoch is a whole number of steps of the initial workers. The last step may exceed it.
+        initial_batch = (WORKERS - 1) * program.BATCH_SIZE
+        epoch = math.ceil(program.TRAIN_SAMPLES / initial_batch) * initial_batch
+        max_passes = (EPOCHS * epoch + WORKERS * program.BATCH_SIZE) / program.TRAIN_SAMPLES
         wrong = []
         if summary["status"] != "done":
             wrong.append(f"the status is {summary['status']}")
         if lost != KILLS:
             wrong.append(f"{lost} workers were lost after {KILLS} kills")
-        if self._kind is not Kind.LAUNCH and not EPOCHS <= passes < EPOCHS + passes_per_step:
+        if self._kind is not Kind.LAUNCH and not EPOCHS <= passes < max_passes:
             wrong.append(f"{passes} passes for {EPOCHS} epochs")
         if steps != sorted({*steps, *range(10, steps[-1], 10)}):
             wrong.append(f"records are missing or repeated: {steps}")

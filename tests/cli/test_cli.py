@@ -310,7 +310,7 @@ def test_a_run_whose_output_is_closed_goes_on(place):
     command = [sys.executable, "-m", "decentral", "run", "good.yaml", "steps=200", "--out", "out"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
         assert process.stdout is not None
-        assert process.stdout.readline().startswith(b"step ")
+        assert process.stdout.readline().startswith(b"simulating 4 workers")
         process.stdout.close()
         assert process.wait(timeout=60) == 0
     assert json.loads((place / "out/summary.json").read_text())["status"] == "done"

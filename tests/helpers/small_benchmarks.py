@@ -220,9 +220,12 @@ def run_as_a_user(name, options):
 
 
 def fields(value):
-    """The names in a result, nested. Values are left out, and a list counts as its first row."""
+    """The names in a result, nested. Values are left out, and a list counts as its first row.
+
+    Keys that are numbers, such as the steps of checkpoints, count as values.
+    """
     if isinstance(value, dict):
-        return {key: fields(item) for key, item in value.items()}
+        return {key: fields(item) for key, item in value.items() if not key.isdigit()}
     if isinstance(value, list):
         return [fields(value[0])] if value else []
     return None

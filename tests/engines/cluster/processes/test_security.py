@@ -295,7 +295,8 @@ def test_a_run_joins_a_cluster_with_the_users_token_only(no_token, quick, monkey
                 run_with, [{}, {"RAY_AUTH_MODE": "token"}, settings], ["a", "b", "c"]
             )
         assert done.returncode == 2, done.stderr
-        joining = f"starting the workers on Ray\njoining the Ray cluster at {address}\n"
+        joining = f"running 2 workers with Ray, on the CPUs of the cluster at {address}\n"
+        joining += f"starting the workers on Ray\njoining the Ray cluster at {address}\n"
         assert done.stdout == joining
         assert f"\nerror: ray.address: cannot join a Ray cluster at '{address}'" in done.stderr
         assert "set RAY_AUTH_MODE=token and RAY_AUTH_TOKEN" in done.stderr
