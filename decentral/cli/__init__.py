@@ -1,8 +1,8 @@
 """The command line. Exit codes: 0 success, 1 failure, 2 wrong input, 130 stopped by the user.
 
 This module combines the commands. commands/ declares their arguments and help, and tools/
-implements those that no Python function shares, such as `plan` and `doctor`. Commands import what
-they need when they run, because importing torch takes seconds.
+implements those without a Python API, such as `plan` and `doctor`. Commands import what they
+need when they run, because importing torch takes seconds.
 """
 
 import atexit

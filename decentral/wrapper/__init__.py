@@ -10,7 +10,7 @@ zero_grad, backward, step. Each step runs the same step rule as `decentral run`.
 The returned optimizer (optimizer.py) delegates to a strategy: peers/ for a process group,
 elastic.py under `decentral.launch`, and site/ for a bucket. core/ holds what the strategies share,
 bucket/ the protocol of sites, and checkpoint.py and saving/ save and load all workers. hf.py,
-lightning/ and trainers/ do the same for trainers. comm_hook/ has `compress_gradients`, for DDP.
+lightning/ and trainers/ have the callbacks for trainers, and comm_hook/ the hook for DDP.
 """
 
 from importlib import import_module

@@ -305,7 +305,7 @@ class RayEngine(Engine):
     def _orders(
         self, first: Segment, members: Sequence[int], failures: Sequence[Failure]
     ) -> Orders:
-        """Return the data orders that `members` followed from `first` on, despite `failures`."""
+        """Return the data order at the segment `first`, and after each of the `failures`."""
         config = self.experiment.config
         order = first.order or DataOrder(tuple(members), config.workers)
         orders = {first.start: order}

@@ -97,7 +97,7 @@ class Startup:
             self._experiment = with_trial(self._experiment)
 
     def _weights_to_send(self, group: WorkerGroup) -> StoredTensors | None:
-        """Store the driver's initial weights, if any process has answered `load_task` with True."""
+        """Put the driver's initial weights into Ray's store, if any worker has other weights."""
         if not any(any(handle.answers.values()) for handle in group.workers.values()):
             return None
         say("workers have built other initial weights, so they get those of the driver")

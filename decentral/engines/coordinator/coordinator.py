@@ -51,7 +51,7 @@ class Coordinator:
         step: Number of finished steps.
         progress: Decides when the run evaluates, saves periodically and ends.
         evaluator: Evaluates the models, and has the result of the last evaluation.
-        training_time: The time that records show.
+        training_time: Measures the column `time_s`.
         not_finite: Description of the first non-finite loss or model, or None.
         evaluation_grace_s: The duration after which a stop interrupts an evaluation of `run`,
             which then raises EvaluationInterrupted.
@@ -209,7 +209,7 @@ class Coordinator:
             return None
         if self.is_last_step and not np.isfinite(deviation_of(report)).all():
             self._note_not_finite("the model is not finite after the last step")
-        # While all workers have always been present, the passes follow from the step.
+        # If the members have never changed, the passes follow from the step, so they are omitted.
         return self._recorder.record(report, self.passes if self._membership.has_changed else None)
 
     def _with_evaluation(self, record: Record, before_evaluation: Callable[[], None]) -> Record:

@@ -1,4 +1,4 @@
-"""Has the engine evaluate the models, adds the results to records, and handles failures of that.
+"""Runs evaluations on the engine, adds their results to records, and handles their errors.
 
 engines/evaluation/ computes the losses and metrics.
 """

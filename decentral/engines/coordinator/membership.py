@@ -40,7 +40,7 @@ class Membership:
 
     @property
     def has_changed(self) -> bool:
-        """Whether `order` covers a time in which the run did not have all its workers."""
+        """Whether workers have left or joined, or are absent now. False without an `order`."""
         if self.order is None:
             return False
         has_all_workers = len(self._engine.members) == self._experiment.config.workers

@@ -25,7 +25,7 @@ class TrainingTime:
         self._seconds_before = 0.0  # before the run was resumed
 
     def start(self) -> None:
-        """Count from now on."""
+        """Start measuring the training time."""
         self._started = self._times.now()
 
     def seconds(self, until: float | None = None) -> float:
@@ -48,7 +48,7 @@ class TrainingTime:
 
     @contextmanager
     def counting_recoveries(self) -> Iterator[None]:
-        """Count the time of the recoveries within the context as such."""
+        """Assign the duration of each recovery within the context to the phase "recovery"."""
         known = len(self._engine.failures)
         yield
         for failure in self._engine.failures[known:]:
@@ -64,7 +64,7 @@ class TrainingTime:
             self._times.reassign(max(0.0, delay_s - recovery_s), "recovery")
 
     def count_work(self, report: Report) -> None:
-        """Count the time in which the workers of `report` have computed or read data as such."""
+        """Assign the workers' busy time in `report` to the phases "computing" and "data"."""
         busy_s = math.inf if report.busy_s is None else float(report.busy_s.mean())
         data_s = 0.0 if report.data_s is None else min(float(report.data_s.mean()), busy_s)
         self._times.reassign(data_s, "data")

@@ -194,9 +194,8 @@ def _rounding(model: FlatModel) -> float:
 
 def _batch_warnings(experiment: Experiment, size: int, larger: int, count: int) -> list[str]:
     """Return a warning that the loss is evaluated in batches of `size` instead of `larger`."""
-    samples = max(
-        count, len(experiment.evaluation_data.train_samples)
-    )  # of the largest evaluated set
+    # The size of the largest evaluated set.
+    samples = max(count, len(experiment.evaluation_data.train_samples))
     if (larger := min(larger, samples)) == min(size, samples):
         return []
     return [

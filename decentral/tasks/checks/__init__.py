@@ -1,4 +1,4 @@
-"""Checks of a task that has been built: common mistakes, and whether two processes built the same.
+"""Finds common mistakes in a task, and verifies that two processes have built the same task.
 
 The arguments of `Task` are checked by that class itself.
 """
