@@ -72,6 +72,8 @@ MOVED_NAMES = {
     "decentral.algorithms.local_sgd": "decentral.algorithms.with_everyone",
     "decentral.averaging.models.Average": "decentral.network.averaging.models:ModelAverage",
     "decentral.config.load": "decentral.config.reading",
+    "decentral.results.verdicts.Answer": "decentral.compat.sweeps:DiscardedResult",
+    "decentral.results.verdicts.Standing": "decentral.compat.sweeps:DiscardedResult",
     "decentral.training.interfaces.Compressor": "decentral.network.codecs.encoding",
 }
 # The paths under which configs store the functions and classes of modules that have moved. A

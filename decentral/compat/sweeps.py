@@ -1,4 +1,4 @@
-"""Reads the sweeps of releases up to 0.9, which listed their runs only in table.csv."""
+"""Reads the sweeps of earlier releases."""
 
 import csv
 import io
@@ -8,11 +8,19 @@ from pathlib import Path
 from typing import Any
 
 
+class DiscardedResult:
+    """Replaces a part of the `results` in a pickled `Comparison` of 0.10, which are recomputed."""
+
+    def __new__(cls, *fields: Any) -> "DiscardedResult":
+        return super().__new__(cls)
+
+
 def points_in_table(text: str, keys: Sequence[str]) -> dict[str, dict[str, Any]]:
     """Convert the `text` of a sweep's table.csv to the content of its points.json.
 
-    `keys` are the keys of the grid that are not picked. A run is compared with the one-machine runs
-    that share most of its values of these keys, and with none if that is ambiguous.
+    Releases up to 0.9 listed their runs only there. `keys` are the keys of the grid that are not
+    picked. A run is compared with the one-machine runs that share most of its values of these keys,
+    and with none if that is ambiguous.
     """
     rows = [*csv.DictReader(io.StringIO(text))]
     references = {

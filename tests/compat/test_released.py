@@ -1,6 +1,8 @@
 """Programs that were written for earlier releases, and data that these have stored."""
 
 import json
+import pickle
+import shutil
 import tarfile
 from collections import namedtuple
 from pathlib import Path
@@ -131,6 +133,22 @@ assert (run.metrics.period == 2).all()
 @pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
 def test_a_program_for_an_earlier_release_works(program):
     exec(program, {"decentral": decentral, "QUICK": QUICK})
+
+
+@pytest.mark.slow
+def test_a_pickled_comparison_computes_its_results_again(tmp_path):
+    grid = {"algorithm.name": ["gossip_sgd", "parallel_sgd"]}
+    comparison = decentral.compare(QUICK, out=tmp_path / "sweep", compare={"grid": grid})
+    shutil.rmtree(comparison.directory)
+    assert b"verdicts" not in (pickled := pickle.dumps(comparison))
+    assert pickle.loads(pickled)._repr_html_() == comparison._repr_html_()
+    # Version 0.10 pickled the results too, as named tuples with other fields.
+    answer = pickle.loads(b"cdecentral.results.verdicts\nAnswer\n(NNNt\x81.")
+    standing = pickle.loads(b"cdecentral.results.verdicts\nStanding\n(NNNNNt\x81.")
+    earlier = object.__new__(decentral.Comparison)
+    earlier.__setstate__(vars(comparison) | {"results": [answer, standing]})
+    assert "parallel_sgd" in earlier._repr_html_()
+    assert earlier._repr_html_() == comparison._repr_html_()
 
 
 @pytest.mark.slow

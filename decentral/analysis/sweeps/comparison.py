@@ -4,10 +4,12 @@ import html
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import pandas as pd
 
 from decentral.analysis.reports import write
+from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import Run
@@ -15,6 +17,7 @@ from decentral.analysis.sweeps.pick import Picked
 from decentral.analysis.sweeps.show_results import result_lines
 from decentral.analysis.sweeps.spec import Point, Sweep
 from decentral.analysis.sweeps.winners import conclusion
+from decentral.utils.messages import muted
 
 
 @dataclass(frozen=True, repr=False)
@@ -38,6 +41,14 @@ class Comparison:
     picked: list[Picked]
     runs: Sequence[Run] = ()
     results: Results | None = None
+
+    # A pickle has no `results`: they follow from `runs`, and their classes may change.
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "results": None}
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        vars(self)["results"] = results_of(self.runs)
 
     def __repr__(self) -> str:
         return f"{len(self.table)} runs in {self.directory}, of which {len(self.failed)} failed"
@@ -84,3 +95,11 @@ class Comparison:
             x = "epoch"
         paths = [run.path for run in self.runs if run.is_picked]
         return write(paths, out, x=x, figures=figures, say=say, runs_code=True)
+
+
+def results_of(runs: Sequence[Run]) -> Results | None:
+    """Return the results that the report shows of a sweep's `runs`, or None if it shows none."""
+    if not any(run.finished and run.is_picked for run in runs):
+        return None
+    with muted():  # the report says what it leaves out
+        return contents_of(runs).results

@@ -15,14 +15,13 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.ranking import loss_column
 from decentral.analysis.results.runs import Run
 from decentral.analysis.results.runs import read as read_run
 from decentral.analysis.results.stored_sweep import StoredPoint, StoredSweep, write_points
 from decentral.analysis.results.sweep_config import VALIDATION, PickConfig
 from decentral.analysis.results.worth import worths_of
-from decentral.analysis.sweeps.comparison import Comparison
+from decentral.analysis.sweeps.comparison import Comparison, results_of
 from decentral.analysis.sweeps.finalists import deciding_runs, with_finalists
 from decentral.analysis.sweeps.job import ERROR, Job, run_jobs
 from decentral.analysis.sweeps.observer import Observer, Recording
@@ -260,10 +259,7 @@ def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
             data_hash=data_hashes.get(point.identity),
         )
     write_points(directory, points)
-    results = None
-    if any(run.finished and run.is_picked for run in all_runs):
-        with muted():  # the report says what it leaves out
-            results = contents_of(all_runs).results
+    results = results_of(all_runs)
     table = table_of(sweep.points, list(settings.grid), run_dirs, runs)
     if settings.one_machine:
         worths = results.worths if results else worths_of([], all_runs)

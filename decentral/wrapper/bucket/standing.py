@@ -51,9 +51,7 @@ class Standing:
         self.trouble: str | None = None
         self.gone: str | None = None
         self.leaving_s: float | None = None
-        self._lost: dict[
-            int, str
-        ] = {}  # why a fragment's work was discarded, until it counts again
+        self._lost: dict[int, str] = {}  # why a fragment's work is being discarded
         self._late: str | None = None  # the reason of the last miss
         self._misses: dict[int, int] = {}  # rounds in a row without this site, by fragment
         self._failures: dict[str, tuple[float, str]] = {}  # start time and reason, by job
