@@ -164,7 +164,7 @@ class Job:
         steps = [row["step"] for row in run_directory.read(self._folder / "run" / "metrics.jsonl")]
         lost = sum(len(failure["lost"]) for failure in summary["failures"])
         passes = summary.get("passes")
-        # An epoch is a whole number of steps of the initial workers. The last step may exceed it.
+        # An epoch is rounded up to whole steps of the initial workers. The last step can overshoot.
         initial_batch = (WORKERS - 1) * program.BATCH_SIZE
         epoch = math.ceil(program.TRAIN_SAMPLES / initial_batch) * initial_batch
         max_passes = (EPOCHS * epoch + WORKERS * program.BATCH_SIZE) / program.TRAIN_SAMPLES

@@ -9,7 +9,10 @@ from typing import Any
 
 
 class DiscardedResult:
-    """Replaces a part of the `results` in a pickled `Comparison` of 0.10, which are recomputed."""
+    """A placeholder for `Answer` and `Standing` in a `Comparison` that version 0.10 has pickled.
+
+    Their fields have changed. `Comparison.__setstate__` discards them and recomputes the results.
+    """
 
     def __new__(cls, *fields: Any) -> "DiscardedResult":
         return super().__new__(cls)

@@ -26,7 +26,7 @@ _MODULES = {"AveragingOptimizer": "optimizer", "wrap": "wrapping"}
 
 def __getattr__(name: str) -> Any:
     """Import `name` when it is first used, so that bucket/ and comm_hook/ load without `wrap`."""
-    if name in ("checkpoint", "optimizer"):  # modules that the manual of a release has named
+    if name in ("checkpoint", "optimizer"):  # documented as attributes in earlier releases
         return import_module(f"{__name__}.{name}")
     if name not in _MODULES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

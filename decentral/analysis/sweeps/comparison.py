@@ -42,7 +42,7 @@ class Comparison:
     runs: Sequence[Run] = ()
     results: Results | None = None
 
-    # A pickle has no `results`: they follow from `runs`, and their classes may change.
+    # `results` is not pickled, because its classes may change. Loading recomputes it from `runs`.
     def __getstate__(self) -> dict[str, Any]:
         return {**vars(self), "results": None}
 
@@ -98,7 +98,7 @@ class Comparison:
 
 
 def results_of(runs: Sequence[Run]) -> Results | None:
-    """Return the results that the report shows of a sweep's `runs`, or None if it shows none."""
+    """Compute the results of a sweep from its `runs`. Return None if no picked run has finished."""
     if not any(run.finished and run.is_picked for run in runs):
         return None
     with muted():  # the report says what it leaves out

@@ -51,7 +51,7 @@ class Arrived:
 class Round:
     """A site's state for the current round of a fragment. Times are on the site's clock.
 
-    Checkpoints of the simulator store the fields by name (sites/stacked.py).
+    Checkpoints of the simulator store the fields by name (simulator/sites/stacked.py).
     """
 
     head: Head

@@ -38,7 +38,7 @@ class Standing:
         leaving_s: The time at which the site began to wait for its last round.
     """
 
-    # Checkpoints of the simulator store these attributes by name (sites/stacked.py).
+    # Checkpoints of the simulator store these attributes by name (simulator/sites/stacked.py).
     remembers = (
         *("trouble", "_lost", "_late", "_misses", "_said", "_warned_s"),
         *("_recent_steps_s", "_catch_up_until_s"),
@@ -51,7 +51,7 @@ class Standing:
         self.trouble: str | None = None
         self.gone: str | None = None
         self.leaving_s: float | None = None
-        self._lost: dict[int, str] = {}  # why a fragment's work is being discarded
+        self._lost: dict[int, str] = {}  # by fragment, why the site's work is being discarded
         self._late: str | None = None  # the reason of the last miss
         self._misses: dict[int, int] = {}  # rounds in a row without this site, by fragment
         self._failures: dict[str, tuple[float, str]] = {}  # start time and reason, by job

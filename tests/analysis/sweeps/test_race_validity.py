@@ -155,7 +155,7 @@ def test_each_network_has_its_own_baseline_and_winner_among_methods_that_average
     page = result.report(figures=False).read_text()
     assert "Never: in 4 runs the workers never averaged" in page
     answers = page.partition('<div class="verdict">')[2].partition("</table>")[0]
-    winners = re.findall(r'colspan="\d">(.*)</th></tr>\s*<tr>\s*<th scope="row">(.*)</th>', answers)
+    winners = re.findall(r'colspan="7">(.*)</th></tr>\s*<tr>\s*<th scope="row">(.*)</th>', answers)
     assert len(winners) == answers.count(">never averaged<") == 2
     assert winners[0] == ("bandwidth_gbps 0.001", "Local")
     losses = result.table.groupby(["method", "network.bandwidth_gbps"]).eval_loss.mean()
