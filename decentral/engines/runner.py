@@ -18,7 +18,8 @@ from decentral.config.schema import Config
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoints import Checkpoints, NotResumable
 from decentral.engines.checkpoints.model_files import read_state, set_aside
-from decentral.engines.checkpoints.resuming import Resumed, cleared, resumed_or_cleared, resumed_run
+from decentral.engines.checkpoints.restarting import cleared, resumed_or_cleared
+from decentral.engines.checkpoints.resuming import Resumed, resumed_run
 from decentral.engines.checks.first_batches import first_batches, warn_of_equal_batches
 from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.clock.options import has_network

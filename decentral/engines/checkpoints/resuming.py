@@ -22,8 +22,7 @@ from decentral.config.reading import dump, load
 from decentral.config.scaling import scale_learning_rate
 from decentral.config.schema import Config, ScaleConfig
 from decentral.engines.checkpoints import run_archive, task_file
-from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
-from decentral.engines.checkpoints.model_files import set_aside
+from decentral.engines.checkpoints.checkpoints import Checkpoint, Checkpoints, NotResumable
 from decentral.engines.coordinator.progress import Epoch, RunProgress
 from decentral.engines.experiment import Experiment, build, split_task
 from decentral.errors import UserError
@@ -216,7 +215,7 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     scale = _stored_scale(stored)
     config = _with_stored_optimizer(before, config, scale)
     config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
-    config = _with_stored_keys(before, config, _initial_workers(newest, before))
+    config = with_stored_keys(before, config, _initial_workers(newest, before))
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
@@ -224,7 +223,7 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
         changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
         config = load(config, changes)
-    _check_unchanged(load(before, changes), config, data_files.check_unchanged(files, config))
+    check_same_config(load(before, changes), config, data_files.check_unchanged(files, config))
     if schedules_epochs(config) and config.steps_per_epoch != before.steps_per_epoch:
         message = f"must stay {before.steps_per_epoch}, because lr_schedule counts epochs"
         raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
@@ -302,7 +301,7 @@ def _with_stored_optimizer(before: Config, config: Config, scale: ScaleConfig | 
     resized = before.model_copy(update={"workers": config.workers, "scale_lr": scale})
     expected = scale_learning_rate(resized).optimizer
     changes = changed_keys(expected.model_dump(), config.optimizer.model_dump())
-    changes.pop("train_loss_module", None)  # `_with_stored_keys` sets it
+    changes.pop("train_loss_module", None)  # `with_stored_keys` sets it
     if all(_is_close(old, new) for old, new in changes.values()):
         kept = {"train_loss_module": config.optimizer.train_loss_module}
         return config.model_copy(update={"optimizer": before.optimizer.model_copy(update=kept)})
@@ -316,51 +315,7 @@ def _is_close(old: Any, new: Any) -> bool:
     return isinstance(old, float) and isinstance(new, float) and math.isclose(old, new)
 
 
-def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
-    """Return `resumed_run` if there is a checkpoint. Otherwise let the run start from step 0.
-
-    Raises:
-        UserError: If `directory` holds a different run, or a model but no checkpoint.
-    """
-    if Checkpoints.of(config.checkpoint, directory).has_any():
-        return resumed_run(directory, config)
-    return cleared(directory, config)
-
-
-def cleared(directory: Path, config: Config) -> Resumed | None:
-    """Let the run in `directory` start from step 0, unless it has finished without a checkpoint.
-
-    Raises:
-        UserError: If `directory` holds a different run, or a model.
-    """
-    checkpoints = Checkpoints.of(config.checkpoint, directory)
-    if not os.path.isfile(directory / "config.yaml"):
-        return None
-    before = clipping_rule.load_stored(directory / "config.yaml")
-    summary = run_directory.read_summary(directory)
-    rule = clipping_rule.inherited(config, before.gradient.clip_before_average)
-    _check_unchanged(before, load(config, rule) if rule else config, {})
-    could_not_save = "checkpoint_error" in summary
-    if could_not_save and summary.get("status") == "done":
-        missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})
-        completed = _with_stored_keys(before, config, before.workers)
-        resumed = Resumed(directory, missing, before, completed)
-        if resumed.finished_summary() is not None:
-            return resumed
-    elif could_not_save and before.checkpoint.path == config.checkpoint.path:
-        set_aside(directory, "interrupted_")  # the run starts again
-    if (directory / "model.pt").exists() or before.checkpoint.path != config.checkpoint.path:
-        raise UserError(
-            f"{directory} holds the results of a run, but {checkpoints.storage.url} has no"
-            " checkpoint; use another folder",
-            "--out",
-        )
-    for name in ("metrics.jsonl", "config.yaml"):
-        (directory / name).unlink(missing_ok=True)
-    return None
-
-
-def _with_stored_keys(before: Config, config: Config, initial_workers: int) -> Config:
+def with_stored_keys(before: Config, config: Config, initial_workers: int) -> Config:
     """Add the keys that decentral has set in `before`, which a restarted script does not have."""
     stored: dict[str, Any] = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
     stored |= clipping_rule.inherited(config, before.gradient.clip_before_average)
@@ -410,7 +365,7 @@ def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:
     return {}
 
 
-def _check_unchanged(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
+def check_same_config(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
     """Raise UserError if the configs differ in a key that a resumed run must keep.
 
     `same_files` maps each data file's path to the original path with the same content, so that a
