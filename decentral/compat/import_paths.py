@@ -48,7 +48,6 @@ MOVED_MODULES = {
     "decentral.tasks.generators": "decentral.utils.generators",
     "decentral.tasks.mistakes": "decentral.tasks.checks.mistakes",
     "decentral.tasks.nests": "decentral.tasks.batches.nests",
-    "decentral.tasks.reads": "decentral.tasks.batches.reads",
     "decentral.tasks.sampler": "decentral.tasks.sampling.sampler",
     "decentral.tools": "decentral.cli.tools",
     "decentral.tools.compare": "decentral.analysis.sweeps",

@@ -428,7 +428,7 @@ class CheckpointConfig(Keys):
     """Steps between checkpoints, `epoch`, a duration such as `5m`, or `never`; by default about 10
     minutes."""
     keep: PositiveInt = 2
-    """The number of most recent checkpoints to keep."""
+    """The number of most recent checkpoints to keep, besides one automatic checkpoint."""
     path: Annotated[str, Field(min_length=1)] | None = None
     """A folder or a URL such as `s3://bucket/run`; by default inside the run directory."""
 

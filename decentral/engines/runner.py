@@ -253,13 +253,11 @@ def execute(
             # A checkpoint that the user has not asked for must not keep the run from starting.
             if Checkpoints.of(config.checkpoint, out).has_permanent():
                 raise
-            refusal = str(error)
+            refusal = error.with_traceback(None)  # the traceback holds the workers
         with exclusive_generators(), muted():
-            # Invalid input must be refused before the old records are removed.
+            # Invalid input must be refused before the old run is set aside.
             build(config, count_workers=_count_initial_workers)
-        finished = cleared(out, config)
-        warn(f"starting from step 0, because the automatic checkpoint is of no use: {refusal}")
-        return start(finished)
+        return start(cleared(out, config, refusal))
 
 
 @contextmanager

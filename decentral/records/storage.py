@@ -253,6 +253,32 @@ class Storage:
 
         self._request("remove", name, attempt)
 
+    def copy(self, name: str, target: str) -> None:
+        """Copy the file `name` to `target`. Raise StorageError if that fails."""
+
+        def fill(file: IO[bytes]) -> None:
+            with self._open(name) as source:
+                shutil.copyfileobj(source, file, BLOCK)
+
+        self.write(target, fill)
+
+    def move(self, folder: str, target: str, marker: str) -> None:
+        """Move a folder of files to `target`, so that at least one of the two is always complete.
+
+        A bucket cannot rename. There, the file `marker` is copied last and removed first.
+
+        Raises:
+            StorageError: If a request fails.
+        """
+        if self._is_local:
+            paths = f"{self._root}/{folder}", f"{self._root}/{target}"
+            self._request("move", folder, partial(os.renames, *paths))
+            return
+        for name in sorted(self.files(folder), key=lambda name: name == marker):
+            self.copy(f"{folder}/{name}", f"{target}/{name}")
+        self.remove(f"{folder}/{marker}")
+        self.remove(folder)
+
     def remove_or_warn(self, name: str) -> None:
         """Remove a file that does no harm if it stays."""
         try:

@@ -12,8 +12,8 @@ from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
 from decentral.errors import UserError
 from decentral.tasks.batches.collation import Batch, Collated, Collator, target_key, target_of
 from decentral.tasks.batches.nests import stack
-from decentral.tasks.batches.reads import note_read
 from decentral.tasks.stream import Stream
+from decentral.utils.activity import note_activity
 
 Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
 """A map-style Dataset of tuples or dicts, or a tuple of tensors with a sample in each row.
@@ -28,7 +28,7 @@ def fetch(data: Data, indices: Tensor) -> Batch:
         One tensor of shape [S, ...] for each element of a sample. For data that `is_collated`, all
         samples form a single batch.
     """
-    note_read()
+    note_activity()
     flat = indices.reshape(-1)
     tensors = tensors_of(data)
     if tensors is not None:

@@ -10,7 +10,7 @@ from torch.utils.data import Dataset
 from decentral.errors import UserError
 from decentral.tasks.batches.collation import Collator
 from decentral.tasks.batches.nests import is_numeric
-from decentral.tasks.batches.reads import note_read
+from decentral.utils.activity import note_activity
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import (
     States,
@@ -84,7 +84,7 @@ class Stream(Dataset[Any]):
             for count, sample in enumerate(self._read(worker, epoch), start=1):
                 if epoch == 0 and count == 1:
                     self._check_first(worker, sample)
-                note_read()
+                note_activity()
                 yield sample
             if count == 0:
                 raise UserError(

@@ -8,13 +8,16 @@ import copy
 import os
 import pickle
 import zipfile
-from typing import IO, Any
+from typing import IO, Any, cast
 
 import numpy as np
 import torch
 from torch import Tensor
 from torch.utils._pytree import tree_map
 
+from decentral.utils.activity import note_activity
+
+BLOCK_BYTES = 2**20
 MAX_SHARING = 10  # maximum number of tensors that may share memory, as tied parameters do
 
 
@@ -70,9 +73,26 @@ def _bytes_of(tensor: Tensor) -> np.ndarray:
 def save_state(state: Any, file: IO[bytes]) -> None:
     """Write `state` with `torch.save`, re-raising the I/O error behind torch's RuntimeError."""
     try:
-        torch.save(state, file)
+        torch.save(state, cast("IO[bytes]", _BlockWriter(file)))
     except RuntimeError as error:
         raise error.__context__ or error from None
+
+
+class _BlockWriter:
+    """Writes to a file in blocks, so that a slow disk shows progress within a large tensor."""
+
+    def __init__(self, file: IO[bytes]):
+        self._file = file
+
+    def write(self, data: Any) -> int:
+        view = memoryview(data)
+        for start in range(0, len(view), BLOCK_BYTES):
+            self._file.write(view[start : start + BLOCK_BYTES])
+            note_activity()
+        return len(view)
+
+    def flush(self) -> None:
+        self._file.flush()
 
 
 def load_safely(file: IO[bytes], shared: float = MAX_SHARING) -> Any:

@@ -83,6 +83,7 @@ def run(job: Job, threads: int) -> str | None:
         else:
             remove(directory)
             execute(job.point.config, directory, job.watcher)
+        _clear_automatic_checkpoint(job)
     except Exception as error:
         message = " ".join(f"{type(error).__name__}: {error}".split())
         if not read_summary(directory):
@@ -90,6 +91,19 @@ def run(job: Job, threads: int) -> str | None:
         (directory / ERROR).write_text(traceback.format_exc(), encoding="utf-8")
         return message
     return None
+
+
+def _clear_automatic_checkpoint(job: Job) -> None:
+    """Remove the checkpoint of a finished run, unless requested: hundreds would fill the disk."""
+    from decentral.engines.checkpoints import frozen_file, task_file
+    from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER, Checkpoints
+
+    directory = job.directory
+    checkpoints = Checkpoints.of(job.point.config.checkpoint, directory)
+    if read_summary(directory).get("status") == "done" and not checkpoints.has_permanent():
+        remove(directory / DEFAULT_FOLDER)
+        for name in task_file.NAME, frozen_file.NAME:
+            (directory / name).unlink(missing_ok=True)
 
 
 def record_failure(job: Job, error: str, started: float) -> None:

@@ -30,6 +30,7 @@ from decentral.analysis.sweeps.spec import (
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config
+from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER, Checkpoints
 from decentral.engines.clock.options import describes_network
 from decentral.errors import UserError
 from decentral.records import data_files
@@ -42,6 +43,7 @@ from decentral.records.run_directory import (
     remove,
     write_atomically,
 )
+from decentral.records.storage import Storage
 from decentral.training.model.gradient_buckets import MIN_BUCKET_BYTES
 from decentral.utils.messages import warn
 
@@ -327,8 +329,8 @@ def update(points: Sequence[Point], places: dict[str, Path]) -> None:
 
 
 def set_aside(path: Path) -> None:
-    """Move a finished run from points/ to the sweep's folder OUTDATED. Remove an unfinished run."""
-    if not is_finished(path):
+    """Move a run from points/ to the folder OUTDATED, or remove it if it has saved no work."""
+    if not (is_finished(path) or Checkpoints(Storage(path / DEFAULT_FOLDER)).has_any()):
         remove(path)
         return
     folder = path.parent.with_name(OUTDATED)

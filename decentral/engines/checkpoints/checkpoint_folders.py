@@ -2,20 +2,23 @@
 
 checkpoint_writer.py decides when, and calls most methods in background threads.
 
-An automatic checkpoint is one that the config has not asked for. It must not take anything from
-this or another run, so it does not count for `checkpoint.keep`, any later checkpoint replaces it,
-and it does not keep a new run out of the storage.
+An automatic checkpoint is one that the config has not asked for. It does not count for
+`checkpoint.keep`, and it does not keep a new run out of the storage: that run sets it aside.
+records/retention.py has the law for deleting checkpoints.
 """
 
 import json
 import re
 import threading
+import time
+import uuid
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decentral.engines.checkpoints import run_archive
+from decentral.engines.checkpoints import earlier_runs, run_archive
 from decentral.engines.checkpoints.checkpoints import (
     AUTOMATIC,
     CHECKSUMS,
@@ -24,12 +27,13 @@ from decentral.engines.checkpoints.checkpoints import (
     folder_of,
     step_of,
 )
-from decentral.engines.checkpoints.lease import Lease, TakenOver
+from decentral.engines.checkpoints.lease import Lease
 from decentral.errors import UserError
+from decentral.records.retention import remove_superseded
 from decentral.records.storage import KEY, StorageError, Written
 from decentral.utils.messages import warn
 
-PART = re.compile(r"(workers?|shared)(-\d+)*\.pt|run\.zip|coordinator\.json")
+PART = re.compile(r"(workers?|shared)(-\d+)*\.pt|run\.zip|coordinator\.json|automatic")
 
 
 class Contents(NamedTuple):
@@ -56,14 +60,14 @@ class CheckpointFolders:
     """The folders that one run adds to `checkpoints`. See `CheckpointWriter` for the arguments.
 
     Attributes:
-        found: The folders that existed at the start.
-        begun: The folders that this run has begun to write.
+        found: The folders that this run had at the start.
+        begun: The folders that this run has begun to write, and whether each is automatic.
         committed_step: The step of the newest checkpoint that `commit` has completed, or -1.
     """
 
     def __init__(self, checkpoints: Checkpoints, keep: int, directory: Path | None):
         self.found: set[str] = set()
-        self.begun: set[str] = set()
+        self.begun: dict[str, bool] = {}
         self.committed_step = -1
         self._checkpoints = checkpoints
         self._storage = checkpoints.storage
@@ -71,6 +75,8 @@ class CheckpointFolders:
         self._lease = directory and Lease(self._storage, directory.resolve().name)
         self._committing = threading.Lock()  # a commit removes the files of other checkpoints
         self._is_closed = False
+        self._is_exclusive = True  # whether other runs are kept out of the storage
+        self._token = uuid.uuid4().hex.encode()  # marks the automatic checkpoints of this process
 
     def open(self, resumes: bool, auto_resume: bool, is_needed: bool) -> None:
         """Claim the storage. Raise UserError if it is not writable, or belongs to another run.
@@ -78,11 +84,13 @@ class CheckpointFolders:
         If `is_needed` is false, the user has not asked for checkpoints, and a free storage remains
         unclaimed.
         """
-        with self._checkpoints.before_training():
-            self.found = set(self._checkpoints.folders())
-            leftovers = set() if resumes else self.found
-            automatic = set(filter(self._checkpoints.is_automatic, leftovers))
-            if not all(map(self._is_abandoned, leftovers - automatic)):
+        checkpoints = self._checkpoints
+        with checkpoints.before_training():
+            folders = checkpoints.folders()
+            self.found = set(folders) if resumes else set()
+            foreign = [] if resumes else self._foreign_automatic()
+            leftovers = set(folders) - self.found - set(foreign)
+            if not all(map(self._is_abandoned, leftovers)):
                 raise UserError(
                     f"{self._storage.url} holds checkpoints of a run; use one location for each"
                     " run, or continue that run by repeating it with --auto-resume",
@@ -92,15 +100,28 @@ class CheckpointFolders:
                 pass
             if self._lease is not None and (is_needed or self._lease.is_taken()):
                 self._lease.acquire(resumes, auto_resume)
-            if automatic and self._lease is not None and not auto_resume:
-                leftovers = leftovers - automatic  # the user may have forgotten --auto-resume
+            elif self._lease is not None:
+                self._is_exclusive = False
+            if self._is_exclusive:
+                self._set_aside(foreign)
+            elif foreign:
                 warn(
-                    f"{self._storage.at(max(automatic, key=step_of))} is an automatic checkpoint of"
-                    " another run, which the first checkpoint of this run will replace. To continue"
-                    " that run instead, kill this one, and repeat that one with --auto-resume"
+                    f"{self._storage.at(foreign[0])} is an automatic checkpoint of another run,"
+                    " which the first checkpoint of this run will set aside. To continue that run"
+                    " instead, kill this one, and repeat that one with --auto-resume"
                 )
             for folder in leftovers:
                 self._storage.remove_or_warn(folder)
+
+    def clean_up(self, loaded_step: int) -> None:
+        """Free the room that a killed process has left occupied, after loading a checkpoint."""
+        checkpoints = self._checkpoints
+        try:
+            for folder in filter(self._is_abandoned, checkpoints.folders()):
+                self._storage.remove(folder)
+            self._remove_superseded(self._surplus(loaded_step), loaded_step)
+        except StorageError as error:
+            warn(f"an old checkpoint stays: {error}")
 
     def close(self) -> None:
         """Release the storage. No further commit begins."""
@@ -108,12 +129,17 @@ class CheckpointFolders:
         if self._lease is not None:
             self._lease.release()
 
-    def verify_lease(self, is_automatic: bool) -> None:
-        """Verify that this run may write a checkpoint. See `Lease.verify`."""
+    def claim(self, is_automatic: bool) -> None:
+        """Verify that this run may write a checkpoint, and set those of another run aside."""
+        self._verify_lease(is_automatic)
+        if not self._is_exclusive:
+            with self._committing:
+                self._set_aside(self._foreign_automatic())
 
+    def _verify_lease(self, is_automatic: bool) -> None:
         def has_foreign_checkpoints() -> bool:
-            foreign = set(self._checkpoints.folders()) - self.found - self.begun
-            return not all(map(self._checkpoints.is_automatic, foreign))
+            own = self.found | {folder for folder in [*self.begun] if not self.begun[folder]}
+            return any(map(self._checkpoints.is_permanent, set(self._checkpoints.folders()) - own))
 
         if self._lease is not None:
             self._lease.verify(has_foreign_checkpoints, is_automatic)
@@ -127,11 +153,11 @@ class CheckpointFolders:
         with self._committing:
             if self._is_closed or contents.step < self.committed_step:
                 raise StorageError("it is no longer needed")
-            self.verify_lease(contents.is_automatic)
+            self._verify_lease(contents.is_automatic)
             names = self._complete(contents, worker_files)
             self.committed_step = contents.step
             try:
-                self.verify_lease(contents.is_automatic)
+                self._verify_lease(contents.is_automatic)
                 for name in self._storage.files(contents.folder).keys() - names:
                     self._storage.remove(f"{contents.folder}/{name}")  # of an earlier attempt
                 self._remove_old(contents)
@@ -141,31 +167,29 @@ class CheckpointFolders:
     def discard(self, contents: Contents) -> None:
         """Remove the files of a failed checkpoint, to make room for the next one."""
         with suppress(StorageError):
-            self.verify_lease(contents.is_automatic)
-            self._storage.discard(contents.folder)
+            self._verify_lease(contents.is_automatic)
+            if contents.step != self.committed_step:  # otherwise, older ones may be gone
+                self._storage.discard(contents.folder)
 
-    def make_permanent(self, step: int) -> None:
-        """Turn the automatic checkpoint of `step` into one that the user has asked for."""
-        self.verify_lease(is_automatic=False)
-        self._storage.remove(f"{folder_of(step)}/{AUTOMATIC}")
-        self._remove_old(Contents(step, {}, None, is_automatic=False))
+    def _foreign_automatic(self) -> list[str]:
+        """List the complete automatic checkpoints that other processes have written."""
+        return [
+            folder
+            for folder in self._checkpoints.folders()
+            if {AUTOMATIC, CHECKSUMS} <= self._storage.files(folder).keys()
+            and self._storage.read(f"{folder}/{AUTOMATIC}") != self._token
+        ]
 
-    def remove_automatic(self) -> bool:
-        """Remove all automatic checkpoints. Return whether the storage then has no checkpoint."""
-        try:
-            self.verify_lease(is_automatic=True)
-        except (StorageError, TakenOver):  # the checkpoints may now be those of another run
-            return False
-        try:
-            folders = self._checkpoints.folders()
-            kept = [folder for folder in folders if not self._checkpoints.is_automatic(folder)]
-            for folder in set(folders) - set(kept):
-                self._remove(folder)
-            self._remove_unused_models([*filter(self._checkpoints.is_complete, kept)])
-        except StorageError as error:
-            warn(f"an automatic checkpoint stays: {error}")
-            return False
-        return not kept
+    def _set_aside(self, folders: Sequence[str]) -> None:
+        """Move the checkpoints of another run to a folder of their own."""
+        if not folders:
+            return
+        name = earlier_runs.unused_name(self._storage.files())
+        earlier_runs.move_checkpoints(self._storage, folders, name)
+        warn(
+            f"the automatic checkpoint {folders[0]} of another run is now in the folder {name}. To"
+            f" continue that run, repeat it with --auto-resume {KEY}={self._storage.at(name)}"
+        )
 
     def _complete(self, contents: Contents, worker_files: Sequence[Written]) -> set[str]:
         """Write the driver's files, with checksums.json last. Return the names of all files."""
@@ -174,7 +198,7 @@ class CheckpointFolders:
         parts = list(worker_files)
         names = {CHECKSUMS}
         if contents.is_automatic:
-            storage.write(f"{folder}/{AUTOMATIC}", lambda file: file.write(b""))
+            storage.write(f"{folder}/{AUTOMATIC}", lambda file: file.write(self._token))
             names.add(AUTOMATIC)
         if contents.run_files is not None:
             archive, contents.state["run"] = contents.run_files.upload(storage, folder)
@@ -184,35 +208,54 @@ class CheckpointFolders:
         files = {
             part.name: {"size": part.size, "sha256": part.sha256} for part in (state_file, *parts)
         }
+        self._verify_files(folder, parts)
         checksums = json.dumps(files, indent=2).encode()
         storage.write(f"{folder}/{CHECKSUMS}", lambda file: file.write(checksums))
         return names | files.keys()
 
+    def _verify_files(self, folder: str, files: Sequence[Written]) -> None:
+        """Raise StorageError unless the driver sees all `files` in `folder`, with their sizes."""
+        pauses_s = iter(self._storage.pauses_s)  # a shared file system may show new files late
+        while True:
+            sizes = self._storage.files(folder)
+            wrong = [file.name for file in files if sizes.get(file.name) != file.size]
+            if not wrong:
+                return
+            if (pause_s := next(pauses_s, None)) is None:
+                raise StorageError(
+                    f"{wrong[0]} was written, but is missing or has another size in"
+                    f" {self._storage.at(folder)}"
+                )
+            time.sleep(pause_s)
+
     def _remove_old(self, newest: Contents) -> None:
-        """Remove all checkpoints except `newest` and those before it that `keep` asks for."""
+        """Remove the checkpoints and models that `newest` has made needless."""
+        # The resume has skipped these as damaged.
+        later = [each for each in self.found - self.begun.keys() if step_of(each) > newest.step]
+        self._remove_superseded([*self._surplus(newest.step), *later], newest.step)
+        self.found -= set(later)
+        self._remove_unused_models()
+
+    def _surplus(self, step: int) -> list[str]:
+        """List the folders before the checkpoint of `step` that `keep` does not ask for."""
         checkpoints = self._checkpoints
-        folders = checkpoints.folders()
-        older = [folder for folder in folders if step_of(folder) < newest.step]
-        permanent = [folder for folder in older if checkpoints.is_permanent(folder)]
-        if not newest.is_automatic:
-            permanent = permanent[: self._keep - 1]
-        kept = [newest.folder, *permanent]
-        for folder in folders:
-            # A newer folder is either the upload of a stop, or damaged and skipped by a resume.
-            is_newer_upload = step_of(folder) > newest.step and folder in self.begun
-            if folder not in kept and not is_newer_upload:
-                self._remove(folder)
-        self._remove_unused_models(kept)
+        older = [folder for folder in checkpoints.folders() if step_of(folder) < step]
+        kept = [*filter(checkpoints.is_permanent, [folder_of(step), *older])][: self._keep]
+        return [folder for folder in older if folder not in kept]
+
+    def _remove_superseded(self, folders: Sequence[str], step: int) -> None:
+        has_successor = partial(self._checkpoints.is_complete, folder_of(step))
+        remove_superseded(folders, self._remove, has_successor)
 
     def _remove(self, folder: str) -> None:
         self._storage.remove(f"{folder}/{CHECKSUMS}")  # first, so that no resume takes the rest
         self._storage.remove(folder)
 
-    def _remove_unused_models(self, kept: list[str]) -> None:
-        """Remove the best models that none of the checkpoints in the folders `kept` needs."""
+    def _remove_unused_models(self) -> None:
+        """Remove the files beside the checkpoints that none of them needs."""
         unused = set(filter(run_archive.STORED_MODEL.fullmatch, self._storage.files()))
-        for folder in kept:
-            if unused:
+        for folder in self._checkpoints.folders() if unused else ():
+            if unused and self._checkpoints.is_complete(folder):
                 models = run_archive.stored_models(self._checkpoints.read(folder).run)
                 unused -= {file.name for file in models.values()}
         for name in unused:

@@ -22,11 +22,17 @@ from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoints, folde
 from decentral.engines.checkpoints.state_files import state_bytes
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
-from decentral.errors import UserError
-from decentral.records.storage import LONG_PAUSES_S, SHORT_PAUSES_S, StorageError, background
+from decentral.errors import RunError, UserError, first_line, is_device_fault
+from decentral.records.retention import check_room
+from decentral.records.storage import (
+    LONG_PAUSES_S,
+    SHORT_PAUSES_S,
+    StorageError,
+    Written,
+    background,
+)
 from decentral.training.model.flat_model import dense_buffers
 from decentral.utils.messages import say_once, warn
-from decentral.utils.units import written
 from decentral.utils.version import VERSION
 
 BRIEF_WAIT_S = 1.0  # enough for a small checkpoint on a fast storage
@@ -53,7 +59,7 @@ class CheckpointWriter:
         failure: The reason for the last failure, until a later checkpoint succeeds.
         consecutive_failures: The number of failed uploads since the last complete checkpoint.
         is_postponed: Whether a checkpoint was postponed, and none has begun since.
-        is_shared: Whether all workers see the storage.
+        has_automatic: Whether the last complete checkpoint is an automatic one.
         skipped_steps: The steps whose checkpoints were due, but have not been written. Like
             `failure`, this omits automatic checkpoints, whose failures cause only one warning.
     """
@@ -62,14 +68,13 @@ class CheckpointWriter:
         self.failure: str | None = None
         self.consecutive_failures = 0
         self.is_postponed = False
-        self.is_shared = True
+        self.has_automatic = False
         self.skipped_steps: set[int] = set()
         self._checkpoints = checkpoints
         self._storage = checkpoints.storage
         self._folders = CheckpointFolders(checkpoints, keep, directory)
         self._directory = directory
         self._complete_step: int | None = None  # of the last checkpoint completed or loaded
-        self._has_automatic = False  # whether that checkpoint is an automatic one
         self._has_warned_of_automatic = False  # since the last complete checkpoint
         self._failed_step = 0  # of `failure`
         self._uploads: list[_Upload] = []  # oldest first
@@ -85,25 +90,17 @@ class CheckpointWriter:
         """Claim the storage. See `CheckpointFolders.open`."""
         self._folders.open(resumes, auto_resume, is_needed)
 
-    def check_shared(self, engine: Engine, is_required: bool) -> None:
-        """If a worker cannot see the storage, raise UserError if `is_required`, or else warn."""
-        try:
-            engine.check_storage(self._storage)
-        except UserError as error:
-            if is_required:
-                raise
-            self.is_shared = False
-            warn(
-                "the run saves no automatic checkpoints, and a stop will save the model, but no"
-                f" checkpoint: {error.message}"
-            )
+    def check_storage(self, engine: Engine) -> None:
+        """Find out which workers see the storage. See `Engine.check_storage`."""
+        engine.check_storage(self._storage)
 
     def resume(self, coordinator: Coordinator, engine: Engine, step: int) -> None:
         """Continue from the newest intact checkpoint up to `step`. See `Checkpoints.restore`."""
         self._checkpoints.restore(coordinator, engine, step)
         self._complete_step = coordinator.step
         with self._checkpoints.before_training():
-            self._has_automatic = self._checkpoints.is_automatic(folder_of(coordinator.step))
+            self.has_automatic = self._checkpoints.is_automatic(folder_of(coordinator.step))
+        self._folders.clean_up(coordinator.step)
 
     def close(self) -> None:
         """Release the storage."""
@@ -205,7 +202,7 @@ class CheckpointWriter:
     def _check_access(self, is_automatic: bool) -> None:
         """Verify the lease. After a failure, also verify that the storage accepts files."""
         self._wait_for_cleanup()
-        self._folders.verify_lease(is_automatic)
+        self._folders.claim(is_automatic)
         if self.failure is not None:
             self._probe()
 
@@ -218,20 +215,14 @@ class CheckpointWriter:
 
     def _check_room(self, engine: Engine) -> None:
         """Raise StorageError if an automatic checkpoint would take room that the run needs."""
-        if (free := self._storage.free_bytes()) is None:
+        if self._storage.free_bytes() is None:
             return
         experiment = engine.experiment
         model = experiment.task.model
         model_bytes = state_bytes([*model.parameters(), *dense_buffers(model).values()])
         models = 1 if experiment.config.record.metric_for_best_model is None else 2
-        # The next checkpoint, which may be that of a stop, is written before this one is removed.
-        checkpoints = 1 if self._has_automatic else 2
-        needed = checkpoints * engine.checkpoint_bytes() + models * model_bytes
-        if free < needed:
-            raise StorageError(
-                f"checkpoints and the model need {written(needed, 'bytes', 3)}, but"
-                f" {self._storage.url} has only {written(free, 'bytes', 3)} free"
-            )
+        size = engine.checkpoint_bytes()
+        check_room(self._storage, size, models * model_bytes, self.has_automatic)
 
     # The upload.
 
@@ -239,16 +230,15 @@ class CheckpointWriter:
         self,
         coordinator: Coordinator,
         engine: Engine,
-        is_prepared: bool = False,
-        is_automatic: bool = False,
+        is_prepared: bool,
+        is_automatic: bool,
+        save_task: Callable[[], None],
     ) -> None:
         """Start writing a checkpoint of the current step. Workers may continue once this returns.
 
         Unless `prepare` has just succeeded, this verifies the lease, and waits during an outage.
+        `save_task` writes the files of the run directory that only a resume needs.
         """
-        if not self.is_shared:
-            self.failure = "no checkpoint without a shared folder, only model.pt"
-            return
         step = coordinator.step
         folder = folder_of(step)
         self.is_postponed = False
@@ -258,14 +248,28 @@ class CheckpointWriter:
         try:
             if not is_prepared:
                 self._wait_for_cleanup()
-                self._folders.verify_lease(is_automatic)
+                self._folders.claim(is_automatic)
             if is_automatic:
                 self._check_room(engine)
-            self._folders.begun.add(folder)
+            save_task()
+            self._folders.begun[folder] = is_automatic
             files = engine.save(self._storage, folder)  # first: it may find a failed worker
-        except StorageError as error:
+        except Exception as error:
+            if not _fails_only_the_checkpoint(error):
+                raise
             self._report_failure(step, error, is_automatic)
             return
+        try:
+            contents = self._contents(coordinator, is_automatic)
+        except Exception as error:
+            contents = Contents(step, {}, None, is_automatic)
+            commit = background(partial(_fail_after, files, error))
+        else:
+            commit = background(lambda: self._folders.commit(contents, files.result()))
+        self._uploads.append(_Upload(contents, commit))
+
+    def _contents(self, coordinator: Coordinator, is_automatic: bool) -> Contents:
+        """Copy the driver's part of the checkpoint of the current step."""
         state = {
             "format": FORMAT,
             "version": VERSION,
@@ -273,9 +277,7 @@ class CheckpointWriter:
             **deepcopy(coordinator.state()),
         }
         run_files = self._directory and run_archive.RunFiles(self._directory)
-        contents = Contents(step, state, run_files, is_automatic)
-        commit = background(lambda: self._folders.commit(contents, files.result()))
-        self._uploads.append(_Upload(contents, commit))
+        return Contents(coordinator.step, state, run_files, is_automatic)
 
     def poll(self, engine: Engine) -> None:
         """Note the results of the uploads that have ended, without waiting."""
@@ -293,7 +295,9 @@ class CheckpointWriter:
             elif upload.commit.done():
                 try:
                     upload.commit.result()
-                except StorageError as error:
+                except Exception as error:
+                    if not _fails_only_the_checkpoint(error):
+                        raise
                     self._note_failure(upload, error)
 
     def finish_soon(self, engine: Engine) -> None:
@@ -316,7 +320,7 @@ class CheckpointWriter:
         step = upload.contents.step
         self._forget(upload)
         self._complete_step = step
-        self._has_automatic = upload.contents.is_automatic
+        self.has_automatic = upload.contents.is_automatic
         self._has_warned_of_automatic = False
         self.skipped_steps.discard(step)
         if step >= self._failed_step:
@@ -334,6 +338,8 @@ class CheckpointWriter:
 
     def _report_failure(self, step: int, error: Exception, is_automatic: bool) -> None:
         self._storage.pauses_s = SHORT_PAUSES_S  # so that a stop does not wait as long again
+        if not isinstance(error, StorageError):
+            error = StorageError(f"{type(error).__name__}: {first_line(error)}")
         if is_automatic:
             self._warn_of_automatic(step, str(error))
             return
@@ -350,8 +356,8 @@ class CheckpointWriter:
         if not self._has_warned_of_automatic:
             self._has_warned_of_automatic = True
             warn(
-                f"no automatic checkpoint at step {step}: {obstacle}. Training continues, and the"
-                " run keeps trying to save"
+                f"no automatic checkpoint at step {step}: {obstacle}. The run keeps any earlier"
+                " checkpoint, and tries again while it trains"
             )
 
     def _forget(self, upload: _Upload) -> None:
@@ -369,24 +375,16 @@ class CheckpointWriter:
             previous_cleanup.result()
         self._folders.discard(contents)
 
-    # The end of a run, when no upload is in progress.
 
-    def make_permanent(self, step: int) -> None:
-        """If `step` has an automatic checkpoint, keep it as one that the user has asked for."""
-        if self._has_automatic and step == self._complete_step:
-            try:
-                self._folders.make_permanent(step)
-            except StorageError as error:
-                warn(f"the checkpoint of step {step} may still count as automatic: {error}")
-            self._has_automatic = False
+def _fails_only_the_checkpoint(error: Exception) -> bool:
+    """Return whether training can continue after `error`, because it has its workers and lease."""
+    return not (isinstance(error, RunError) or is_device_fault(error))
 
-    def remove_automatic(self) -> bool:
-        """Remove the run's automatic checkpoint, if any. Return whether it has no other one."""
-        if not self._has_automatic:
-            return self._complete_step is None
-        self._has_automatic = False
-        self._complete_step = None
-        return self._folders.remove_automatic()
+
+def _fail_after(files: "Future[list[Written]]", error: Exception) -> None:
+    """Raise `error` once the workers have stopped writing, so that their files can be removed."""
+    files.exception()
+    raise error
 
 
 def _announce_wait() -> None:

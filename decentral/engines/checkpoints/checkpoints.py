@@ -9,7 +9,7 @@ A checkpoint is a folder, such as `step-00000400`, in the run directory or in an
 | `run.zip` | the records, only at a `checkpoint.path`: see run_archive.py |
 | `coordinator.json` | schedule, simulated time, config and version |
 | `checksums.json` | size and SHA-256 of the files above |
-| `automatic` | an empty file that marks an automatic checkpoint: see checkpoint_folders.py |
+| `automatic` | marks an automatic checkpoint, and its writer: see checkpoint_folders.py |
 
 checksums.json is written last and marks a checkpoint as complete, so an incomplete checkpoint is
 never loaded.

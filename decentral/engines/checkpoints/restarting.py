@@ -1,12 +1,26 @@
-"""Decides what `--auto-resume` does with a run that has no usable checkpoint."""
+"""Decides whether `--auto-resume` continues a run, or starts it again from step 0.
+
+A run starts again if it has no checkpoint, or only automatic ones that it cannot use. Its files are
+first set aside: see earlier_runs.py.
+"""
 
 import os
+from contextlib import ExitStack
 from pathlib import Path
 
-from decentral.config.reading import load
+from decentral.config.reading import dump, load
 from decentral.config.schema import Config
-from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints
+from decentral.engines.checkpoints import earlier_runs, task_file
+from decentral.engines.checkpoints.checkpoints import (
+    DEFAULT_FOLDER,
+    FORMAT,
+    Checkpoint,
+    Checkpoints,
+    NotResumable,
+)
+from decentral.engines.checkpoints.lease import Lease
 from decentral.engines.checkpoints.model_files import set_aside
+from decentral.engines.checkpoints.resume_command import resume_command
 from decentral.engines.checkpoints.resuming import (
     Resumed,
     check_same_config,
@@ -15,32 +29,40 @@ from decentral.engines.checkpoints.resuming import (
 )
 from decentral.errors import UserError
 from decentral.records import clipping_rule, run_directory
+from decentral.records.storage import KEY, reason_of
+from decentral.utils.messages import say, warn
 
 
 def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
-    """Return `resumed_run` if there is a checkpoint. Otherwise let the run start from step 0.
-
-    Raises:
-        UserError: If `directory` holds a different run, or a model but no checkpoint.
-    """
+    """Return `resumed_run` if there is a checkpoint, and otherwise `cleared`."""
     if Checkpoints.of(config.checkpoint, directory).has_any():
         return resumed_run(directory, config)
     return cleared(directory, config)
 
 
-def cleared(directory: Path, config: Config) -> Resumed | None:
+def cleared(directory: Path, config: Config, refusal: NotResumable | None = None) -> Resumed | None:
     """Let the run in `directory` start from step 0, unless it has finished without a checkpoint.
+
+    Args:
+        directory: The run directory.
+        config: The config of the new start.
+        refusal: Why the run cannot use its automatic checkpoints, if it has any.
+
+    Returns:
+        The finished run, or None if the run starts again.
 
     Raises:
         UserError: If `directory` holds a different run, or a model.
     """
-    checkpoints = Checkpoints.of(config.checkpoint, directory)
     if not os.path.isfile(directory / "config.yaml"):
+        if refusal is not None:
+            _warn_of_restart(refusal.message)
         return None
     before = clipping_rule.load_stored(directory / "config.yaml")
     summary = run_directory.read_summary(directory)
     rule = clipping_rule.inherited(config, before.gradient.clip_before_average)
     check_same_config(before, load(config, rule) if rule else config, {})
+    has_same_path = before.checkpoint.path == config.checkpoint.path
     could_not_save = "checkpoint_error" in summary
     if could_not_save and summary.get("status") == "done":
         missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})
@@ -48,14 +70,59 @@ def cleared(directory: Path, config: Config) -> Resumed | None:
         resumed = Resumed(directory, missing, before, completed)
         if resumed.finished_summary() is not None:
             return resumed
-    elif could_not_save and before.checkpoint.path == config.checkpoint.path:
+    elif could_not_save and has_same_path:
         set_aside(directory, "interrupted_")  # the run starts again
-    if (directory / "model.pt").exists() or before.checkpoint.path != config.checkpoint.path:
-        raise UserError(
-            f"{directory} holds the results of a run, but {checkpoints.storage.url} has no"
-            " checkpoint; use another folder",
-            "--out",
-        )
-    for name in ("metrics.jsonl", "config.yaml"):
-        (directory / name).unlink(missing_ok=True)
+    if (directory / "model.pt").exists() or not has_same_path:
+        url = Checkpoints.of(config.checkpoint, directory).storage.url
+        message = f"{directory} holds the results of a run, but {url} has no checkpoint"
+        raise refusal or UserError(f"{message}; use another folder", "--out")
+    try:
+        if refusal is None or refusal.key == KEY:  # any checkpoints are those of another run
+            _set_records_aside(directory, refusal)
+        else:
+            _set_run_aside(directory, before, config, refusal)
+        earlier_runs.remove_records(directory)
+    except OSError as error:
+        message = f"cannot set the earlier run in {directory} aside: {reason_of(error)}"
+        raise UserError(f"{message}; correct that, or use another folder", "--out") from None
     return None
+
+
+def _set_records_aside(directory: Path, refusal: NotResumable | None) -> None:
+    """Copy the records of a run that has no checkpoint, unless there are none."""
+    if refusal is not None:
+        _warn_of_restart(refusal.message)
+    metrics = directory / "metrics.jsonl"
+    if metrics.exists() and metrics.stat().st_size:
+        target = directory / earlier_runs.unused_name(os.listdir(directory))
+        earlier_runs.copy_records(directory, target)
+        say(f"the earlier attempt has left no checkpoint; its records are now in {target}")
+
+
+def _set_run_aside(directory: Path, before: Config, config: Config, refusal: NotResumable) -> None:
+    """Copy the records of the run with the config `before`, and move its checkpoints."""
+    checkpoints = Checkpoints.of(config.checkpoint, directory)
+    storage = checkpoints.storage
+    with checkpoints.before_training(), ExitStack() as stack:
+        name = earlier_runs.unused_name([*os.listdir(directory), *storage.files()])
+        target = directory / name
+        if config.checkpoint.path is None:
+            earlier_runs.copy_records(directory, target)
+            (directory / DEFAULT_FOLDER).rename(target / DEFAULT_FOLDER)
+        else:
+            lease = Lease(storage, directory.resolve().name)
+            stack.callback(lease.release)
+            lease.acquire(resumes=False, auto_resume=True)
+            earlier_runs.copy_records(directory, target)
+            moved = load(before, {KEY: storage.at(name)})
+            run_directory.write_atomically(target / "config.yaml", dump(moved).encode())
+            earlier_runs.move_checkpoints(storage, checkpoints.folders(), name)
+    reason = refusal.message.replace(str(directory / task_file.NAME), str(target / task_file.NAME))
+    _warn_of_restart(
+        f"{reason}. The earlier run is now in {target}. After correcting the cause, continue it"
+        f" with: {resume_command(target, config)}"
+    )
+
+
+def _warn_of_restart(reason: str) -> None:
+    warn(f"starting from step 0, because the automatic checkpoint cannot be used: {reason}")

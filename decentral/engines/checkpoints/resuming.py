@@ -74,7 +74,7 @@ class Resumed(NamedTuple):
             experiment = build(config, resumes=True, count_workers=self.count_workers)
         self._check_workers(experiment)
         with _as_not_resumable():
-            task_file.check_unchanged(self.directory, experiment)
+            task_file.restore(self.directory, experiment)
         kept = data.kept_extras(experiment, self.checkpoint.format)
         kept |= data.kept_fragments(experiment, self.checkpoint.format)
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):

@@ -1,8 +1,9 @@
 """Copies what a resume needs from the run directory to `checkpoint.path`, and back.
 
-Each checkpoint has the records in run.zip. The files of the best model are named by their hash and
-stored beside the checkpoints, so that each is uploaded once. No config is restored from a bucket,
-because it could name any code. The copy of the user's code is only compared, and never imported.
+Each checkpoint has the records in run.zip. The files of the best model and of the frozen tensors
+are named by their hash and stored beside the checkpoints, so that each is uploaded once. No config
+is restored from a bucket, because it could name any code. The copy of the user's code is only
+compared, and never imported.
 """
 
 import hashlib
@@ -16,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
-from decentral.engines.checkpoints import best_model, task_file
+from decentral.engines.checkpoints import best_model, frozen_file, task_file
 from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.run_directory import CODE, INITIAL, MAX_METRICS, open_file
@@ -34,8 +35,9 @@ RECORDS = (
     "workers.jsonl",
     METRICS,
 )
-MODELS = "best_model.pt", "best_loss.pt"
-STORED_MODEL = re.compile(r"best-[0-9a-f]{64}\.pt")
+BEST_MODELS = "best_model.pt", "best_loss.pt"
+MODELS = (*BEST_MODELS, frozen_file.NAME)
+STORED_MODEL = re.compile(r"(best|frozen)-[0-9a-f]{64}\.pt")
 CODE_FILE = re.compile(rf"{CODE}(/\w[\w .-]*)+")
 
 
@@ -52,8 +54,8 @@ class RunFiles:
         self._open = ExitStack()
         self._models = {  # a better model replaces the file, but does not modify it
             name: self._open.enter_context(open_file(directory / name, sys.maxsize))
-            for name in MODELS
-            if best_model.INFO in self._contents and (directory / name).exists()
+            for name in (MODELS if best_model.INFO in self._contents else [frozen_file.NAME])
+            if (directory / name).exists()
         }
 
     def upload(self, storage: Storage, folder: str) -> tuple[Written, dict[str, Any]]:
@@ -61,7 +63,7 @@ class RunFiles:
         with zipfile.ZipFile(content := io.BytesIO(), "w", zipfile.ZIP_DEFLATED) as archive:
             for name, data in self._contents.items():
                 archive.writestr(name, data)
-        models = {name: _upload_once(storage, file) for name, file in self._models.items()}
+        models = {name: _upload_once(storage, name, file) for name, file in self._models.items()}
         written = storage.write(f"{folder}/{ARCHIVE}", lambda file: file.write(content.getvalue()))
         return written, {"name": self._name, "models": models}
 
@@ -69,18 +71,19 @@ class RunFiles:
         self._open.close()
 
 
-def _upload_once(storage: Storage, file: IO[bytes]) -> Written:
+def _upload_once(storage: Storage, name: str, file: IO[bytes]) -> Written:
     digest = hashlib.sha256()
     while block := file.read(BLOCK):
         digest.update(block)
-    written = Written(f"best-{digest.hexdigest()}.pt", file.tell(), digest.hexdigest())
+    kind = "best" if name in BEST_MODELS else "frozen"
+    written = Written(f"{kind}-{digest.hexdigest()}.pt", file.tell(), digest.hexdigest())
     if storage.files().get(written.name) != written.size:
         storage.write(written.name, partial(copy_file, file))
     return written
 
 
 def stored_models(entry: Any) -> dict[str, Written]:
-    """Return the best model's files in the `entry` from `upload`, by their names in a run."""
+    """Return the `MODELS` in the `entry` from `upload`, by their names in a run."""
     with suppress(TypeError, KeyError, AttributeError):
         models = {name: Written(*file) for name, file in entry["models"].items()} if entry else {}
         if all(name in MODELS and STORED_MODEL.fullmatch(f.name) for name, f in models.items()):
@@ -134,7 +137,7 @@ def has_other_run(directory: Path, contents: Mapping[str, bytes], location: str 
 def restore(
     directory: Path, contents: Mapping[str, bytes], storage: Storage, models: Mapping[str, Written]
 ) -> None:
-    """Replace the files in `directory` by an archive's `contents` and its best `models`."""
+    """Replace the files in `directory` by an archive's `contents` and its `models`."""
     for name, written in models.items():
         with run_directory.atomic(directory / name) as file:
             storage.download(written.name, written, file)

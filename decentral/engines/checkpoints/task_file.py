@@ -4,13 +4,16 @@ A built-in task follows from its config and its files, which a resumed run compa
 """
 
 import json
+from collections.abc import Collection
 from pathlib import Path
 
+from decentral.engines.checkpoints import frozen_file
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import (
     CAUSES,
+    FROZEN,
     IN_BATCHES,
     INITIAL,
     LAYOUT,
@@ -42,8 +45,19 @@ def unchecked(experiment: Experiment) -> str:
     return "; ".join(gaps(experiment.fingerprints()["data"])) if is_own else ""
 
 
-def check_unchanged(directory: Path, experiment: Experiment) -> None:
-    """Raise UserError if the run in `directory` has trained on another task."""
+def restore(directory: Path, experiment: Experiment) -> None:
+    """Give the task the frozen tensors of the run in `directory`.
+
+    Raises:
+        UserError: If the task differs in anything else. It is then left as it is.
+    """
+    differing = frozen_file.read_differing(directory, experiment)
+    _check_unchanged(directory, experiment, differing)
+    frozen_file.restore(experiment, differing)
+
+
+def _check_unchanged(directory: Path, experiment: Experiment, ignored: Collection[str]) -> None:
+    """Raise UserError if the task's fingerprint has changed, except in the `ignored` entries."""
     try:
         with open_file(directory / NAME) as file:
             stored = json.loads(file.read())
@@ -54,7 +68,10 @@ def check_unchanged(directory: Path, experiment: Experiment) -> None:
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
             found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
-        names = differences(stored["model"] | data, found["model"] | found["data"])
+        model = stored["model"] | dict.fromkeys(ignored)
+        frozen = {name: value for name, value in model.items() if name.startswith(FROZEN)}
+        other_weights = differences(frozen, found["model"])
+        names = differences(model | data, found["model"] | found["data"])
         if not data and (other := differences(stored["data"], found["data"])):
             warn(
                 f"the task has changed in {other:.300}, which is right only if its data"
@@ -66,6 +83,13 @@ def check_unchanged(directory: Path, experiment: Experiment) -> None:
         return
     except (OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError):
         raise UserError(f"{directory / NAME} is damaged; delete it", "--resume") from None
+    if other_weights is not None:
+        raise UserError(
+            f"the task differs from that of the checkpoint in {other_weights:.300}, which the run"
+            " has not stored. The trained parameters work only with the original values. Load the"
+            " same pretrained weights, or build the model with the same seed",
+            "--resume",
+        )
     if names is not None:
         raise UserError(
             f"the task differs from that of the checkpoint in {names:.300}. {CAUSES}. To continue"

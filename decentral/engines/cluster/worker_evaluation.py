@@ -22,10 +22,10 @@ from decentral.errors import EvaluationInterrupted
 from decentral.network.checksums import BLOCK_SIZE, digest
 from decentral.network.rendezvous.rendezvous import RendezvousClient
 from decentral.tasks import Data
-from decentral.tasks.batches.reads import note_read
 from decentral.tasks.data import samples_at, tensors_of
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import FlatModel, local
+from decentral.utils.activity import note_activity
 
 CLAIMS_PER_WORKER = 8  # of each set. More balance the load better, but each costs a round trip.
 
@@ -236,7 +236,7 @@ class _PositionReporter:
         suspects = self._request.suspects.get(self._name, set())
         for sample in sorted(suspects.intersection(samples)):
             self._report([sample])
-            note_read()
+            note_activity()
             samples_at(data, [sample])
         self._report(samples)
 

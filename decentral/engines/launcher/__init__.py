@@ -26,6 +26,7 @@ from decentral.records.run_directory import locked
 from decentral.records.signals import Interruptible
 from decentral.records.storage import Storage
 from decentral.utils.messages import sent_to
+from decentral.wrapper.saving.folder import remove_incomplete
 
 if TYPE_CHECKING:
     from decentral.engines.launcher.worker import Worker
@@ -143,6 +144,7 @@ def launch(
     with ExitStack() as stack:
         if folder is not None:
             stack.enter_context(locked(folder))
+            remove_incomplete(request.checkpoint)
             request = request._replace(probe=stack.enter_context(Storage(folder, "out").probe()))
         terminal = stack.enter_context(Interruptible(Terminal(SafeConsole())))
         stack.enter_context(sent_to(terminal.say))

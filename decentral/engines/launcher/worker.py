@@ -4,7 +4,7 @@ import math
 import os
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any
@@ -14,10 +14,10 @@ from torch import Tensor
 
 from decentral.engines.launcher.batches import samples_of_batches
 from decentral.engines.launcher.request import Request, to_config_value
-from decentral.errors import NodeError, UserError
-from decentral.records.storage import Storage
+from decentral.errors import NodeError, UserError, first_line, is_connection_loss, is_device_fault
+from decentral.records.retention import check_room
+from decentral.records.storage import Storage, StorageError
 from decentral.utils.messages import warn_once
-from decentral.utils.units import written
 from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Data, Source
@@ -27,6 +27,8 @@ from decentral.wrapper.saving.state import state_of
 
 HAS_FAILED = "has failed"  # the note that the driver writes if a failure stops the run
 MAX_FOLDER_CHECKS = 10  # one per second: a shared file system may show new files with a delay
+
+Saving = tuple[int, Future[None]]  # the step of a checkpoint, and the end of its writing
 
 
 class Worker:
@@ -52,6 +54,7 @@ class Worker:
         self._sent = 0  # bytes, by all processes of this worker
         self._sent_at_record = math.inf  # `_sent` at the last record, if that is known
         self._is_over = False  # whether the loop has ended
+        self._has_warned_of_automatic = False
 
     @property
     def is_first(self) -> bool:
@@ -146,9 +149,9 @@ class Worker:
         request = self._request
         others = {**others, "position": self}
         config, save_every = request.config, request.config.checkpoint.every_steps
-        saving: tuple[int, Future[None]] | None = None  # step and future of the last checkpoint
+        saving: Saving | None = None  # the last checkpoint
 
-        def begin_saving() -> tuple[int, Future[None]]:
+        def begin_saving() -> Saving:
             return peers.steps, save_peers(request.checkpoint, peers.module, peers, frozen, others)
 
         def saves_now() -> bool:
@@ -180,8 +183,10 @@ class Worker:
                     self._launched.channel.send(kind="stopped", step=step)
                     break
                 began = time.monotonic()
-                if self._may_save(peers):
+                if config.checkpoint.is_periodic:
                     saving = begin_saving()
+                else:
+                    saving = self._save_automatically(peers, begin_saving) or saving
                 gate.reopen(gate.request)
                 if self.process == 0:
                     self._launched.channel.send(kind="paused", seconds=time.monotonic() - began)
@@ -207,34 +212,43 @@ class Worker:
                 return
             saving = None
 
-    def _may_save(self, peers: ElasticPeers) -> bool:
-        """Return whether the workers save in a pause. All processes get the same answer.
+    def _save_automatically(
+        self, peers: ElasticPeers, begin_saving: Callable[[], Saving]
+    ) -> Saving | None:
+        """Begin a checkpoint that the user has not asked for. If that fails, only warn."""
+        try:
+            self._check_room(peers)
+            return begin_saving()
+        except Exception as error:  # the user's `state_dict` may raise anything
+            if is_device_fault(error) or is_connection_loss(error):
+                raise
+            if not self._has_warned_of_automatic:
+                self._has_warned_of_automatic = True
+                warn_once(
+                    f"no automatic checkpoint: {first_line(error)}. The run keeps any earlier"
+                    " checkpoint, and tries again while it trains"
+                )
+            return None
 
-        An automatic checkpoint must leave room for the user's model, and for the next checkpoint,
-        which is written before this one is removed.
-        """
+    def _check_room(self, peers: ElasticPeers) -> None:
+        """Raise StorageError on all processes if `check_room` does so on the first worker."""
         request = self._request
         assert request.out is not None, "only a run with a directory pauses"
-        if request.config.checkpoint.is_periodic:
-            return True
         tensors, _ = state_of(peers.module, peers)
         model_bytes = sum(p.numel() * p.element_size() for p in peers.module.parameters())
         frozen = [p for p in peers.module.parameters() if not p.requires_grad]
         frozen_bytes = sum(p.numel() * p.element_size() for p in frozen)  # these are written once
         own_bytes = sum(t.numel() * t.element_size() for t in tensors.values()) - frozen_bytes
-        checkpoints = 2 if checkpoint_folder.find(request.checkpoint) is None else 1
-        needed = checkpoints * (self.workers * own_bytes + frozen_bytes) + model_bytes
-        free = Storage(request.out).free_bytes()
-        lacks_room = peers.shared("yes" if free is not None and free < needed else "")
-        if not peers.on_any_process(bool(lacks_room)):
-            return True
-        if self.is_first:
-            size = written(needed, "bytes", 2)
-            warn_once(
-                f"no automatic checkpoint: checkpoints and the model need {size}, but {request.out}"
-                " has less room. Training continues, and the run keeps trying to save"
-            )
-        return False
+        size = self.workers * own_bytes + frozen_bytes
+        has_checkpoint = checkpoint_folder.find(request.checkpoint) is not None
+        obstacle = ""
+        try:
+            check_room(Storage(request.out), size, model_bytes, has_checkpoint)
+        except StorageError as error:
+            obstacle = str(error)
+        obstacle = peers.shared(obstacle)
+        if peers.on_any_process(bool(obstacle)):
+            raise StorageError(obstacle or f"{request.out} lacks room")
 
     def _check_folder(self) -> None:
         """Raise NodeError if this process does not see the driver's run directory."""

@@ -1,26 +1,28 @@
 """Manage the output of a run: its records, checkpoints, and run directory."""
 
+import tempfile
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 
 from decentral.config.schema import Config
-from decentral.engines.checkpoints import task_file
+from decentral.engines.checkpoints import frozen_file, task_file
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
-from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER
 from decentral.engines.checkpoints.model_files import modules_by_file
 from decentral.engines.clock.timeline import Timeline
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment
+from decentral.errors import RunError
 from decentral.records import data_files, run_directory
 from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
-from decentral.utils.messages import say, warn
+from decentral.utils.messages import say, warn, warn_once
 
 
 class Output:
@@ -44,8 +46,6 @@ class Output:
         self._resumes_at = resumes_at
         resumes = resumes_at is not None
         self.is_resumable = resumes or auto_resume or config.checkpoint.is_periodic
-        self._has_begun_automatic = False  # whether such a checkpoint has begun
-        self._has_begun_other = resumes
         self.worker_rows: list[dict[str, Any]] = []
         self.writer = RecordWriter(path)
         self.best = BestModel(path)
@@ -69,10 +69,9 @@ class Output:
             self.checkpoints.close()
 
     def load_checkpoint(self, coordinator: Coordinator, engine: Engine) -> None:
-        """Verify that the workers see the checkpoints, and load one if the run is resumed."""
+        """Find out which workers see the checkpoints, and load one if the run is resumed."""
         if self.checkpoints is not None:
-            is_required = self.is_resumable or coordinator.config.checkpoint.path is not None
-            self.checkpoints.check_shared(engine, is_required)
+            self.checkpoints.check_storage(engine)
             if self._resumes_at is not None:
                 self.checkpoints.resume(coordinator, engine, self._resumes_at)
 
@@ -114,24 +113,20 @@ class Output:
         path = self.writer.directory.path
         self.writer.save_incidents(coordinator.failures)
         self._untrack_written_files(path)
-        if self._task is not None:
-            with suppress(OSError):  # writing the checkpoint will report the disk error
-                run_directory.write_atomically(path / task_file.NAME, self._task)
-                self._task = None
-        self.checkpoints.begin(coordinator, engine, is_prepared, is_automatic)
-        self._has_begun_automatic |= is_automatic
-        self._has_begun_other |= not is_automatic
+        save_task = partial(self._save_task, path, engine.experiment)
+        self.checkpoints.begin(coordinator, engine, is_prepared, is_automatic, save_task)
 
-    def remove_automatic_checkpoint(self) -> None:
-        """Remove what automatic checkpoints have added to the files of a finished run."""
-        if self.checkpoints is None or self.writer.directory is None:
+    def _save_task(self, path: Path, experiment: Experiment) -> None:
+        """Write the fingerprint and the frozen tensors of a user's task, unless that is done."""
+        if self._task is None:
             return
-        is_empty = self.checkpoints.remove_automatic()
-        if is_empty and self._has_begun_automatic and not self._has_begun_other:
-            path = self.writer.directory.path
-            with suppress(OSError):  # the folder is missing, or the user has added files
-                (path / task_file.NAME).unlink(missing_ok=True)
-                (path / DEFAULT_FOLDER).rmdir()
+        try:
+            run_directory.write_atomically(path / task_file.NAME, self._task)
+            if self._resumes_at is None or not (path / frozen_file.NAME).exists():
+                frozen_file.write(path, experiment)
+            self._task = None
+        except OSError as error:  # a `checkpoint.path` may still have room
+            warn_once(f"cannot store the task in {path}, which a resume may need: {error.strerror}")
 
     def _untrack_written_files(self, path: Path) -> None:
         """Exclude files that changed during training from the input check of `--resume`.
@@ -149,8 +144,25 @@ class Output:
 
     def save(self, model: nn.Module, timeline: Timeline | None) -> None:
         """Write the trained `model`, and the `timeline` if given, to the run directory."""
-        if (directory := self.writer.directory) is not None:
-            if timeline is not None:
-                timeline.write(directory.path / "timeline.json")
-            for name, part in modules_by_file(model).items():
-                directory.save_model(part.state_dict(), name)
+        if (directory := self.writer.directory) is None:
+            return
+        if timeline is not None:
+            timeline.write(directory.path / "timeline.json")
+        try:
+            _save_model(directory, model)
+        except RunError:
+            _rescue(model)
+            raise
+
+
+def _save_model(directory: run_directory.RunDirectory, model: nn.Module) -> None:
+    for name, part in modules_by_file(model).items():
+        directory.save_model(part.state_dict(), name)
+
+
+def _rescue(model: nn.Module) -> None:
+    """Try to write `model` to a temporary folder, since no checkpoint may be deleted for room."""
+    with suppress(OSError, RunError):
+        folder = Path(tempfile.mkdtemp(prefix="decentral-model-"))
+        _save_model(run_directory.RunDirectory(folder), model)
+        warn(f"the model could not be written to the run directory, so it is in {folder}")

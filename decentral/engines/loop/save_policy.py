@@ -53,6 +53,7 @@ class SavePolicy:
         self._attempted_step = coordinator.step  # the initial step needs no checkpoint
         self._attempting_workers = 0
         self._was_attempt_final = True
+        self._was_due = False  # whether any checkpoint has been due
         self._is_at_risk = False
         self._risk_step: int | None = None  # the step at which the latest risk began
         self._known_drains: frozenset[str] = frozenset()  # at the last checkpoint that was due
@@ -67,14 +68,14 @@ class SavePolicy:
         if state is State.STOPPED or (state is State.TRAINING and wants_stop):
             return Reason.STOP
         if state is State.DONE or coordinator.is_last_step:
-            return Reason.FINISH if self.saves_when_finished else None
+            return Reason.FINISH if self._needs_last_checkpoint or self._was_due else None
         if coordinator.step == self._risk_step:
             return Reason.RISK
         if coordinator.is_checkpoint_due:
             return Reason.PERIOD
         if self._has_new_drain:
             return Reason.DRAIN
-        if self.timer.is_due and self._writer.is_shared:
+        if self.timer.is_due:
             return Reason.PERIOD
         if self._writer.is_postponed or self._retries_failed_upload:
             return Reason.RETRY
@@ -82,15 +83,18 @@ class SavePolicy:
 
     def wants_pause(self) -> bool:
         """Return whether a checkpoint is too urgent to wait for the end of the current segment."""
-        return self._has_new_drain or (self.timer.is_overdue and self._writer.is_shared)
+        return self._has_new_drain or self.timer.is_overdue
 
     def is_automatic(self, reason: Reason) -> bool:
-        """Return whether a checkpoint is one that the run removes when it finishes."""
+        """Return whether a checkpoint is one that the user has not asked for."""
+        if reason is Reason.FINISH:
+            return not self._needs_last_checkpoint
         is_periodic = self._coordinator.config.checkpoint.is_periodic
         return reason in (Reason.PERIOD, Reason.DRAIN) and not is_periodic
 
     def note_due(self) -> None:
         """Note that a checkpoint has been due at this step, even if it cannot begin."""
+        self._was_due = True
         self.timer.restart()
         self._known_drains = self._engine.draining_nodes
 
@@ -108,7 +112,7 @@ class SavePolicy:
 
     @property
     def _has_new_drain(self) -> bool:
-        return self._writer.is_shared and self._engine.draining_nodes != self._known_drains
+        return self._engine.draining_nodes != self._known_drains
 
     def _repeats_attempt(self, state: State) -> bool:
         """Return whether a run that ends repeats the failed checkpoint of its current step."""
@@ -120,8 +124,8 @@ class SavePolicy:
         return workers > 0 and (has_lost_worker or not self._was_attempt_final)
 
     @property
-    def saves_when_finished(self) -> bool:
-        """Whether a finished run keeps a checkpoint of its last step."""
+    def _needs_last_checkpoint(self) -> bool:
+        """Whether a finished run saves its last step, however short the run was."""
         # A checkpoint that was saved because of a risk must not remain the newest one.
         had_risk = self._risk_step is not None
         return self._is_resumable or had_risk

@@ -67,8 +67,6 @@ class Saver:
         self.finish()
         while self._begin_if_due(state) is not None:  # the policy repeats a failed attempt
             self.finish()
-        if state is not State.DONE or self._policy.saves_when_finished:
-            self._writer.make_permanent(self._coordinator.step)
 
     def poll(self) -> None:
         """Advance the current upload without waiting."""
@@ -102,7 +100,7 @@ class Saver:
             if reason in (Reason.STOP, Reason.DRAIN):  # processes may be killed in 30 s
                 self._writer.finish_soon(self._engine)
                 self._begin(reason, is_prepared=False)
-            elif is_automatic and self._writer.is_writing:
+            elif is_automatic and self._writer.is_writing and not reason.is_final:
                 return None  # training does not wait for the previous upload
             elif reason.is_final or not self._writer.is_external:
                 self._writer.wait_for_upload(self._engine, self._wants_stop)

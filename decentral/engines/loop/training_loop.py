@@ -4,7 +4,6 @@ The loop tracks the run's state in a `Lifecycle`, and calls its `Saver` wherever
 possible. Whatever is due at a step is saved before that step's evaluation, which may fail.
 """
 
-import errno
 import signal
 from collections.abc import Sequence
 from contextlib import suppress
@@ -88,8 +87,6 @@ class TrainingLoop:
             if self._engine.is_shutting_down and not self._watcher.wants_stop():
                 self.exit = self.exit or SystemExit(128 + signal.SIGTERM)
         model = self._final_model()
-        if self._lifecycle.state is State.DONE:
-            self._output.remove_automatic_checkpoint()
         return self._lifecycle.state.name.lower(), model
 
     def _train(self) -> None:
@@ -306,19 +303,8 @@ class TrainingLoop:
         if self._model is None:
             with self._times.counting("end"):
                 self._model = self._coordinator.average_model()
-                self._save_model(self._model)
+                self._output.save(self._model, self._coordinator.timeline)
         return self._model
-
-    def _save_model(self, model: nn.Module) -> None:
-        """Write the model. If the disk is full, a finished run gives up an automatic checkpoint."""
-        try:
-            self._output.save(model, self._coordinator.timeline)
-        except RunError as error:
-            is_finished = self._coordinator.is_last_step or self._lifecycle.state is State.DONE
-            if not (is_finished and _is_disk_full(error)):
-                raise
-            self._output.remove_automatic_checkpoint()
-            self._output.save(model, self._coordinator.timeline)
 
     @property
     def _has_checkpoint(self) -> bool:
@@ -330,10 +316,3 @@ class TrainingLoop:
     @property
     def _has_diverged(self) -> bool:
         return self._coordinator.not_finite is not None and self._config.on_not_finite == "stop"
-
-
-def _is_disk_full(error: BaseException | None) -> bool:
-    """Return whether a full disk or an exceeded quota has led to `error`."""
-    while error is not None and not isinstance(error, OSError):
-        error = error.__context__
-    return error is not None and error.errno in (errno.ENOSPC, errno.EDQUOT)

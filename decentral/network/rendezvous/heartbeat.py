@@ -6,6 +6,7 @@ processes/watchdog.py judges the statuses, and stop_gate.py explains how workers
 
 import json
 import threading
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from itertools import count
@@ -16,7 +17,7 @@ import torch.distributed as dist
 from decentral.config.user_code import user_location
 from decentral.network.rendezvous.stop_gate import StopGate
 from decentral.network.timeout import AdaptiveTimeout, FixedTimeout
-from decentral.tasks.batches.reads import reads
+from decentral.utils.activity import activity
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 
 INTERVAL_S = 0.2
@@ -28,12 +29,13 @@ class Status(NamedTuple):
 
     Attributes:
         beat: Counts the heartbeats. It stays the same if the process is frozen.
-        progress: Grows whenever the process begins a step or reads data.
+        progress: Grows whenever the process begins a step, reads data or writes its state.
         is_waiting: Whether the process waits for other workers.
         timeout_s: How long the process would wait for other workers; 0 if that is not known yet.
         location: The line of the user's code that the process runs, if it has made no progress.
         request: See `StopGate.request`.
         proposal: See `StopGate.proposal`.
+        cpu_s: The processor time that the process has used.
     """
 
     beat: int = 0
@@ -43,6 +45,7 @@ class Status(NamedTuple):
     location: str | None = None
     request: int = 0
     proposal: int | None = None
+    cpu_s: float = 0.0
 
 
 class Command(NamedTuple):
@@ -109,7 +112,7 @@ class Heartbeat:
                 return
             self.is_stopping = command.is_stopping
             self.gate.follow(command.request, command.step, command.ends_run)
-            progress = self.gate.begun + reads()
+            progress = self.gate.begun + activity()
             status = Status(
                 beat=beat,
                 progress=progress,
@@ -118,6 +121,7 @@ class Heartbeat:
                 location=user_location(thread) if progress == status.progress else None,
                 request=self.gate.request,
                 proposal=self.gate.proposal,
+                cpu_s=time.process_time(),
             )
             store.set(_status_key(name), json.dumps(status))
 

@@ -66,6 +66,13 @@ class ChangedTensors:
                 held.by_name[name].data = value.clone()
 
 
+def untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the dense frozen parameters of `model` and the tensors in its attributes, by path."""
+    held = _HeldTensors(model, None)
+    aliases = held.aliases()
+    return {name: held.by_name[name] for name in held.dense() if name not in aliases}
+
+
 class _HeldTensors(Snapshot):
     """The tensors of a model and its loss, except trained ones and the model's buffers.
 

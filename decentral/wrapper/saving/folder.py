@@ -26,9 +26,11 @@ import torch.distributed as dist
 
 from decentral.compat import data
 from decentral.network.agreement import LEAVING_S
+from decentral.records.retention import remove_superseded
 from decentral.records.run_directory import write_atomically
 
 FOLDER = "decentral"  # holds the workers' states, in or beside another library's checkpoint
+FAILED = "failed"  # a file among the parts, which ends the waiting of other processes
 FORMAT = 3  # 1: every worker has all tensors; 2: the workers' folders are beside checkpoint.json
 
 
@@ -86,7 +88,7 @@ class Unfinished:
 
     def __post_init__(self) -> None:
         self._parts = self.path / f"parts-{self.id}"
-        self._failed = self._parts / "failed"  # marker file that stops other processes' waiting
+        self._failed = self._parts / FAILED
         self._key = f"decentral/save/{self.id}"  # store prefix of the keepers' progress counters
 
     def write(self, worker: int, process: int, write_part: Callable[[Path], None]) -> None:
@@ -104,6 +106,10 @@ class Unfinished:
             TimeoutError: If parts are still missing after `timeout_s`.
         """
         folder = self._parts / f"worker-{worker}"
+        if self.disks.store is None:  # otherwise, another disk may have committed such parts
+            for parts in _uncommitted(self.path):
+                if parts != self._parts and (parts / FAILED).exists():
+                    _remove(parts)
         try:
             folder.mkdir(parents=True, exist_ok=True)
         except OSError as error:
@@ -114,7 +120,7 @@ class Unfinished:
             is_written = True
             if self.disks.here or (self.disks.store is None and worker == process == 0):
                 self._complete()
-            self._wait(lambda: _read(self.path).get("id") == self.id)
+            self._wait(self._is_committed)
         except (WorkersChanged, TimeoutError):
             raise
         except Exception as error:  # safetensors and torch have errors of their own
@@ -136,8 +142,11 @@ class Unfinished:
         metadata |= {"steps": self.steps, "number": disks.number, "common_in": [*disks.common_in]}
         write_metadata(self.path, metadata | {"keepers": [*disks.keepers]})
         legacy = data.replaced(self.path), *self.path.glob("worker-*")
-        for older in {*self.path.glob("parts-*"), *legacy} - {self._parts}:
-            shutil.rmtree(older, ignore_errors=True)
+        older = {*self.path.glob("parts-*"), *legacy} - {self._parts}
+        remove_superseded(older, _remove, self._is_committed)
+
+    def _is_committed(self) -> bool:
+        return _read(self.path).get("id") == self.id
 
     def _wait_for_keepers(self, store: dist.Store) -> None:
         """Report in `store` that this disk's files are written, and wait for all disks."""
@@ -246,6 +255,25 @@ def find(path: Path) -> tuple[Path, dict[str, Any]] | None:
         if metadata := _read(candidate):
             return parts_of(candidate, metadata), metadata
     return None
+
+
+def remove_incomplete(path: Path) -> None:
+    """Remove the parts that a killed run has left. All its processes must have shared `path`."""
+    for parts in _uncommitted(path):
+        _remove(parts)
+
+
+def _uncommitted(path: Path) -> set[Path]:
+    """Return the folders of parts to which checkpoint.json does not refer."""
+    folders = set(path.glob("parts-*"))
+    try:
+        return folders - {path / f"parts-{_read(path).get('id')}"}
+    except (OSError, ValueError):
+        return set()
+
+
+def _remove(folder: Path) -> None:
+    shutil.rmtree(folder, ignore_errors=True)
 
 
 def _read(path: Path) -> dict[str, Any]:

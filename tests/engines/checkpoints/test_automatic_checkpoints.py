@@ -1,29 +1,39 @@
 """A run saves by the clock, and these checkpoints take nothing from it or from another run."""
 
 import errno
+import json
 import re
+import shlex
 import shutil
 import time
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import torch
 
 import decentral
 from decentral import UserError
+from decentral.analysis.sweeps import job
+from decentral.analysis.sweeps.places import set_aside
+from decentral.config.reading import load
 from decentral.config.schema import CheckpointConfig
+from decentral.engines.checkpoints.checkpoint_folders import CheckpointFolders
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
 from decentral.engines.loop import save_policy
 from decentral.engines.simulator.engine import Simulator
 from decentral.records import checkpoint_timer, run_directory
 from decentral.records.checkpoint_timer import CheckpointTimer
-from decentral.records.storage import Storage, StorageError
+from decentral.records.storage import Storage, StorageError, Written, background
 from decentral.training.synchronous import SynchronousReplica
 from tests.helpers.manual_clock import ManualClock
 from tests.helpers.runs import (
+    CrashAt,
     Diary,
     assert_same_records,
+    command,
     crash,
+    rows_of,
     same_model,
     saved,
     small_config,
@@ -86,39 +96,30 @@ def files(folder):
 
 
 @pytest.mark.parametrize("is_external", [False, True])
-def test_a_run_keeps_one_checkpoint_and_finishes_as_without_it(tmp_path, is_external):
+def test_a_run_keeps_one_checkpoint_and_can_train_longer(tmp_path, is_external):
     folder = tmp_path / ("store" if is_external else "run/checkpoints")
     keys = {"checkpoint.path": str(folder)} if is_external else {}
     keys["record"] = {"every": 2, "evaluate_every": 4, "metric_for_best_model": "loss"}
     result = decentral.run(CONFIG, out=tmp_path / "run", watcher=(seen := Listing(folder)), **keys)
-    assert seen.seen == [[6], [12], [18]]
-    assert [*folder.glob("*")] == []
-    plain = decentral.run(CONFIG, out=tmp_path / "plain", **keys, **{"checkpoint.every": "never"})
-    assert files(tmp_path / "run") == files(tmp_path / "plain")
+    assert seen.seen == [[6], [12], [18], [20]]
+    plain = decentral.run(CONFIG, record=keys["record"])
     assert result.summary.keys() == plain.summary.keys()
     assert same_model(result, plain)
     assert without_time(result).equals(without_time(plain))
+    assert same_model(decentral.resume(tmp_path / "run", steps=22), decentral.run(CONFIG, steps=22))
 
 
 @pytest.mark.parametrize("algorithm", ["gossip_sgd", {"name": "gossip_pga", "period": 16}])
 def test_a_long_segment_pauses_for_an_overdue_checkpoint(tmp_path, monkeypatch, algorithm):
     monkeypatch.setattr("decentral.engines.simulator.engine.STOP_DELAY_S", 0)
-    config = CONFIG | {"algorithm": algorithm, "record": {"every": 20}}
+    config = CONFIG | {"algorithm": algorithm, "steps": 24, "record": {"every": 24}}
     result = decentral.run(
         config, out=tmp_path, watcher=(seen := Listing(tmp_path / "checkpoints"))
     )
-    assert seen.seen == [[7], [14]]
+    assert seen.seen == [[7], [14], [24]]
     plain = decentral.run(config)
     assert same_model(result, plain)
     assert_same_records(result.metrics, plain.metrics)
-
-
-def test_a_killed_run_continues_and_then_has_only_its_last_checkpoint(tmp_path):
-    crash(CONFIG, tmp_path, 16)
-    result = decentral.run(CONFIG, out=tmp_path, auto_resume=True, watcher=(diary := Diary()))
-    assert ("begin", 20, 12) in diary.entries
-    assert saved(tmp_path) == ["step-00000020"]
-    assert same_model(result, decentral.run(CONFIG))
 
 
 def test_automatic_checkpoints_do_not_replace_that_of_a_stop(tmp_path):
@@ -136,7 +137,6 @@ def test_a_run_that_ends_at_an_automatic_checkpoint_keeps_it(tmp_path, ending):
         keys = {"auto_resume": True, "optimizer.lr": 1e-30}
     decentral.run(CONFIG, out=tmp_path, record=record, **keys)
     assert saved(tmp_path) == ["step-00000012"]
-    assert not [*tmp_path.rglob("automatic")]
 
 
 @pytest.mark.parametrize(
@@ -167,7 +167,7 @@ def test_only_the_default_interval_grows_with_the_pause(every, interval_s):
 def test_a_checkpoint_that_pauses_the_run_for_long_delays_the_next(tmp_path, monkeypatch):
     monkeypatch.setattr(checkpoint_timer, "MAX_PAUSE_SHARE", 1e-12)
     decentral.run(CONFIG, out=tmp_path, watcher=(seen := Listing(tmp_path / "checkpoints")))
-    assert seen.seen == [[6]]
+    assert seen.seen == [[6], [20]]
 
 
 def refuse(error):
@@ -177,9 +177,16 @@ def refuse(error):
     return raising
 
 
+def save_elsewhere(engine, storage, folder):
+    storage.pauses_s = ()
+    return background(lambda: [Written("workers.pt", 1, "")])
+
+
 OBSTACLES = {
     "room": (Storage, "free_bytes", lambda _: 100, "checkpoints and the model need .* 100 B free"),
-    "sharing": (Simulator, "check_storage", refuse(UserError("not shared")), "no automatic"),
+    "driver": (CheckpointWriter, "_contents", refuse(TypeError("x")), "step 6: TypeError: x"),
+    "commit": (CheckpointFolders, "_complete", refuse(TypeError("x")), "step 6: TypeError: x"),
+    "lost file": (Simulator, "save", save_elsewhere, "workers.pt was written, but is missing"),
     "storage": (Simulator, "save", refuse(StorageError("read-only")), "at step 6: read-only"),
     "state": (Simulator, "_state", refuse(KeyError("x")), "cannot copy the state"),
 }
@@ -194,20 +201,25 @@ def test_a_run_that_cannot_save_trains_on_and_says_so_once(tmp_path, monkeypatch
     (warning,) = result.summary.pop("warnings")
     assert re.search(message, warning)
     assert result.summary.keys() == plain.summary.keys()
-    assert files(tmp_path / "run") == files(tmp_path / "plain")
+    assert {*files(tmp_path / "run")} - {"task.json", "checkpoints"} == {*files(tmp_path / "plain")}
 
 
-def test_the_model_gets_the_room_of_the_checkpoint_under_a_quota(tmp_path, monkeypatch):
+def test_a_quota_costs_neither_the_checkpoint_nor_the_model(tmp_path, monkeypatch):
     atomic = run_directory.atomic
 
     def limited(path):
-        if path.name == "model.pt" and [*tmp_path.rglob("workers.pt")]:
+        if path == tmp_path / "run/model.pt":
             raise OSError(errno.EDQUOT, "Disk quota exceeded")
         return atomic(path)
 
     monkeypatch.setattr(run_directory, "atomic", limited)
-    assert decentral.run(CONFIG, out=tmp_path).summary["status"] == "done"
-    assert (tmp_path / "model.pt").exists()
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with pytest.raises(decentral.RunError, match="quota"):
+        decentral.run(CONFIG, out=tmp_path / "run")
+    assert saved(tmp_path / "run") == ["step-00000020"]
+    folder = summary_of(tmp_path / "run")["warnings"][0].split()[-1]
+    expected = decentral.run(CONFIG).model.state_dict()
+    torch.testing.assert_close(torch.load(f"{folder}/model.pt"), expected)
 
 
 @pytest.mark.parametrize("auto_resume", [False, True])
@@ -220,7 +232,8 @@ def test_another_run_may_use_the_path_of_a_killed_one(tmp_path, auto_resume):
             shutil.copytree(store, tmp_path / "left")
 
     decentral.run(config, out=tmp_path / "first", callbacks=[kill])
-    shutil.copytree(tmp_path / "left", store, dirs_exist_ok=True)
+    shutil.rmtree(store)
+    (tmp_path / "left").rename(store)
     assert (store / "owner.json").exists()
     seen = Listing(store)
     result = decentral.run(config, out=tmp_path / "second", auto_resume=auto_resume, watcher=seen)
@@ -228,7 +241,11 @@ def test_another_run_may_use_the_path_of_a_killed_one(tmp_path, auto_resume):
     assert "automatic checkpoint" in result.summary["warnings"][0]
     # A user who has forgotten --auto-resume has ten minutes to notice it.
     assert seen.seen[0] == ([6] if auto_resume else [12])
-    assert files(store)[:1] == (["step-00000020"] if auto_resume else [])
+    key, path = result.summary["warnings"][-1].split()[-1].split("=")
+    keys = {key: path, "watcher": (diary := Diary())}
+    first = decentral.run(config, out=tmp_path / "new/first", auto_resume=True, **keys)
+    assert ("begin", 20, 12) in diary.entries
+    assert same_model(first, result)
 
 
 @pytest.mark.parametrize("inner_stops", [False, True])
@@ -243,19 +260,60 @@ def test_runs_that_ask_for_no_checkpoints_may_share_a_path(tmp_path, inner_stops
     outer = decentral.run(config, out=tmp_path / "outer", callbacks=[meanwhile])
     assert same_model(outer, decentral.resume(tmp_path / "inner") if inner_stops else inner[0])
     assert "checkpoint_error" not in outer.summary
+    states = [json.loads(file.read_text()) for file in tmp_path.rglob("coordinator.json")]
+    assert {state["run"]["name"] for state in states} == {"inner", "outer"}
 
 
-@pytest.mark.parametrize("change", ["data", "damage"])
-def test_a_useless_automatic_checkpoint_lets_the_run_start_again(tmp_path, monkeypatch, change):
-    crash(CONFIG, tmp_path, 16)
-    if change == "data":
-        monkeypatch.setattr(f"{__name__}.scale", 2.0)
-    else:
-        (file,) = tmp_path.rglob("workers.pt")
+@pytest.mark.parametrize("change", ["data", "data in a bucket", "damage"])
+def test_a_run_that_starts_again_prints_how_to_continue_the_old_one(tmp_path, monkeypatch, change):
+    config = CONFIG | {
+        "checkpoint": {"path": f"memory:/{tmp_path}" if "bucket" in change else None}
+    }
+    crash(config, tmp_path, 16)
+    (tmp_path / "notes.txt").touch()
+    rows = rows_of(tmp_path)
+
+    def reverse(folder):
+        file = folder / "checkpoints/step-00000012/workers.pt"
         file.write_bytes(file.read_bytes()[::-1])
-    result = decentral.run(CONFIG, out=tmp_path, auto_resume=True)
-    assert "starting from step 0" in summary_of(tmp_path)["warnings"][0]
+
+    if change == "damage":
+        reverse(tmp_path)
+    else:
+        monkeypatch.setattr(f"{__name__}.scale", 2.0)
+    result = decentral.run(config, out=tmp_path, auto_resume=True)
+    (warning,) = summary_of(tmp_path)["warnings"]
+    assert "starting from step 0" in warning
     assert same_model(result, decentral.run(CONFIG))
+    assert (tmp_path / "notes.txt").exists()
+    assert rows_of(tmp_path / "earlier-1") == rows
+    if change == "damage":
+        reverse(tmp_path / "earlier-1")
+    else:
+        Path(re.search(r"delete (\S+)\. ", warning)[1]).unlink()
+    assert command(*shlex.split(warning.partition("with: decentral")[2]))[0] == 0
+    assert rows_of(tmp_path / "earlier-1")[:6] == rows[:6]
+    assert summary_of(tmp_path / "earlier-1")["status"] == "done"
+
+
+def test_a_resume_frees_the_room_of_an_incomplete_checkpoint(tmp_path):
+    crash(CONFIG, tmp_path, 16)
+    (half := tmp_path / "checkpoints/step-00000015").mkdir()
+    (half / "workers.pt").touch()
+    result = decentral.resume(tmp_path, callbacks=[lambda _: {"is_left": float(half.exists())}])
+    assert result.metrics.is_left.max() == 0
+
+
+def test_a_sweep_clears_only_the_checkpoints_of_finished_runs(tmp_path):
+    point = SimpleNamespace(config=load(CONFIG), budget=None)
+    for name, watcher in ("finished", Diary()), ("failed", CrashAt(16)):
+        job.run(
+            job.Job(point, tmp_path / "points" / name, watcher=watcher), torch.get_num_threads()
+        )
+        set_aside(tmp_path / "points" / name)
+    assert [*tmp_path.rglob("step-*")] == [
+        tmp_path / ".outdated/failed.1/checkpoints/step-00000012"
+    ]
 
 
 def test_an_automatic_checkpoint_outlasts_other_settings_and_a_failing_storage(

@@ -6,7 +6,6 @@ import shutil
 import subprocess
 import threading
 from contextlib import suppress
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
@@ -23,7 +22,6 @@ from decentral import RunError, UserError
 from decentral.config.reading import load
 from decentral.engines.checkpoints import state_files
 from decentral.engines.checkpoints.checkpoints import Checkpoints
-from decentral.engines.cluster.transfers import why_unreadable
 from decentral.records.storage import Storage, StorageError
 from tests.helpers.command_line import call
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, use
@@ -134,20 +132,6 @@ def test_a_moved_run_directory_can_be_resumed(whole, small, tmp_path):
     (tmp_path / "here").rename(tmp_path / "there")
     assert_same_run(whole, decentral.resume(tmp_path / "there"))
     assert not (tmp_path / "here").exists()
-
-
-def test_a_resumed_run_goes_on_from_its_end_later(small, tmp_path):
-    """It has a checkpoint there, although the config asks for none."""
-
-    def stop(progress):
-        if progress.step == 12:
-            progress.stop()
-
-    small |= {"checkpoint": {}}
-    decentral.run(small, out=tmp_path, callbacks=[stop])
-    decentral.resume(tmp_path, steps=18)
-    assert saved(tmp_path) == ["step-00000012", "step-00000018"]
-    assert_same_run(decentral.run(small | {"steps": 24}), decentral.resume(tmp_path, steps=24))
 
 
 @pytest.mark.slow
@@ -482,69 +466,6 @@ def test_a_stopped_run_reports_its_failed_checkpoint(small, tmp_path, monkeypatc
 
     decentral.run(small, out=tmp_path, watcher=Listening(5))
     assert lines[-1].startswith("stopped at step 5; no checkpoint step-00000005: cannot write")
-
-
-# Whole or not at all.
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("operations", [0, 1, 2, 3, 5, 8, 15])
-def test_a_run_can_be_resumed_if_its_storage_fails_at_any_operation(
-    whole,
-    small,
-    tmp_path,
-    monkeypatch,
-    bucket,
-    operations,
-):
-    """An operation writes or removes a file. After this many of them, every further one fails."""
-    small["checkpoint"] = {"every": 5, "keep": 1, "path": bucket}
-    done = []
-
-    def until_gone(operation):
-        def wrapped(storage, name, *arguments):
-            if name.startswith("step"):
-                if len(done) == operations:
-                    raise StorageError("the store is gone")
-                done.append((operation.__name__, name))
-            return operation(storage, name, *arguments)
-
-        return wrapped
-
-    for name in ("write", "remove"):
-        monkeypatch.setattr(Storage, name, until_gone(getattr(Storage, name)))
-    decentral.run(small, out=tmp_path / "run")
-    monkeypatch.undo()
-    written = [name for kind, name in done if kind == "write" and name.endswith("checksums.json")]
-    if written:
-        newest = Checkpoints(Storage(bucket)).newest().step
-        assert f"step-{newest:08d}/checksums.json" == written[-1]
-        (tmp_path / "run/summary.json").unlink()  # or the run would count as finished
-        assert_same_run(whole, decentral.resume(tmp_path / "run"))
-        assert names_in(bucket) == ["step-00000020"]
-    else:
-        assert operations < 4  # workers.pt, run.zip, coordinator.json, and then it counts
-        with pytest.raises(UserError, match=r"holds no (intact )?checkpoint"):
-            decentral.resume(tmp_path / "run")
-
-
-# Seen by every worker.
-
-
-def test_a_worker_without_a_needed_package_reports_it(tmp_path):
-    told = why_unreadable(SimpleNamespace(), "lakefs://bucket/run", "probe")  # pyright: ignore
-    assert told is not None
-    assert "needs a missing package" in told
-
-
-@pytest.mark.slow
-def test_workers_of_ray_do_not_see_the_drivers_memory(cluster, small, tmp_path, bucket):
-    small |= {"engine": "ray", "workers": 2}
-    small["checkpoint"]["path"] = bucket
-    told = r"worker 0 on node [\d.]+ does not see the files in memory://bucket/run .*; use storage"
-    with pytest.raises(UserError, match=f"^checkpoint.path: {told} that all nodes share, or set"):
-        decentral.run(small, out=tmp_path / "run")
-    assert list(tmp_path.iterdir()) == []
 
 
 # Damage.

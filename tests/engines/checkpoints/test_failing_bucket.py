@@ -136,7 +136,7 @@ def fail_request(number, failures, rng):
 
 @pytest.mark.parametrize("failures", [2, 10**6], ids=["briefly", "for good"])
 @pytest.mark.parametrize("phase", ["save and stop", "resume"])
-@pytest.mark.nightly_except("save and stop-for good", "resume-briefly")
+@pytest.mark.nightly_except("save and stop-for good")
 def test_each_request_may_fail(tmp_path, phase, failures):
     whole, rng = decentral.run(CONFIG, checkpoint={}), random.Random(0)
     stop, start = (3, 0) if phase != "resume" else (None, 3)

@@ -5,7 +5,6 @@ import shutil
 import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
 from multiprocessing import get_context
 
 import pytest
@@ -15,7 +14,6 @@ import yaml
 import decentral
 from decentral.records.failures import Failure
 from decentral.records.signals import STOPPING, handling
-from decentral.records.storage import Storage
 from tests.helpers.runs import Diary, command, crash, rows_of, same_model, saved, summary_of
 
 pytestmark = pytest.mark.slow
@@ -167,18 +165,6 @@ def test_failures_survive_a_killed_driver(small, tmp_path, monkeypatch):
         decentral.run(small, out=tmp_path / "run", callbacks=[copy_as_if_killed])
     assert decentral.resume(tmp_path / "killed").summary["failures"] == [failure]
     assert summary_of(tmp_path / "killed")["failures"] == [failure]
-
-
-def test_a_stop_without_a_shared_folder_keeps_the_model(cluster, small, tmp_path, monkeypatch):
-    monkeypatch.setattr(Storage, "probe", lambda _: nullcontext("a file that is not there"))
-    small |= {"workers": 2, "checkpoint": {}}
-    stop = [lambda progress: progress.stop()]
-    with pytest.raises(decentral.UserError, match="does not see the files"):
-        decentral.run(small, engine="ray", out=tmp_path, auto_resume=True)
-    summary = decentral.run(small, engine="ray", out=tmp_path, callbacks=stop).summary
-    assert "a stop will save the model, but no checkpoint" in summary["warnings"][0]
-    expected = decentral.run(small, callbacks=stop).model.state_dict()
-    torch.testing.assert_close(torch.load(tmp_path / "model.pt"), expected)
 
 
 @pytest.mark.parametrize(

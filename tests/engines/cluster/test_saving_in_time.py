@@ -95,8 +95,7 @@ def test_a_run_saves_in_a_long_segment_and_continues(cluster, quick, tmp_path, m
     with monkeypatch.context() as patches, holding_step(4, flag):
         CAUSES[cause](patches, flag)
         result = decentral.run(quick, out=out, callbacks=[note_checkpoint])
-    assert seen == [["step-00000005"]] * 2
-    assert not (out / "checkpoints").exists()
+    assert seen == [["step-00000005"], ["step-00000024"]]
     plain = decentral.run(quick)
     assert same_model(result, plain)
     assert_same_records(result.metrics, plain.metrics)
@@ -121,7 +120,9 @@ def loop(worker, folder, event=None):
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01, momentum=0.9)
     optimizer = decentral.wrap(model, optimizer, "gossip_pga", "ring", period=4)
     metadata, saved_step = folder / "run/checkpoint/checkpoint.json", None
-    for step, number in worker.steps(float, 12):
+    extra = SavesOnlyAtTheEnd()
+    for step, number in worker.steps(float, 12, extra=extra):
+        extra.step = step if event == "bad state" else 0
         if step == 5 and event is not None:
             (folder / "flag").touch()
             if event == "error" and worker.number == 1:
@@ -148,6 +149,26 @@ def test_a_launched_run_pauses_to_save_and_keeps_its_results(launch, tmp_path, m
     CAUSES[cause](monkeypatch, tmp_path / "flag")
     results = launch(partial(loop, folder=tmp_path, event="pause"), 2, out=tmp_path / "run")
     assert results == [(model, sent, 6) for model, sent, _ in plain]
+
+
+class SavesOnlyAtTheEnd:
+    step = 0
+
+    def state_dict(self):
+        assert self.step in (0, 11), "not now"
+        return {}
+
+    def load_state_dict(self, state):
+        pass
+
+
+@pytest.mark.nightly
+def test_an_error_in_an_automatic_checkpoint_does_not_end_a_launch(launch, tmp_path, monkeypatch):
+    make_due_once(monkeypatch, tmp_path / "flag")
+    launch(partial(loop, folder=tmp_path, event="bad state"), 2, out=tmp_path / "run")
+    summary = summary_of(tmp_path / "run")
+    assert summary["status"] == "done"
+    assert any("no automatic checkpoint: not now" in each for each in summary["warnings"])
 
 
 def test_the_healthy_workers_of_a_launched_run_save_after_an_error(launch, tmp_path):

@@ -7,13 +7,17 @@ All seconds here are those of the manual clock. test_worker_failures.py kills re
 import re
 from functools import partial
 from itertools import pairwise
+from types import SimpleNamespace
 
 import pytest
+import torch
 
 from decentral.engines.cluster.processes import worker_group
-from decentral.engines.cluster.processes.watchdog import STALL_FACTOR, URGENT_S
+from decentral.engines.cluster.processes.watchdog import STALL_FACTOR, URGENT_RESPONSIVE_S
 from decentral.engines.cluster.processes.worker_group import MAX_RETRIES
 from decentral.errors import PeerError, WorkerError
+from decentral.utils.activity import activity
+from decentral.utils.states import save_state
 from tests.helpers.scripted_cluster import STALLS_S, Worker, scripted
 
 pytestmark = pytest.mark.slow
@@ -300,22 +304,39 @@ def stop_at(cluster, step):
 def test_a_stop_does_not_wait_for_a_hanging_worker(moment):
     with scripted(("hang", 1, *moment)) as cluster:
         assert [*cluster.train(100, stop_at(cluster, 7))] == [0, 2]
-        assert cluster.clock.now() - cluster.stopped_at < 30
+        assert cluster.clock.now() - cluster.stopped_at < URGENT_RESPONSIVE_S + 10
     assert len(cluster.starts) == 3, "a run that stops needs no replacement"
 
 
 def test_a_stop_waits_for_a_worker_whose_steps_are_long():
     with scripted() as cluster:
-        cluster.step_s[1] = 2 * URGENT_S
+        cluster.step_s[1] = 2 * URGENT_RESPONSIVE_S
         cluster.train(4)
         assert [*cluster.train(100, stop_at(cluster, 6))] == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("step_s", "cpu_share"), [(25, 0), (50, 1)])
+def test_a_stop_waits_for_a_step_that_is_longer_than_all_before(monkeypatch, step_s, cpu_share):
+    with scripted() as cluster:
+        processor = SimpleNamespace(process_time=lambda: cpu_share * cluster.clock.now())
+        monkeypatch.setattr("decentral.network.rendezvous.heartbeat.time", processor)
+        cluster.train(4)
+        cluster.step_s[1] = step_s
+        assert [*cluster.train(100, stop_at(cluster, 4))] == [0, 1, 2]
+
+
+def test_a_worker_that_writes_one_large_tensor_shows_progress():
+    seen = set()
+    file = SimpleNamespace(write=lambda data: len(data) > 10**5 and seen.add(activity()), flush=int)
+    save_state(torch.zeros(2**20), file)
+    assert len(seen) == 4
 
 
 def test_a_long_first_step_does_not_delay_a_stop_for_ever():
     faults = ("stall", 1, "step", 0), ("hang", 1, "step", 170)
     with scripted(*faults) as cluster:
         assert [*cluster.train(200, stop_at(cluster, 170))] == [0, 2]
-        assert cluster.clock.now() - cluster.stopped_at < 30
+        assert cluster.clock.now() - cluster.stopped_at < URGENT_RESPONSIVE_S + 10
 
 
 def test_workers_continue_after_a_pause_and_can_then_be_stopped():

@@ -2,8 +2,8 @@
 
 A worker hangs if others have waited for it for their whole timeout, while it has neither made
 progress nor waited for a peer itself. So a slow worker is never dropped. Dead processes and
-machines need no timeout: Ray and TCP keepalive report them. If the run must save soon, the timeout
-is only a little longer than a recent step.
+machines need no timeout: Ray and TCP keepalive report them. If the run must save soon, a worker
+that does not even compute has a shorter timeout.
 """
 
 from collections import defaultdict
@@ -21,7 +21,9 @@ SILENT_S = 5.0  # a process without a heartbeat for this long may be frozen
 # If nobody waits for a stalled worker, dropping it frees nobody. It gets this multiple of the
 # timeout, for example while the file server of all workers is down.
 STALL_FACTOR = 6
-URGENT_S = 15.0  # the minimum timeout of a run that must save soon
+MIN_CPU_SHARE = 0.1  # of one core, for a worker that computes; idle threads use far less
+URGENT_S = 15.0  # the minimum timeout for a frozen worker, if the run must save soon
+URGENT_RESPONSIVE_S = 30.0  # the same for a worker that sends heartbeats, and may wait for a disk
 URGENT_FACTOR = 1.5  # that timeout as a multiple of the longest recent time without progress
 MEMORY_FACTOR = 4  # such a time is recent for this multiple of its duration
 MAX_ELAPSED_S = 5.0  # between two checks; the driver was suspended for the rest, as by Ctrl-Z
@@ -39,6 +41,7 @@ class _Activity:
         waiting_s: For how long the worker has been waiting for others, or None if it is not.
         stalled_s: For how long the worker has neither made progress nor waited.
         awaited_s: The part of `stalled_s` in which another worker was waiting.
+        idle_s: The last part of `stalled_s`, in which the worker has not computed.
     """
 
     timeout_s: float
@@ -47,10 +50,17 @@ class _Activity:
     waiting_s: float | None = None
     stalled_s: float = 0.0
     awaited_s: float = 0.0
+    idle_s: float = 0.0
+
+    @property
+    def is_silent(self) -> bool:
+        """Whether a process of the worker has stopped sending heartbeats."""
+        return max(self.silent_s.values(), default=0.0) >= SILENT_S
 
     def update(self, statuses: dict[str, Status], is_waiting: bool, elapsed_s: float) -> None:
         """Add `elapsed_s` seconds. `is_waiting` says that the worker waits for the driver."""
         has_progress = False
+        is_computing = False
         silent_s = dict.fromkeys(statuses, 0.0)
         for name, status in statuses.items():
             before = self.statuses.get(name)
@@ -58,6 +68,8 @@ class _Activity:
                 has_progress = True
             elif status.beat == before.beat:
                 silent_s[name] = self.silent_s[name] + elapsed_s
+            elif status.cpu_s - before.cpu_s > MIN_CPU_SHARE * elapsed_s:
+                is_computing = True
             is_waiting |= status.is_waiting and silent_s[name] < SILENT_S
             self.timeout_s = status.timeout_s or self.timeout_s
         self.statuses = statuses
@@ -69,15 +81,17 @@ class _Activity:
         else:
             self.waiting_s += elapsed_s
         if is_waiting or has_progress:
-            self.stalled_s = self.awaited_s = 0.0
-        else:
-            self.stalled_s += elapsed_s
+            self.stalled_s = self.awaited_s = self.idle_s = 0.0
+            return
+        self.stalled_s += elapsed_s
+        # The other processes of a frozen one may use the processor to wait for it.
+        self.idle_s = 0.0 if is_computing and not self.is_silent else self.idle_s + elapsed_s
 
     def describe(self) -> str:
         """Return what a worker that is not waiting does, worded to follow its name."""
         if self.stalled_s < REPORT_S / 2:
             return "is making progress"
-        if max(self.silent_s.values(), default=0.0) >= SILENT_S:
+        if self.is_silent:
             return "does not respond"
         locations = {status.location for status in self.statuses.values() if status.location}
         if not locations:
@@ -187,16 +201,17 @@ class Watchdog:
         )
         self._report(self._phase, busy, waited_s, advice)
 
-        urgent_s = max(URGENT_S, URGENT_FACTOR * stalls.longest_s)
         hanging = []
         for handle, activity in busy:
             if waiting and activity.stalled_s:
                 activity.awaited_s += elapsed_s
             counted_s = activity.awaited_s if waiting else activity.stalled_s
+            minimum_s = URGENT_S if activity.is_silent else URGENT_RESPONSIVE_S
+            urgent_s = max(minimum_s, URGENT_FACTOR * stalls.longest_s)
             description = f"has not answered for {activity.stalled_s:.0f} s"
             if counted_s > timeout_s + CHECK_S:
                 hanging.append((handle, f"{description} (see {setting})"))
-            elif is_urgent and waiting and activity.stalled_s > urgent_s:
+            elif is_urgent and waiting and activity.idle_s > urgent_s:
                 hanging.append((handle, f"{description}, and the others must save"))
         return hanging
 

@@ -1,0 +1,114 @@
+"""frozen_tensors.pt in a run directory: the initial values of tensors that are not trained.
+
+Checkpoints omit these tensors, but a restarted script may build others, such as random Fourier
+features. Nothing shows whether a tensor is random or pretrained. So a run stores them all, once,
+unless they are large: a resume then verifies their fingerprints in task.json.
+"""
+
+import sys
+import zipfile
+from collections.abc import Mapping
+from pathlib import Path
+
+import torch
+from torch import Tensor
+
+from decentral.config.objects import ObjectName
+from decentral.engines.checkpoints.state_files import state_bytes
+from decentral.engines.experiment import Experiment
+from decentral.errors import first_line
+from decentral.records.run_directory import atomic, open_file
+from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
+from decentral.tasks.task import Task
+from decentral.training.model.changed_tensors import untrained_tensors
+from decentral.training.model.module_copies import is_expanded
+from decentral.utils.messages import say, warn
+from decentral.utils.states import load_safely, save_state
+
+NAME = "frozen_tensors.pt"
+MAX_COPIES = 2  # of the trained parameters, such as moving averages, beside the limits below
+MAX_BYTES = 2**27  # for storing all tensors
+MAX_PART_BYTES = 2**23  # for storing the smallest tensors of a larger model
+
+
+def write(directory: Path, experiment: Experiment) -> None:
+    """Store the tensors that the size limits allow. Raise OSError if writing fails."""
+    tensors = _tensors(experiment)
+    trained = [p for p in experiment.task.model.parameters() if p.requires_grad]
+    room = MAX_COPIES * state_bytes(trained)
+    room += MAX_BYTES if state_bytes(tensors) <= room + MAX_BYTES else MAX_PART_BYTES
+    stored = {}
+    for name, tensor in sorted(tensors.items(), key=lambda item: item[1].nbytes):
+        room -= tensor.nbytes
+        if room < 0:
+            break
+        is_view = tensor.untyped_storage().nbytes() != tensor.nbytes  # torch saves whole storages
+        stored[name] = tensor.clone() if is_view else tensor
+    if stored:
+        with atomic(directory / NAME) as file:
+            save_state(stored, file)
+
+
+def read_differing(directory: Path, experiment: Experiment) -> dict[str, Tensor]:
+    """Return the stored tensors whose values differ in the task of `experiment`."""
+    tensors = _tensors(experiment)
+    try:
+        with open_file(directory / NAME, sys.maxsize) as file:
+            stored = load_safely(file)
+            if zipfile.ZipFile(file).testzip() is not None:  # torch ignores these checksums
+                raise ValueError("it is not what was written")
+        return {
+            name: value
+            for name, value in stored.items()
+            if name in tensors and _has_other_values(tensors[name], value)
+        }
+    except FileNotFoundError:
+        return {}
+    except Exception as error:  # torch does not document what damaged files raise
+        warn(f"ignoring {directory / NAME}, which cannot be read: {first_line(error)}")
+        return {}
+
+
+def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> None:
+    """Copy the result of `read_differing` into the task's model, from which workers get it."""
+    if not differing:
+        return
+    tensors = _tensors(experiment)
+    for name, value in differing.items():
+        tensors[name].copy_(value)
+    experiment.fingerprints()["model"] = model_fingerprint(experiment.task)
+    first, *others = differing
+    names = f"{first} and {len(others)} more" if others else first
+    # A task's function runs with the run's seed, so a difference may be the user's intention.
+    tell = say if _is_built_by_script(experiment) else warn
+    tell(
+        f"the model was built with other values for {names}; continuing with the stored values,"
+        " with which the run has trained. To train with the new ones, use another folder"
+    )
+
+
+def _tensors(experiment: Experiment) -> dict[str, Tensor]:
+    """Return the tensors that a restart may build differently, named as in a fingerprint."""
+    model = experiment.task.model
+    names = {id(p): FROZEN + name for name, p in model.named_parameters()}
+    tensors = {}
+    for path, tensor in untrained_tensors(model).items():
+        # Workers that call a task's function get only parameters and buffers from the driver.
+        is_restorable = id(tensor) in names or _is_built_by_script(experiment)
+        if is_restorable and not is_expanded(tensor):
+            tensors[names.get(id(tensor), path)] = tensor.detach()
+    return tensors
+
+
+def _is_built_by_script(experiment: Experiment) -> bool:
+    """Return whether the config holds a `Task`, instead of a function that builds one."""
+    name = experiment.config.task.name
+    return isinstance(name, ObjectName) and isinstance(name.object, Task)
+
+
+def _has_other_values(tensor: Tensor, stored: Tensor) -> bool:
+    """Return whether two tensors of one shape and dtype differ by more than rounding."""
+    if (tensor.shape, tensor.dtype) != (stored.shape, stored.dtype):
+        return False
+    rounding = ROUNDING if tensor.is_floating_point() else 0.0
+    return not torch.allclose(tensor.cpu(), stored, rtol=rounding, equal_nan=True)

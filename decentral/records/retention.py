@@ -1,0 +1,55 @@
+"""Decides which checkpoints are deleted, and whether there is room for another one.
+
+`run`, `launch` and `decentral.save` follow one law: an intact checkpoint is deleted only after a
+newer, complete and finite checkpoint of the same run exists.
+"""
+
+from collections.abc import Callable, Iterable
+from typing import TypeVar
+
+from decentral.records.storage import Storage, StorageError
+from decentral.utils.units import written
+
+T = TypeVar("T")
+
+
+def remove_superseded(
+    older: Iterable[T], remove: Callable[[T], None], has_successor: Callable[[], bool]
+) -> None:
+    """Delete checkpoints of a run, if the storage confirms that a newer one is complete.
+
+    A state that is not finite is never completed. The caller's own write is no confirmation: an
+    earlier process of the run may still be alive, and may have replaced the checkpoint since.
+
+    Args:
+        older: The checkpoints that the newer one makes needless.
+        remove: Deletes the files of one checkpoint.
+        has_successor: Reads from the storage whether the newer checkpoint is complete.
+    """
+    for checkpoint in older:
+        if not has_successor():
+            return
+        remove(checkpoint)
+
+
+def check_room(
+    storage: Storage, checkpoint_bytes: int, model_bytes: int, replaces_another: bool
+) -> None:
+    """Raise StorageError if an automatic checkpoint would take room that the run needs later.
+
+    The next checkpoint, which may be that of a stop, is written before this one is deleted.
+
+    Args:
+        storage: The place of the checkpoint.
+        checkpoint_bytes: The size of one checkpoint.
+        model_bytes: The size of the models that the run saves beside its checkpoints.
+        replaces_another: Whether completing this checkpoint frees the room of an older one.
+    """
+    free = storage.free_bytes()
+    checkpoints = 1 if replaces_another else 2
+    needed = checkpoints * checkpoint_bytes + model_bytes
+    if free is not None and free < needed:
+        raise StorageError(
+            f"checkpoints and the model need {written(needed, 'bytes', 3)}, but"
+            f" {storage.url} has only {written(free, 'bytes', 3)} free"
+        )
