@@ -7,7 +7,7 @@ import math
 import re
 import textwrap
 from collections.abc import Iterator, Mapping
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from threading import Timer
 from typing import TYPE_CHECKING, Any
 
@@ -26,11 +26,14 @@ from rich.progress import (
 )
 from rich.segment import Segment
 
+from decentral.utils.wall_clock import REAL_TIME, WallClock
+
 if TYPE_CHECKING:
     from decentral.records.run_directory import Record
 
 LONG_S = 5.0  # without a progress bar, print a line if an evaluation takes longer than this
 PLAIN_LINES = 20  # approximate number of progress lines per run if the output is not a terminal
+LINE_INTERVAL_S = 60.0  # without a terminal, a progress line is due after this time
 MIN_WIDTH = 50  # with less room, as after a run's long name, a record is not broken into lines
 MAX_PLAIN = 1e6  # larger numbers, as in a run that diverges, have an exponent
 METRIC_FORMATS = {
@@ -130,6 +133,28 @@ def _may_redirect(console: Console) -> bool:
     return not console.stderr or Console().is_terminal
 
 
+class _PeriodicLine:
+    """Provides a progress line every `LINE_INTERVAL_S` seconds, for the log of a job."""
+
+    def __init__(self, clock: WallClock):
+        self._clock = clock
+        self.restart()
+
+    def restart(self) -> None:
+        """Begin a new interval."""
+        self._due_s = self._clock.now() + LINE_INTERVAL_S
+        self._metrics: Record = {}
+
+    def advance(self, step: int, steps: int, record: "Record | None") -> str | None:
+        """Return a line with the newest metrics of this interval if it has ended, or else None."""
+        self._metrics |= record or {}
+        if self._clock.now() < self._due_s:
+            return None
+        line = record_line(self._metrics | {"step": step}, steps)
+        self.restart()
+        return line
+
+
 class RunDisplay(Watcher):
     """Shows a run as a progress bar on a terminal, and as lines of text elsewhere.
 
@@ -165,6 +190,7 @@ class RunDisplay(Watcher):
         """Add a progress bar for a run of `steps` steps, of which `step` are finished."""
         self._steps = steps
         self._next_line = step
+        self._periodic = _PeriodicLine(REAL_TIME)
         self._bars.start()
         self._bar = self._bars.add_task("", total=steps, completed=step, name=escape(self._name))
 
@@ -188,11 +214,15 @@ class RunDisplay(Watcher):
         """Move the progress bar to `step`, and show the metrics in `record`, if any.
 
         Evaluations are also printed as lines. Without a bar, so are about `PLAIN_LINES` other
-        records.
+        records, and at least about one line a minute.
         """
         self._update(completed=step)
-        if record is None:
-            return
+        if record is not None:
+            self._show_record(step, record)
+        if self._bars.disable and (line := self._periodic.advance(step, self._steps, record)):
+            self.say(line)
+
+    def _show_record(self, step: int, record: "Record") -> None:
         self._update(description=escape("  ".join(_metrics(record)[:2])))
         is_evaluation = "eval_loss" in record or "validation_loss" in record
         if is_evaluation or (self._bars.disable and step >= self._next_line):
@@ -201,6 +231,7 @@ class RunDisplay(Watcher):
             for line in record_lines(record, self._steps, width):
                 self.say(line)
             self._next_line = step + max(1, self._steps // PLAIN_LINES)
+            self._periodic.restart()
 
     def end(self) -> None:
         """Stop the progress bar, and cancel any pending "evaluating" message."""
@@ -222,10 +253,24 @@ class Terminal(RunDisplay):
 
 
 class Messages(Watcher):
-    """Prints a run's messages and warnings on `console`, but not its progress."""
+    """Prints a run's messages and warnings on `console`, and its progress about once a minute."""
 
-    def __init__(self, console: Console):
+    def __init__(self, console: Console, clock: WallClock = REAL_TIME):
         self._console = console
+        self._periodic = _PeriodicLine(clock)
+        self._steps = 0
+
+    def begin(self, steps: int, step: int) -> None:
+        self._steps = steps
+        self._periodic.restart()
+
+    def resize(self, steps: int) -> None:
+        self._steps = steps
+
+    def advance(self, step: int, record: "Record | None") -> None:
+        if line := self._periodic.advance(step, self._steps, record):
+            with suppress(OSError):  # a closed or full log must not end the run
+                self.say(line)
 
     def say(self, line: str) -> None:
         print_message(self._console, line)
@@ -329,7 +374,7 @@ def summary_rows(summary: Mapping[str, Any], with_clock: bool = True) -> list[tu
     """Format a run's summary as (name, value) rows, with its simulated time if `with_clock`."""
     final = summary["final"] or {}
     rows = {
-        "steps": (final.get("step"), "{}"),
+        "steps": (summary.get("step", final.get("step")), "{}"),
         "loss": (final.get("loss"), "{:.4f}"),
         "consensus distance": (final.get("consensus_distance"), "{:.4f}"),
         "optimality gap": (final.get("optimality_gap"), "{:.3g}"),

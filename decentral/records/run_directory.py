@@ -178,6 +178,15 @@ def has_ended(path: Path) -> bool:
     return not psutil.pid_exists(int(holder[1]))
 
 
+def is_restarting(path: Path) -> bool:
+    """Return whether a running process has locked the run in `path` since it last ended."""
+    try:
+        is_newer = (path / LOCK).stat().st_mtime_ns > (path / "summary.json").stat().st_mtime_ns
+    except OSError:
+        return False
+    return is_newer and not has_ended(path)
+
+
 @contextmanager
 def locked(directory: Path) -> Iterator[None]:
     """Lock a directory for this process within the context, creating it if necessary.

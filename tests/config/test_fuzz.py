@@ -10,6 +10,7 @@ import gzip
 import inspect
 import io
 import json
+import os
 import random
 import re
 import shutil
@@ -355,6 +356,7 @@ def watching_ends(run, terminal):
 
     try:
         with locked(run):
+            os.utime(run / ".lock", (0, 0))  # a lock after the summary would mean a restart
             watch([run], Console(file=io.StringIO(), force_terminal=terminal), wait)
     except WaitsForMore:
         return False

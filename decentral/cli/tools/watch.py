@@ -16,6 +16,7 @@ from decentral.records.progress import Bars, RunDisplay
 from decentral.records.run_directory import (
     MAX_METRICS,
     has_ended,
+    is_restarting,
     is_run,
     open_file,
     parse,
@@ -62,14 +63,15 @@ def runs_in(folder: Path) -> Table | None:
 
 def _state_of(directory: Path) -> tuple[str, str, str]:
     """Return the status, the step and the last loss of a run, as texts."""
-    status = read_summary(directory).get("status", "killed") if has_ended(directory) else "running"
+    summary = read_summary(directory) if has_ended(directory) else {"status": "running"}
     try:
         last = next(reversed(read(directory / "metrics.jsonl")), {})
         steps = read_config(directory).steps
     except (OSError, UserError):
         return "unreadable", "", ""
     loss = f"{last['loss']:.4f}" if isinstance(last.get("loss"), float) else ""
-    return str(status), f"{last.get('step', 0)}/{steps}", loss
+    step = summary.get("step", last.get("step", 0))
+    return str(summary.get("status", "killed")), f"{step}/{steps}", loss
 
 
 class _Run:
@@ -94,11 +96,19 @@ class _Run:
         self._display = RunDisplay(bars, name)
         self._display.begin(read_config(directory).steps, step)
         self._display.advance(step, last)
+        if is_restarting(directory):
+            self._display.say("the run has been started again; waiting for its records")
 
     def update(self) -> bool:
         """Show the new records, and return whether the run has ended."""
+        if is_restarting(self._directory):
+            return False
         end = self._end()  # first, so that no record of a finished run is missed
-        for record in self._new_records():
+        records = list(self._new_records())
+        if records and records[0]["step"] <= self._step:  # a resume has rewritten the file
+            records = [record for record in records if record["step"] > self._step] or records[-1:]
+            self._display.resize(read_config(self._directory).steps)
+        for record in records:
             self._step = record["step"]
             self._display.advance(self._step, record)
         if end is not None:
@@ -133,6 +143,7 @@ class _Run:
             with open_file(path) as file:
                 summary = json.loads(file.read())
             step = summary["final"]["step"] if summary["final"] else 0
+            step = summary.get("step", step)
             line = f"{summary['status']} at step {step}, after {summary['seconds']:.1f} s"
             return line + (f": {summary['error']}" if "error" in summary else "")
         except FileNotFoundError:
