@@ -98,7 +98,8 @@ def test_a_watcher_may_stop_the_run_between_segments(quick, tmp_path):
 
     again = Diary()
     decentral.resume(tmp_path, watcher=again)
-    assert again.entries[1] == ("begin", 24, 4)
+    assert again.entries[1] == ("say", "resuming from step 4")
+    assert again.entries[3] == ("begin", 24, 4)
 
 
 @pytest.mark.slow

@@ -174,7 +174,7 @@ dtype=float32 => dtype: a resumed run keeps its dtype
 seed=1 => seed: a resumed run keeps its seed
 task.dim=5 => task.dim: a resumed run keeps its task.dim, which is 3; got 5
 optimizer='{name: adam, lr: 0.1}' => optimizer.name: a resumed run keeps its
-optimizer.lr=0.01 => optimizer.lr: a resumed run keeps its optimizer.lr, which is 0.1; got 0.01
+optimizer.momentum=0.5 => optimizer.momentum: a resumed run keeps its optimizer.momentum
 lr_schedule='{name: step, milestones: [12]}' => lr_schedule: a resumed run keeps its
 steps=4 => steps: a resumed run needs at least the 10 steps that it has taken; got 4
 """,

@@ -17,10 +17,11 @@ from pydantic import BaseModel
 from decentral.config.decoding import decode
 from decentral.config.epochs import INTERVALS, in_steps
 from decentral.config.objects import is_object, name_of
-from decentral.config.paths import expand_home
-from decentral.config.scaling import scale_learning_rate
+from decentral.config.paths import VARIABLE, expand_home, expand_variables
+from decentral.config.scaling import has_scaled_lr, scale_learning_rate
 from decentral.config.schema import CHOSEN_BY_KIND, Config
 from decentral.config.shipped import shipped_config, shipped_graph
+from decentral.config.storing import with_names
 from decentral.config.types import EPOCH, OneEpoch
 from decentral.errors import UserError
 from decentral.utils.messages import warn
@@ -73,12 +74,16 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
     find_files(raw, folder)
     _make_checkpoint_path_absolute(raw)
     config = in_steps(Config(**raw), source if isinstance(source, Config) else None)
-    return config if config.scale_lr is None else scale_learning_rate(config)
+    if config.scale_lr is not None:
+        return scale_learning_rate(config)
+    if isinstance(source, Config) and has_scaled_lr(source):
+        return config.model_copy(update={"scale_lr": None})  # keeps `has_scaled_lr` true
+    return config
 
 
 def dump(config: Config) -> str:
     """Serialize the config as YAML, including defaults. `load` reads it back to an equal config."""
-    raw = config.known()
+    raw = with_names(config).known()
     for section, key in INTERVALS:
         # With `steps`, a number would count steps, and `epoch` follows the samples.
         if config.epochs is None and isinstance(getattr(getattr(config, section), key), OneEpoch):
@@ -193,12 +198,32 @@ def _is_user_defined(name: Any) -> bool:
 
 
 def _make_checkpoint_path_absolute(raw: dict[str, Any]) -> None:
-    """Make `checkpoint.path` in the config `raw` absolute, in place, unless it is a URL."""
+    """Make `checkpoint.path` in the config `raw` absolute, in place.
+
+    URLs and paths with variables stay as they are; see `with_expanded_path`.
+    """
     section = raw.get("checkpoint")
     path = section.get("path") if isinstance(section, dict) else None
-    if isinstance(path, str) and path and "://" not in path:
+    if isinstance(path, str) and path and "://" not in path and not VARIABLE.search(path):
         assert isinstance(section, dict)
         section["path"] = str(expand_home(path).absolute())
+
+
+def with_expanded_path(config: Config, source: Source, overrides: Mapping[str, Any]) -> Config:
+    """Expand the environment variables in `checkpoint.path`, for a run that is about to start.
+
+    `config` was loaded from `source` and `overrides`. A path from a run directory is not expanded,
+    because an untrusted run must not be able to read the environment.
+    """
+    key = "checkpoint.path"
+    path = config.checkpoint.path
+    if path is None or not VARIABLE.search(path):
+        return config
+    if isinstance(source, str | Path) and not {key, "checkpoint"} & overrides.keys():
+        file = expand_home(source)
+        if file.name == "config.yaml" and file.with_name("metrics.jsonl").exists():
+            return config
+    return load(config, {key: expand_variables(path, key)})
 
 
 def overridden_address(overrides: Mapping[str, Any]) -> str | None:

@@ -57,7 +57,7 @@ def scale_learning_rate(config: Config) -> Config:
         raise UserError(
             "works with one optimizer only; change both learning rates by hand", "scale_lr"
         )
-    if schedule is not None and (schedule.name == "cyclic" or "max_lr" in schedule.options):
+    if schedule is not None and schedule_sets_lr(config):
         raise UserError(
             f"{schedule.name} sets the learning rate itself; scale lr_schedule.max_lr by hand",
             "scale_lr",
@@ -74,7 +74,7 @@ def scale_learning_rate(config: Config) -> Config:
         raise validation_error(error, "optimizer") from None
     batch = config.workers * config.task.batch_size * config.gradient.accumulate
     kappa = batch / scale.reference_batch
-    factor = _lr_factor(scale.rule, kappa)
+    factor = lr_factor(scale.rule, kappa)
     is_elastic = config.min_workers is not None
     options |= _scaled(old.model_dump(), name, scale.rule, kappa)
     if groups := config.optimizer.param_groups:
@@ -94,6 +94,17 @@ def scale_learning_rate(config: Config) -> Config:
     optimizer = config.optimizer.model_copy(update=options)
     kept = scale.model_copy(update={"reference_batch": batch}) if is_elastic else None
     return config.model_copy(update={"optimizer": optimizer, "scale_lr": kept})
+
+
+def has_scaled_lr(config: Config) -> bool:
+    """Return whether `scale_lr` was applied to `config`. Its removal leaves the key set."""
+    return "scale_lr" in config.model_fields_set
+
+
+def schedule_sets_lr(config: Config) -> bool:
+    """Return whether the schedule ignores the optimizer's learning rate."""
+    schedule = config.lr_schedule
+    return schedule is not None and (schedule.name == "cyclic" or "max_lr" in schedule.options)
 
 
 def scaled_for(config: Config, workers: int) -> Config:
@@ -121,7 +132,8 @@ def rescale_of(config: Config) -> Rescale | None:
     return rescale
 
 
-def _lr_factor(rule: str, kappa: float) -> float:
+def lr_factor(rule: str, kappa: float) -> float:
+    """Return the factor of the learning rate for a batch that is `kappa` times as large."""
     return kappa if rule == "linear" else math.sqrt(kappa)
 
 
@@ -129,7 +141,7 @@ def _scaled(
     options: Mapping[str, Any], optimizer: str | None, rule: str, kappa: float
 ) -> dict[str, Any]:
     """Return the `options` that `rule` changes for a batch that is `kappa` times as large."""
-    scaled = {"lr": options["lr"] * _lr_factor(rule, kappa)}
+    scaled = {"lr": options["lr"] * lr_factor(rule, kappa)}
     if rule != "sqrt" or optimizer not in ADAPTIVE:
         return scaled
     scaled["eps"] = options["eps"] / math.sqrt(kappa)

@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import closing, contextmanager, nullcontext
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -12,13 +12,16 @@ import torch
 
 from decentral.algorithms.validation import engine_errors, refuse
 from decentral.compat import programs
+from decentral.config.changes import is_learning_rate
 from decentral.config.paths import expand_home
-from decentral.config.reading import Source, check_cluster, load
+from decentral.config.reading import Source, check_cluster, load, with_expanded_path
 from decentral.config.schema import Config
+from decentral.config.storing import snapshot_of_objects
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoints import Checkpoints, NotResumable
 from decentral.engines.checkpoints.model_files import read_state, set_aside
 from decentral.engines.checkpoints.restarting import cleared, resumed_or_cleared
+from decentral.engines.checkpoints.resume_command import resume_command
 from decentral.engines.checkpoints.resuming import Resumed, resumed_run
 from decentral.engines.checks.first_batches import first_batches, warn_of_equal_batches
 from decentral.engines.choice_of_engine import describe_place, load_run
@@ -115,7 +118,7 @@ def run(
         callbacks: Functions that are called with a `Progress` at each record. They may return
             additional metrics to record, and may stop the run.
         watcher: Displays the progress. By default, a notebook or a terminal shows a progress bar.
-            Messages and warnings go to stderr.
+            Otherwise, a line goes to stderr about once a minute, as do messages and warnings.
         **overrides: Config keys to override, such as `task=moons` or `**{"algorithm.period": 4}`.
 
     Returns:
@@ -149,8 +152,10 @@ def run(
     directory = expand_home(out) if out else None
     checked, warnings = load_run(config, overrides, directory if auto_resume else None)
     if directory is not None:
+        checked = with_expanded_path(checked, config, overrides)
         start = partial(execute, checked, directory, auto_resume=auto_resume, warnings=warnings)
-        return _run_interruptibly(start, watcher, callbacks)
+        with snapshot_of_objects(checked):
+            return _run_interruptibly(start, watcher, callbacks)
     if auto_resume:
         raise UserError("requires the run's directory; pass out=DIR", "auto_resume")
     return execute(checked, None, watcher or default_watcher(), callbacks, warnings=warnings)
@@ -171,10 +176,10 @@ def resume(
         directory: The run directory.
         callbacks: As in `run`.
         watcher: As in `run`.
-        **overrides: Config keys to override. Only keys such as `steps` may change, here or in the
-            run's config.yaml. Also pass the new path of a data file that has moved, as in
-            `**{"task.file": path}`, and any object that cannot be imported, as in `**{"task.name":
-            moons}`.
+        **overrides: Config keys to override. Only keys such as `steps` and `optimizer.lr` may
+            change, here or in the run's config.yaml. Also pass the new path of a data file that has
+            moved, as in `**{"task.file": path}`, and any object that the file cannot restore, as in
+            `**{"task.name": moons}`.
 
     Returns:
         The result of the run, as `run` returns it.
@@ -218,11 +223,13 @@ def continue_run(
     run_directory.check_format(directory)
     with sent_to(watcher.say), run_directory.locked(directory):
         config = load(directory / "config.yaml", overrides)
+        if {"checkpoint", "checkpoint.path"} & overrides.keys():
+            config = with_expanded_path(config, config, overrides)
         refuse(engine_errors(config))
         if config.engine == "ray":
             check_cluster(config.ray.address, overrides)
-        with _hosting_workers(config):
-            resumed = resumed_run(directory, config)
+        with _hosting_workers(config), snapshot_of_objects(config):
+            resumed = resumed_run(directory, config, is_explicit=True)
             return _execute(resumed.config, directory, watcher, callbacks, resumed)
 
 
@@ -300,6 +307,7 @@ def _execute(
     output = Output(config, out, None if resumed is None else resumed.checkpoint.step, auto_resume)
     output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
     with (
+        _advising_resume(config, out, output),
         closing(output),
         quiet_fallbacks(),
         forked_generators(config.sim.device),
@@ -311,9 +319,13 @@ def _execute(
         on_evaluation = programs.evaluate_of(watcher)
         coordinator = Coordinator(experiment, engine, on_evaluation, times, advisers(engine))
         output.load_checkpoint(coordinator, engine)
+        if resumed is not None:
+            _begin_resumed(resumed, coordinator, output)
         status = "failed"
         try:
             output.start(experiment, coordinator)
+            if out is not None:
+                say(f"run directory: {out}")
             watcher.begin(programs.steps_of(experiment), coordinator.step)
             if coordinator.step == 0 and output.writer.directory is not None:
                 output.writer.directory.save_initial(*coordinator.initial_record())
@@ -332,6 +344,32 @@ def _execute(
         raise loop.exit
     records = output.writer.records
     return _result(experiment.config, out, summary, model, output.best, records, output.worker_rows)
+
+
+@contextmanager
+def _advising_resume(config: Config, out: Path | None, output: Output) -> Iterator[None]:
+    """After an error within the context, show the command that resumes, if a checkpoint exists."""
+    try:
+        yield
+    except (Exception, KeyboardInterrupt) as error:
+        directory = output.writer.directory
+        has_started = directory is not None and directory.started
+        is_refused = isinstance(error, UserError) and not has_started
+        if out is not None and not is_refused and run_directory.is_run(out):
+            with suppress(Exception):  # a failing storage or watcher must not mask the error
+                if Checkpoints.of(config.checkpoint, out).has_any():
+                    say(f"continue with: {resume_command(out, config)}")
+        raise
+
+
+def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -> None:
+    """Announce the step of the loaded checkpoint, and record and apply changed settings."""
+    say(f"resuming from step {coordinator.step}")
+    for key, (old, new) in resumed.changes.items():
+        say(f"{key} changes from {old:g} to {new:g}")
+    output.writer.note_changes(coordinator.config, coordinator.step, resumed.changes)
+    # Earlier changes count too: if the newest checkpoint is damaged, an older one was loaded.
+    coordinator.has_new_lr = any(is_learning_rate(each["key"]) for each in output.writer.changes)
 
 
 def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
@@ -446,6 +484,8 @@ def _summary(
             summary["test_samples"] = {"worker": per_worker, "total": total}
     if experiment.evaluation.has_doubtful_accuracy:
         summary[run_directory.DOUBTFUL_ACCURACY] = True
+    if status != "done":
+        summary["step"] = coordinator.step  # the last record may be older
     if status == "done" and not coordinator.is_last_step:
         summary["stopped_early"] = True
     if output.best.info is not None:

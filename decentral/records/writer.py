@@ -8,6 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
+from decentral.config.changes import adjustable_values
 from decentral.config.schema import Config
 from decentral.errors import RunError
 from decentral.records.failures import Failure
@@ -16,6 +17,7 @@ from decentral.records.run_directory import Record, RunDirectory, open_file, wri
 from decentral.utils.messages import keep_warning, receiver
 
 INCIDENTS = "incidents.json"
+UNREADABLE = OSError, ValueError, KeyError, TypeError, RecursionError, OverflowError
 MIN_SECRET_LENGTH = 8  # a shorter value, such as "1", occurs in messages by chance
 
 
@@ -28,13 +30,15 @@ class RecordWriter:
         directory: The writer of the run directory, or None if `path` is None.
         records: All records so far, including those from before the run was resumed.
         warnings: The run's warnings so far. `start` adds those from before the run was resumed.
+        changes: The settings that resumes have changed, each with `step`, `key`, `old` and `new`.
     """
 
     def __init__(self, path: Path | None):
         self.directory = None if path is None else RunDirectory(path)
         self.records: list[Record] = []
         self.warnings = receiver().warnings
-        self._saved = 0, 0  # the numbers of failures and warnings in INCIDENTS
+        self.changes: list[dict[str, Any]] = []
+        self._saved = 0, 0, 0  # the numbers of failures, warnings and changes in INCIDENTS
         self._failures: list[Any] = []  # from before the run was resumed
         self._lost = 0  # workers lost before the run was resumed
         self._path = path
@@ -44,6 +48,24 @@ class RecordWriter:
     def open_loggers(self, config: Config) -> None:
         """Create the loggers in `config`. Raise UserError if one of them is misconfigured."""
         self._loggers = Loggers(build(config, self._path))
+
+    def note_changes(
+        self, config: Config, step: int, changes: Mapping[str, tuple[Any, Any]]
+    ) -> None:
+        """Add the old and new values of a resume at `step` to those of earlier resumes.
+
+        Call this before `start`, which removes the previous summary.
+        """
+        assert self._path is not None, "a resumed run has a directory"
+        values = adjustable_values(config)
+        for change in _earlier_changes(self._path):
+            if change["step"] < step:
+                self.changes.append(change)
+            elif change["key"] not in changes and values.get(change["key"]) == change["new"]:
+                # The newest checkpoint is damaged, so its settings now apply from an earlier step.
+                self.changes.append(change | {"step": step})
+        for key, (old, new) in changes.items():
+            self.changes.append({"step": step, "key": key, "old": old, "new": new})
 
     def start(self, config: Config, step: int, *details: Any) -> None:
         """Open the run directory and start the loggers, for a run that has finished `step` steps.
@@ -61,7 +83,7 @@ class RecordWriter:
             for text in of_this_start:
                 keep_warning(self.warnings, text)
             self.records += self.directory.start(config, step, *details)
-            self._saved = 0, len(self.warnings) - earlier  # each start repeats its warnings
+            self._saved = 0, len(self.warnings) - earlier, 0  # each start repeats its warnings
             (self.directory.path / INCIDENTS).unlink(missing_ok=True)
             self.save_incidents([])
         recorded = self.records[-1].get("workers_lost") if self.records else None
@@ -84,10 +106,12 @@ class RecordWriter:
 
     def save_incidents(self, failures: Sequence[Failure]) -> None:
         """Write new worker `failures` and warnings, because a killed run writes no summary."""
-        counts = len(self._failures) + len(failures), len(self.warnings)
+        counts = len(self._failures) + len(failures), len(self.warnings), len(self.changes)
         if counts != self._saved and self.directory is not None and self.directory.started:
             listed = [*self._failures, *map(asdict, failures)]
             content = self._without_secrets({"failures": listed, "warnings": self.warnings})
+            if self.changes:
+                content["changes"] = self.changes
             with suppress(OSError):  # writing a record or a checkpoint will report the disk error
                 write_atomically(self.directory.path / INCIDENTS, json.dumps(content).encode())
                 self._saved = counts
@@ -96,6 +120,8 @@ class RecordWriter:
         """Add the warnings and earlier failures to `summary`, write summary.json, and return it."""
         summary = {**summary, "failures": [*self._failures, *summary["failures"]]}
         summary |= {"warnings": [*self.warnings]} if self.warnings else {}
+        if self.changes:
+            summary["changes"] = self.changes
         if self.directory is not None and self.directory.started:
             # Do not mask the error that ended the run, which the caller raises.
             with suppress(*[RunError] if "error" in summary else []):
@@ -117,14 +143,24 @@ class RecordWriter:
 
 def _incidents_until(path: Path, step: int) -> tuple[list[Any], list[str]]:
     """Read the worker failures up to `step`, and the warnings, of the run in `path`."""
-    errors = OSError, ValueError, KeyError, TypeError, RecursionError
     for name in ("summary.json", INCIDENTS) if step else ():
-        with suppress(*errors), open_file(path / name) as file:
+        with suppress(*UNREADABLE), open_file(path / name) as file:
             stored = json.loads(file.read())
             failures = [each | {"lost": [*each["lost"]]} for each in stored["failures"]]
             warnings = [*map(str, stored.get("warnings", ()))]
             return [each for each in failures if each["step"] <= step], warnings
     return [], []
+
+
+def _earlier_changes(path: Path) -> list[dict[str, Any]]:
+    """Read the settings that earlier resumes of the run in `path` have changed."""
+    for name in (INCIDENTS, "summary.json"):
+        with suppress(*UNREADABLE), open_file(path / name) as file:
+            return [
+                each | {"step": int(each["step"]), "key": str(each["key"]), "new": each["new"]}
+                for each in json.loads(file.read())["changes"]
+            ]
+    return []
 
 
 def bytes_of_absent(recorded: int, of_present: int) -> int:

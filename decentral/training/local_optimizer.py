@@ -68,6 +68,7 @@ class LocalOptimizer:
         self._make_optimizer = make_optimizer
         self._make_scheduler = make_scheduler
         self._rescale = rescale
+        self._has_applied_new_lr = False
         self._unscaled: list[dict[str, Any]] = []  # the options that `_scale` has replaced
 
     def descend(self, direction: Tensor) -> None:
@@ -110,6 +111,9 @@ class LocalOptimizer:
     @contextmanager
     def following(self, segment: Segment) -> Iterator[None]:
         """Within the context, use the options for the progress and the workers of `segment`."""
+        if segment.has_new_lr and not self._has_applied_new_lr:
+            self._restart_schedule(segment.start)
+            self._has_applied_new_lr = True
         self._move_schedule(segment, segment.start)
         self._scale(segment)
         try:
@@ -126,12 +130,25 @@ class LocalOptimizer:
         self._move_schedule(segment, step + 1)
         self._scale(segment)
 
+    def _restart_schedule(self, finished: int) -> None:
+        """Return to the configured rates and the schedule's start, after `finished` steps."""
+        self._set_options(self._initial_options)
+        if self._make_scheduler is None:
+            return
+        for group in self.optimizer.param_groups:
+            group.pop("initial_lr", None)  # a scheduler would prefer it to `lr`
+        self.scheduler = self._make_scheduler(self.optimizer)
+        self.schedule_lead = -finished
+
     def _move_schedule(self, segment: Segment, finished: int) -> None:
         """Move the schedule to its position after `finished` steps."""
-        if self.scheduler is None or self._make_scheduler is None:
+        if self.scheduler is None:
             return
-        position = finished + self.schedule_lead
         target = segment.schedule_position(finished)
+        if target < finished + self.schedule_lead:
+            # A resume has replaced `epochs` by `steps`, or the reverse.
+            self._restart_schedule(finished)
+        position = finished + self.schedule_lead
         self.schedule_lead = target - finished
         if target == position:
             return
@@ -139,10 +156,6 @@ class LocalOptimizer:
         if target == position + 1 and has_stepped and self.scaling is None:
             self.scheduler.step()
             return
-        if target < position:  # a resume has replaced `epochs` by `steps`, or the reverse
-            self._set_options(self._initial_options)
-            self.scheduler = self._make_scheduler(self.optimizer)
-            position = 0
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "Detected call of")
             for _ in range(position, target):

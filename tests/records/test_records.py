@@ -360,7 +360,7 @@ def test_a_failed_run_keeps_its_records(crashed_run):
     assert [row["step"] for row in rows_of(crashed_run)] == [3, 6, 9, 12, 15]
     summary = summary_of(crashed_run)
     assert summary["status"] == "failed"
-    assert list(summary) == [*SUMMARY, "error"]
+    assert list(summary) == [*SUMMARY, "step", "error"]
     assert summary["final"]["step"] == 15
     assert not (crashed_run / "model.pt").exists()
 
@@ -644,7 +644,7 @@ def test_a_damaged_checkpoint_is_refused_by_name_and_the_one_before_is_taken(
     diary = Diary()
     assert_same_run(whole, decentral.resume(crashed, watcher=diary))
     said = [line for line in diary.said[1:] if "waiting" not in line]  # writes outlast steps
-    assert len(said) == 1
+    assert said[1:] == ["resuming from step 5", f"run directory: {crashed}"]
     assert said[0].startswith(f"warning: checkpoint step-00000010 is damaged: {name} {told}")
     assert said[0].endswith("; taking step-00000005")
     assert saved(crashed) == ["step-00000015", "step-00000020"]  # newer ones drop the damaged
@@ -753,8 +753,8 @@ EDITS = {
     "pace": "by_speed",
     "weighting": "samples",
     "participation": 0.5,
-    "task": {"batch_size": 5},
-    "optimizer": {"lr": 0.01},
+    "task": {"dim": 5},
+    "optimizer": {"momentum": 0.5},
     "lr_schedule": {"name": "step", "milestones": [12]},
     "gradient": {"clip_norm": 1.0},
     "buffers": "local",
@@ -778,8 +778,8 @@ def test_a_key_that_was_edited_in_the_run_directory_is_refused(crashed, key):
     with pytest.raises(UserError, match="a resumed run keeps its") as refused:
         decentral.resume(crashed)
     if key == "optimizer":
-        assert refused.value.key == "optimizer.lr"
-        assert "which is 0.1; got 0.01" in refused.value.message
+        assert refused.value.key == "optimizer.momentum"
+        assert "which is 0.9; got 0.5" in refused.value.message
 
 
 @pytest.mark.slow

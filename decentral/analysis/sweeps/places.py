@@ -30,6 +30,7 @@ from decentral.analysis.sweeps.spec import (
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config
+from decentral.config.storing import to_json
 from decentral.engines.clock.options import describes_network
 from decentral.errors import UserError
 from decentral.records import data_files
@@ -148,7 +149,7 @@ def differences(path: Path, points: Sequence[Point]) -> list[str]:
     """Describe the keys in which the run in `path` differs from the most similar of `points`."""
 
     def keys(config: Config, budget: Budget | None) -> dict[str, Any]:
-        known = config.model_dump(mode="json", exclude=NOT_IN_IDENTITY)
+        known = to_json(config, exclude=NOT_IN_IDENTITY)
         return known | {"compare.budget": budget and budget.model_dump()}
 
     try:

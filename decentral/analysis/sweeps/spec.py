@@ -36,6 +36,7 @@ from decentral.config.objects import ObjectName
 from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
+from decentral.config.storing import object_keys
 from decentral.engines.clock.options import describes_network
 from decentral.errors import UserError
 from decentral.records import clipping_rule, data_files
@@ -619,6 +620,13 @@ def _point(
                 f"the processes of a sweep cannot import {chosen}; write a function in a file, such"
                 " as mine.py (in a notebook with %%writefile mine.py), and import it from there",
                 f"{key}.name",
+            )
+    for key in object_keys(config):
+        if key.partition(".")[0] not in NOT_IN_IDENTITY:
+            raise UserError(
+                "a sweep stores its options as YAML, but this is a Python object; pass numbers or"
+                " names, and build the object in your function",
+                key,
             )
     config = without_unused_topology(config, describes_network)
     method = name or config.algorithm.name

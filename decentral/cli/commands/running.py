@@ -50,11 +50,11 @@ def run(
         print_line(console, f"written to {result.directory}")
         if result.summary["status"] == "stopped":
             if "checkpoint_error" not in result.summary:
-                ray = result.config.ray.address if result.config.engine == "ray" else None
-                address = f" ray.address={ray}" if ray is not None else ""
-                print_line(
-                    console, f"continue with: decentral run --resume {result.directory}{address}"
-                )
+                from decentral.engines.checkpoints.resume_command import resume_command
+
+                assert result.directory is not None, "the command always writes one"
+                command = resume_command(result.directory, result.config)
+                print_line(console, f"continue with: {command}")
             raise typer.Exit(130)
 
 
@@ -78,9 +78,11 @@ def _run(
         return continue_run(resume, changes, watcher)
     if config is None:
         raise UserError("name a config, for example: decentral run quickstart")
+    from decentral.config.reading import with_expanded_path
     from decentral.engines.choice_of_engine import load_run
 
     checked, warnings = load_run(config, changes, out if auto_resume else None)
+    checked = with_expanded_path(checked, config, changes)
     if checked.engine == "ray" and checked.ray.address is None:
         from decentral.engines.cluster.processes.fork_server import start_early
 

@@ -4,12 +4,18 @@ import math
 import os
 import tempfile
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral.compat import data
+from decentral.config.changes import (
+    adjustable_values,
+    changed_values,
+    check_changes,
+    is_learning_rate,
+)
 from decentral.config.epochs import (
     lacks_epoch,
     schedule_length,
@@ -19,11 +25,12 @@ from decentral.config.epochs import (
 )
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load
-from decentral.config.scaling import scale_learning_rate
+from decentral.config.scaling import has_scaled_lr, lr_factor, scale_learning_rate
 from decentral.config.schema import Config, ScaleConfig
+from decentral.config.storing import ObjectChanged, options_of, to_json, with_objects
 from decentral.engines.checkpoints import run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import Checkpoint, Checkpoints, NotResumable
-from decentral.engines.coordinator.progress import Epoch, RunProgress
+from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
 from decentral.engines.experiment import Experiment, build, split_task
 from decentral.errors import UserError
 from decentral.records import clipping_rule, data_files, run_directory
@@ -73,6 +80,7 @@ class Resumed(NamedTuple):
             config = load(self.config, {"optimizer.train_loss_module": False})
             experiment = build(config, resumes=True, count_workers=self.count_workers)
         self._check_workers(experiment)
+        self._check_remaining_steps()
         with _as_not_resumable():
             task_file.check_unchanged(self.directory, experiment)
         kept = data.kept_extras(experiment, self.checkpoint.format)
@@ -86,7 +94,14 @@ class Resumed(NamedTuple):
     def keeps_evaluation(self) -> bool:
         """Whether the run evaluates as it did before the checkpoint. 0.7.0 changed the rules."""
         is_same = self.before.record.batch_size == self.config.record.batch_size
+        if self.config.record.batch_size is None:
+            is_same &= self.before.task.batch_size == self.config.task.batch_size
         return is_same and not data.is_before_0_7(self.checkpoint.format)
+
+    @property
+    def changes(self) -> dict[str, tuple[Any, Any]]:
+        """The old and new value of each training setting that this resume changes."""
+        return changed_values(self.before, self.config)
 
     def finished_summary(self) -> dict[str, Any] | None:
         """Return the run's summary if it has finished, and the config asks for no further steps."""
@@ -120,6 +135,20 @@ class Resumed(NamedTuple):
             )
             run_directory.write_atomically(directory / "config.yaml", dump(self.config).encode())
 
+    def _check_remaining_steps(self) -> None:
+        """Raise UserError if a learning rate has changed, but no step would use it."""
+        if not self.checkpoint.state:  # the run has finished without a checkpoint
+            return
+        for key in filter(is_learning_rate, self.changes):
+            progress = _stored_progress(self.checkpoint, self.config)
+            if progress.is_finished(self.checkpoint.step) or self.finished_summary() is not None:
+                old, new = self.changes[key]
+                raise UserError(
+                    f"a run without remaining steps keeps its {key}, which is {old}; got {new}."
+                    " Also raise steps or epochs, or start a new run",
+                    key,
+                )
+
     def _check_workers(self, experiment: Experiment) -> None:
         """Raise UserError if `workers` has changed, and the run does not support that."""
         if self.config.workers == self.before.workers or self.finished_summary() is not None:
@@ -151,10 +180,12 @@ class Resumed(NamedTuple):
             )
 
 
-def resumed_run(directory: Path, config: Config) -> Resumed:
+def resumed_run(directory: Path, config: Config, is_explicit: bool = False) -> Resumed:
     """Find the run's newest checkpoint. Raise UserError if `config` cannot continue it.
 
     If `directory` lacks that checkpoint's records, restore them from `checkpoint.path`.
+    Only a resume that `is_explicit` may change the settings in config/changes.py. With
+    `--auto-resume`, another learning rate more likely means another run.
     """
     checkpoints = Checkpoints.of(config.checkpoint, directory)
     storage = checkpoints.storage
@@ -180,7 +211,7 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
             )
         with tempfile.TemporaryDirectory() as folder:  # a refusal must leave `directory` as it is
             run_archive.restore(Path(folder), contents, storage, {})
-            resumed = _resumed_from(Path(folder), config, checkpoint)
+            resumed = _resumed_from(Path(folder), config, checkpoint, is_explicit)
         run_directory.write_atomically(directory / "config.yaml", dump(resumed.config).encode())
         run_archive.restore(directory, contents, storage, run_archive.stored_models(checkpoint.run))
 
@@ -192,7 +223,7 @@ def resumed_run(directory: Path, config: Config) -> Resumed:
             " or use one location for each run",
             "checkpoint.path",
         )
-    return _resumed_from(directory, config, newest)
+    return _resumed_from(directory, config, newest, is_explicit)
 
 
 @contextmanager
@@ -205,7 +236,9 @@ def _as_not_resumable() -> Iterator[None]:
 
 
 @_as_not_resumable()
-def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resumed:
+def _resumed_from(
+    directory: Path, config: Config, newest: Checkpoint, is_explicit: bool
+) -> Resumed:
     """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
     files = run_directory.check_format(directory)
     stored = newest.config
@@ -213,7 +246,9 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
     unscaled = {key: value for key, value in stored.items() if key != "scale_lr"}
     before = clipping_rule.load_stored(unscaled or directory / "config.yaml")
     scale = _stored_scale(stored)
-    config = _with_stored_optimizer(before, config, scale)
+    before = _with_given_objects(directory, before, config)
+    is_scaled_again = scale is None and has_scaled_lr(config)
+    config = _with_stored_optimizer(before, config, scale, _initial_workers(newest, before))
     config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
     config = with_stored_keys(before, config, _initial_workers(newest, before))
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
@@ -223,12 +258,39 @@ def _resumed_from(directory: Path, config: Config, newest: Checkpoint) -> Resume
         changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
         config = load(config, changes)
-    check_same_config(load(before, changes), config, data_files.check_unchanged(files, config))
+    if is_explicit:
+        if is_scaled_again and "optimizer.lr" in changed_values(before, config):
+            raise UserError(
+                "a resumed run keeps its scaling, which the stored learning rate includes; remove"
+                " scale_lr, and set optimizer.lr to the rate that you want",
+                "optimizer.lr",
+            )
+        check_changes(before, config)
+        changes |= {key: new for key, (_, new) in changed_values(before, config).items()}
+    _check_same_keys(load(before, changes), config, data_files.check_unchanged(files, config))
     if schedules_epochs(config) and config.steps_per_epoch != before.steps_per_epoch:
         message = f"must stay {before.steps_per_epoch}, because lr_schedule counts epochs"
         raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
     _check_length(newest, before, config)
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
+
+
+def _with_given_objects(directory: Path, before: Config, config: Config) -> Config:
+    """Return `before` with the Python objects of `config`. Raise UserError if they have changed.
+
+    An object may differ harmlessly, for example in a time stamp, so the user can waive the check.
+    """
+    try:
+        return with_objects(before, config)
+    except ObjectChanged:
+        if not run_directory.is_run(directory):
+            raise
+    deleted = options_of(before).keys() - options_of(run_directory.read_config(directory)).keys()
+    try:
+        return with_objects(before, config, unchecked=deleted)
+    except ObjectChanged as error:
+        remedy = f"To continue anyway, delete this key from {directory / 'config.yaml'}"
+        raise UserError(f"{error.message}. {remedy}", error.key) from None
 
 
 def _initial_workers(checkpoint: Checkpoint, config: Config) -> int:
@@ -240,6 +302,8 @@ def _initial_workers(checkpoint: Checkpoint, config: Config) -> int:
 def _stored_progress(checkpoint: Checkpoint, config: Config) -> RunProgress:
     """Return the progress of a run with `config` at `checkpoint`."""
     state = checkpoint.state
+    if all(type(state.get(key)) is int for key in ("step", "drawn")):  # else loading refuses it
+        state = in_batches_of(config, state)
     order = None if state["order"] is None else DataOrder.from_state(state["order"])
     progress = RunProgress(config, state["progress"]["epoch"]["data_size"], lambda: order)
     progress.restore(state["progress"], checkpoint.step)
@@ -284,28 +348,62 @@ def _stored_scale(stored: Mapping[str, Any]) -> ScaleConfig | None:
     return ScaleConfig(**stored["scale_lr"])
 
 
-def _with_stored_optimizer(before: Config, config: Config, scale: ScaleConfig | None) -> Config:
+def _with_stored_optimizer(
+    before: Config, config: Config, scale: ScaleConfig | None, initial_workers: int
+) -> Config:
     """Return `config` without `scale_lr`, and undo its scaling for another number of workers.
 
-    The optimizer's state has the options of `before`, which suit the batch in `scale`.
+    The optimizer's state has the options of `before`. They suit the batch in `scale`, or else that
+    of the `initial_workers`.
     """
-    given = config.scale_lr
-    config = config.model_copy(update={"scale_lr": None})
     if scale is None:
-        if given is not None:
+        is_rescaled = _is_rescaled(before, config, initial_workers)
+        if is_rescaled or config.scale_lr is not None:
             warn_once(
                 "this run keeps the learning rate with which it began, so scale_lr does not follow"
                 " the number of present workers"
             )
+        config = config.model_copy(update={"scale_lr": None})
+        return _with_optimizer_of(before, config) if is_rescaled else config
+    config = config.model_copy(update={"scale_lr": None})
+    differences = _differences_after_scaling(before, config, scale)
+    if not differences.keys() <= adjustable_values(config).keys():
         return config
+    batch = config.workers * before.task.batch_size * before.gradient.accumulate
+    factor = lr_factor(scale.rule, batch / scale.reference_batch)
+    if not all(isinstance(rate, int | float) for rate in differences.values()):
+        return config
+    rates = {key: rate / factor for key, rate in differences.items()}
+    return load(_with_optimizer_of(before, config), rates)
+
+
+def _is_rescaled(before: Config, config: Config, workers: int) -> bool:
+    """Return whether `config` has the optimizer of `before`, scaled from a run of `workers`."""
+    if not has_scaled_lr(config) or config.workers == workers:
+        return False
+    batch = workers * before.task.batch_size * before.gradient.accumulate
+    for rule in ("linear", "sqrt"):  # a run with fixed workers does not store its rule
+        scale = ScaleConfig(rule=rule, reference_batch=batch)
+        with suppress(UserError):  # the rule does not apply to this optimizer
+            if not _differences_after_scaling(before, config, scale):
+                return True
+    return False
+
+
+def _differences_after_scaling(
+    before: Config, config: Config, scale: ScaleConfig
+) -> dict[str, Any]:
+    """Return the optimizer options of `config` that do not follow from `before` and `scale`."""
     resized = before.model_copy(update={"workers": config.workers, "scale_lr": scale})
-    expected = scale_learning_rate(resized).optimizer
-    changes = changed_keys(expected.model_dump(), config.optimizer.model_dump())
-    changes.pop("train_loss_module", None)  # `with_stored_keys` sets it
-    if all(_is_close(old, new) for old, new in changes.values()):
-        kept = {"train_loss_module": config.optimizer.train_loss_module}
-        return config.model_copy(update={"optimizer": before.optimizer.model_copy(update=kept)})
-    return config
+    expected = to_json(scale_learning_rate(resized))["optimizer"]
+    changes = changed_keys(expected, to_json(config)["optimizer"], "optimizer")
+    changes.pop("optimizer.train_loss_module", None)  # `with_stored_keys` sets it
+    return {key: new for key, (old, new) in changes.items() if not _is_close(old, new)}
+
+
+def _with_optimizer_of(before: Config, config: Config) -> Config:
+    kept = {"train_loss_module": config.optimizer.train_loss_module}
+    return config.model_copy(update={"optimizer": before.optimizer.model_copy(update=kept)})
 
 
 def _is_close(old: Any, new: Any) -> bool:
@@ -371,9 +469,16 @@ def check_same_config(before: Config, now: Config, same_files: Mapping[str, str]
     `same_files` maps each data file's path to the original path with the same content, so that a
     moved file does not count as a change.
     """
+    before = with_objects(before, now)
+    if _is_rescaled(before, now, before.workers):
+        now = _with_optimizer_of(before, now)
+    _check_same_keys(before, now, same_files)
+
+
+def _check_same_keys(before: Config, now: Config, same_files: Mapping[str, str]) -> None:
     old, new = (
         data_files.replace(
-            config.model_dump(mode="json", exclude={*MAY_CHANGE, "scale_lr"}),
+            to_json(config, exclude={*MAY_CHANGE, "scale_lr"}),
             lambda path: same_files.get(path, path),
         )
         # Each process has saved its own shard of the model.
@@ -385,8 +490,15 @@ def check_same_config(before: Config, now: Config, same_files: Mapping[str, str]
     for key, (kept, given) in changed_keys(old, new).items():
         if key in ("task.name", "algorithm.name") and data.is_same_object_name(kept, given):
             continue
+        rule = f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}"
+        if key in changed_values(before, now):
+            raise UserError(
+                f"{rule}. Use another folder for a new run. Only an explicit resume from a"
+                " checkpoint may change this key; see docs/run_directory.md",
+                key,
+            )
         raise UserError(
-            f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}. Only these"
+            f"{rule}. Only these"
             f" may change: {', '.join(MAY_CHANGE)}, and the path of a file whose content is the"
             " same. In ray, processes_per_worker, fsdp and fragments_per_shard must stay the same",
             key,

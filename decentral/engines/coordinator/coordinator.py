@@ -21,7 +21,7 @@ from decentral.engines.coordinator.before_average import BeforeAverage
 from decentral.engines.coordinator.evaluator import Evaluator
 from decentral.engines.coordinator.membership import Membership
 from decentral.engines.coordinator.planner import Planner
-from decentral.engines.coordinator.progress import RunProgress
+from decentral.engines.coordinator.progress import RunProgress, in_batches_of
 from decentral.engines.coordinator.recorder import Recorder
 from decentral.engines.coordinator.simulated_time import clock_of, queue_of, step_seconds
 from decentral.engines.coordinator.training_time import TrainingTime
@@ -57,6 +57,7 @@ class Coordinator:
             which then raises EvaluationInterrupted.
         unwritten: The record of this step without its evaluation, until `mark_written` is
             called. A checkpoint stores it, and a resumed run completes it.
+        has_new_lr: Whether the config's learning rates replace those of the loaded checkpoint.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Coordinator:
         self.not_finite: str | None = None
         self.evaluation_grace_s = math.inf
         self.unwritten: Record | None = None
+        self.has_new_lr = False
         self._experiment = experiment
         self._engine = engine
         self._observers = observers
@@ -124,7 +126,9 @@ class Coordinator:
         """Queue the next segments, for as many steps as the engine wants to know in advance."""
         steps_ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
         for segment in self._planner.plan(self.step, self._engine.members, steps_ahead):
-            self._segments.append(replace(segment, order=self._membership.order))
+            self._segments.append(
+                replace(segment, order=self._membership.order, has_new_lr=self.has_new_lr)
+            )
 
     def _run_planned_segments(self) -> Iterator[tuple[Segment, Report]]:
         """Run the queued segments, yield each with its report, and measure the time of a step."""
@@ -327,6 +331,7 @@ class Coordinator:
 
     def restore(self, state: dict[str, Any], load: Callable[[dict[int, int]], None]) -> None:
         """Resume from `state`. See `Membership.restore` for `load`."""
+        state = in_batches_of(self.config, state)
         self._membership.restore(state, load)
         self._planner.restore(state)
         if self._queue is not None:

@@ -246,6 +246,24 @@ class RunProgress:
             )
 
 
+def in_batches_of(config: Config, state: dict[str, Any]) -> dict[str, Any]:
+    """Return a coordinator's `state` with its data position counted in the batches of `config`.
+
+    A resume may divide the samples of a step into more batches than the checkpoint did.
+    """
+    step = state["step"]
+    if config.norm_test is not None or not 0 < step <= state["drawn"]:
+        return state
+    old = state["drawn"] // step
+    new = config.gradient.accumulate
+    if old == new:
+        return state
+    order = state["order"]
+    if order is not None:
+        order = DataOrder.from_state(order).with_accumulation(old, new).state()
+    return state | {"drawn": step * new, "order": order}
+
+
 def next_multiple(step: int, every: int) -> int:
     """Return the first multiple of `every` after `step`."""
     return step - step % every + every

@@ -54,6 +54,13 @@ class DataOrder(NamedTuple):
         drawn = self.drawn_before(batch)
         return self._replace(members=tuple(members), since=batch, drawn=drawn, first_change=first)
 
+    def with_accumulation(self, old: int, new: int) -> "DataOrder":
+        """Return the same position for steps of `new` batches instead of `old` larger ones."""
+        first = self.first_change * new // old if self.has_changed else UNCHANGED
+        return self._replace(
+            since=self.since * new // old, drawn=self.drawn * new // old, first_change=first
+        )
+
     def state(self) -> dict[str, Any]:
         """Return a JSON-serializable state for `from_state`."""
         return self._asdict() | {"members": [*self.members]}
