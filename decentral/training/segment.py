@@ -104,6 +104,7 @@ class Segment:
     batches: Batches | None = None  # set where the number of batches per step changes
     load: float = 1.0  # batches per step, relative to the number in the config
     pace: tuple[float, ...] | None = None  # of each worker: see pace.py
+    has_new_lr: bool = False  # whether the config's learning rates replace those of a checkpoint
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
     before_average: bool = False  # measure the consensus distance for a later record, at no traffic
     order: DataOrder | None = None  # who reads which samples; None lets each worker read its shards

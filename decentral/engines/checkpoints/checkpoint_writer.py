@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from decentral.config.schema import CheckpointConfig
+from decentral.config.storing import to_json
 from decentral.engines.checkpoints import run_archive
 from decentral.engines.checkpoints.checkpoint_folders import CheckpointFolders, Contents
 from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoints, folder_of
@@ -269,7 +270,7 @@ class CheckpointWriter:
         state = {
             "format": FORMAT,
             "version": VERSION,
-            "config": coordinator.config.model_dump(mode="json", exclude_none=True),
+            "config": to_json(coordinator.config),
             **deepcopy(coordinator.state()),
         }
         run_files = self._directory and run_archive.RunFiles(self._directory)

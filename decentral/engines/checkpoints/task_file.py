@@ -33,6 +33,7 @@ def content(experiment: Experiment) -> bytes | None:
     # A checkpoint replaces the trained parameters.
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
+    known["batch_size"] = config.task.batch_size
     return json.dumps(known).encode()
 
 
@@ -42,14 +43,20 @@ def unchecked(experiment: Experiment) -> str:
     return "; ".join(gaps(experiment.fingerprints()["data"])) if is_own else ""
 
 
-def check_unchanged(directory: Path, experiment: Experiment) -> None:
-    """Raise UserError if the run in `directory` has trained on another task."""
+def check_unchanged(directory: Path, experiment: Experiment, batch_size: int | None = None) -> None:
+    """Raise UserError if the run in `directory` has trained on another task.
+
+    `batch_size` is that of the checkpoint, for files of releases that did not store it.
+    """
     try:
         with open_file(directory / NAME) as file:
             stored = json.loads(file.read())
         # A task may generate its data for the number of workers.
         data = stored["data"] if stored["workers"] == experiment.config.workers else {}
         found = experiment.fingerprints()
+        batch_size = stored.get("batch_size", batch_size)
+        if batch_size and batch_size != experiment.config.task.batch_size:  # it affects `collate`
+            found = found | {"data": data_fingerprint(experiment.task, batch_size)}
         if experiment.was_compiled and "plain_names" not in stored:  # as version 0.7 wrote it
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):

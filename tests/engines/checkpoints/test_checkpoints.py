@@ -326,7 +326,7 @@ def test_the_next_checkpoint_waits_for_the_one_before(
                 gate.open.set()
 
     decentral.run(small, out=tmp_path, watcher=Listening(99))
-    assert lines[1:] == ["a checkpoint is due before the last one is written; waiting for it"]
+    assert lines[2:] == ["a checkpoint is due before the last one is written; waiting for it"]
     assert saved(tmp_path) == ["step-00000015", "step-00000020"]
 
 
@@ -451,7 +451,7 @@ def test_records_wait_for_space_on_a_full_disk(small, small_disk):
     small |= {"record": {"every": 1}, "checkpoint": {}, "steps": 60}
     diary = Filler(small_disk, full=3, free=50)
     decentral.run(small, out=small_disk / "run", watcher=diary)
-    _, told = diary.said
+    _, _, told = diary.said
     assert "is full; training continues" in told
     assert [row["step"] for row in rows_of(small_disk / "run")] == list(range(1, 61))
 
