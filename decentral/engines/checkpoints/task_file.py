@@ -36,6 +36,7 @@ def content(experiment: Experiment) -> bytes | None:
     # A checkpoint replaces the trained parameters.
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
+    known["batch_size"] = config.task.batch_size
     return json.dumps(known).encode()
 
 
@@ -45,18 +46,22 @@ def unchecked(experiment: Experiment) -> str:
     return "; ".join(gaps(experiment.fingerprints()["data"])) if is_own else ""
 
 
-def restore(directory: Path, experiment: Experiment) -> None:
+def restore(directory: Path, experiment: Experiment, batch_size: int) -> None:
     """Give the task the frozen tensors of the run in `directory`.
+
+    `batch_size` is that of the checkpoint, for files of releases that did not store it.
 
     Raises:
         UserError: If the task differs in anything else. It is then left as it is.
     """
     differing = frozen_file.read_differing(directory, experiment)
-    _check_unchanged(directory, experiment, differing)
+    _check_unchanged(directory, experiment, batch_size, differing)
     frozen_file.restore(experiment, differing)
 
 
-def _check_unchanged(directory: Path, experiment: Experiment, ignored: Collection[str]) -> None:
+def _check_unchanged(
+    directory: Path, experiment: Experiment, batch_size: int, ignored: Collection[str]
+) -> None:
     """Raise UserError if the task's fingerprint has changed, except in the `ignored` entries."""
     try:
         with open_file(directory / NAME) as file:
@@ -64,6 +69,9 @@ def _check_unchanged(directory: Path, experiment: Experiment, ignored: Collectio
         # A task may generate its data for the number of workers.
         data = stored["data"] if stored["workers"] == experiment.config.workers else {}
         found = experiment.fingerprints()
+        batch_size = stored.get("batch_size", batch_size)
+        if batch_size and batch_size != experiment.config.task.batch_size:  # it affects `collate`
+            found = found | {"data": data_fingerprint(experiment.task, batch_size)}
         if experiment.was_compiled and "plain_names" not in stored:  # as version 0.7 wrote it
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):

@@ -211,18 +211,18 @@ class Restarts(RuleBasedStateMachine):
             self.copy_disk()
             with pytest.MonkeyPatch.context() as patches:
                 patches.setitem(world, "samples", samples)
-                diary = Diary()
+                diary = Diary(stop_at=step + 1)
                 directory = self.disk.joinpath("run", *earlier)
-                result = decentral.resume(directory, steps=step + 1, watcher=diary)
+                result = decentral.resume(directory, steps=step + 99, watcher=diary)
                 whole = uninterrupted(samples, seed, step + 1)
             self.restore_disk()
-            assert ("begin", step + 1, step) in diary.entries
+            assert ("begin", step + 99, step) in diary.entries
             assert same_model(result, whole)
             assert [*result.metrics.loss] == [*whole.metrics.loss]
 
 
-@pytest.mark.parametrize("examples", [10, 200])
-@pytest.mark.nightly_except("10")
+@pytest.mark.parametrize("examples", [8, 100])
+@pytest.mark.nightly_except("8")
 @pytest.mark.timeout(1800)
 def test_saved_work_is_never_lost(monkeypatch, examples):
     clock, run_step, begin = ManualClock(), SynchronousReplica.run_step, CheckpointWriter.begin
