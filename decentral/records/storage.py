@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple, TypeVar, cast
+from typing import IO, Any, NamedTuple, Protocol, TypeVar, cast
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
@@ -54,6 +54,10 @@ class Denied(StorageError):
     """The storage has refused the credentials, or the operation."""
 
 
+class Aborted(StorageError):
+    """The process that sends or receives a file is gone, so another attempt would not help."""
+
+
 def retried(request: Callable[[], T], pauses_s: Sequence[float]) -> T:
     """Return `request()`. After a StorageError, sleep for the next of `pauses_s` and repeat it.
 
@@ -62,7 +66,7 @@ def retried(request: Callable[[], T], pauses_s: Sequence[float]) -> T:
     for attempt, pause_s in enumerate(pauses_s):
         try:
             return request()
-        except Damaged:
+        except (Damaged, Aborted):
             raise
         except StorageError as error:
             if isinstance(error, Denied) and attempt >= len(SHORT_PAUSES_S):
@@ -79,6 +83,18 @@ class Written(NamedTuple):
     name: str
     size: int
     sha256: str
+
+
+class StateStorage(Protocol):
+    """The part of `Storage` that a worker needs to save and load its state."""
+
+    transferred_bytes: int
+
+    def write(self, name: str, fill: Callable[[IO[bytes]], object]) -> Written: ...
+
+    def load(self, folder: str, name: str, files: Mapping[str, Written]) -> Any: ...
+
+    def disk_bytes(self) -> int | None: ...
 
 
 class Storage:
@@ -146,8 +162,32 @@ class Storage:
                 if self._is_local:
                     file.flush()
                     os.fsync(file.fileno())
-            return Written(name.rpartition("/")[2], sink.size, sink.digest.hexdigest())
+            return sink.written(name)
 
+        return self._write_or_discard(name, attempt)
+
+    def begin_write(self, name: str, fill: Callable[[IO[bytes]], object]) -> Callable[[], Written]:
+        """Create a local file like `write`, but neither hash it nor wait for the disk.
+
+        Returns:
+            A function that does both, and fails like `write`. Another thread may call it.
+        """
+
+        def create() -> None:
+            with self._create(name) as file:
+                fill(file)
+
+        def finish() -> Written:
+            sink = _HashingWriter(None, self)
+            with self._open(name) as file:
+                shutil.copyfileobj(file, sink, BLOCK)
+                os.fsync(file.fileno())
+            return sink.written(name)
+
+        self._write_or_discard(name, create)
+        return partial(self._write_or_discard, name, finish)
+
+    def _write_or_discard(self, name: str, attempt: Callable[[], T]) -> T:
         try:
             return self._request("write", name, attempt)
         except StorageError:
@@ -207,12 +247,9 @@ class Storage:
             raise Damaged(f"{name} is missing")
         path, is_local = f"{folder}/{name}", self._is_local
         opened = partial(self._request, "read", path, partial(self._open, path))
-        with opened() if is_local else _temporary(files[name].size) as file:
+        with opened() if is_local else temporary_file(files[name].size) as file:
             self.download(path, files[name], None if is_local else file)
-            try:
-                return load_safely(file)
-            except Exception as error:  # torch does not document its errors for invalid files
-                raise StorageError(f"{name} holds no state that is safe to load") from error
+            return load_verified(name, file)
 
     def files(self, folder: str = "") -> dict[str, int]:
         """Return the sizes of a folder's entries by name, or an empty dict if it does not exist."""
@@ -228,14 +265,24 @@ class Storage:
 
     def free_bytes(self) -> int | None:
         """Return the free space of a local folder's disk, or None if it is unknown."""
+        return self._disk_space()[1]
+
+    def disk_bytes(self) -> int | None:
+        """Return the capacity of a local folder's disk, or None if it is unknown."""
+        return self._disk_space()[0]
+
+    def _disk_space(self) -> tuple[int, int] | tuple[None, None]:
+        """Return the total and the free bytes."""
         if not self._is_local:
-            return None
+            return None, None
         root = Path(self._root)
         for folder in (root, *root.parents):  # the folder may not exist yet
             with suppress(OSError):
                 usage = shutil.disk_usage(folder)
-                return usage.free if usage.total else None  # some mounted buckets report 0
-        return None
+                if not usage.total:  # some mounted buckets report 0
+                    break
+                return usage.total, usage.free
+        return None, None
 
     def remove(self, name: str) -> None:
         """Remove a file, or a folder with its content. For a link, remove only the link.
@@ -368,6 +415,14 @@ class Storage:
             raise
 
 
+def load_verified(name: str, file: IO[bytes]) -> Any:
+    """Load the state file `name`, whose hash is correct. Raise StorageError if that fails."""
+    try:
+        return load_safely(file)
+    except Exception as error:  # torch does not document its errors for invalid files
+        raise StorageError(f"{name} holds no state that is safe to load") from error
+
+
 def copy_file(source: IO[bytes], target: IO[bytes]) -> None:
     """Copy `source` from its beginning, so that `Storage.write` can repeat the copy."""
     source.seek(0)
@@ -388,7 +443,7 @@ def background(function: Callable[[], T]) -> "Future[T]":
     return future
 
 
-def _temporary(size: int) -> IO[bytes]:
+def temporary_file(size: int) -> IO[bytes]:
     """Open a file for `size` bytes: in memory, unless it is large and the disk has ample room."""
     with suppress(OSError):
         # Up to eight processes of a machine may download at the same time.
@@ -414,6 +469,10 @@ class _HashingWriter:
         self.digest.update(data)
         self.size += len(data)
         return len(data)
+
+    def written(self, name: str) -> Written:
+        """Return the metadata of the file `name`, which holds the data so far."""
+        return Written(name.rpartition("/")[2], self.size, self.digest.hexdigest())
 
     def flush(self) -> None:
         pass

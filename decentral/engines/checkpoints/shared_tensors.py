@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from decentral.engines.checkpoints.state_files import state_bytes
-from decentral.records.storage import Storage, StorageError, Written
+from decentral.records.storage import StateStorage, StorageError, Written
 from decentral.utils.states import MAX_SHARING
 
 MIN_BYTES = 2**16  # a smaller tensor is not worth further requests
@@ -64,7 +64,7 @@ def file_bytes(state: Any, shared: Digests, workers: int) -> int:
     return state_bytes(state) - shared_bytes + shared_bytes // workers
 
 
-def read_state(storage: Storage, folder: str, name: str, files: Mapping[str, Written]) -> Any:
+def read_state(storage: StateStorage, folder: str, name: str, files: Mapping[str, Written]) -> Any:
     """Read a state file with its shared tensors. Raise StorageError as `Storage.load` does."""
     state = storage.load(folder, name, files)
     if not isinstance(state, dict) or "shared_files" not in state:

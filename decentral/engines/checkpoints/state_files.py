@@ -1,5 +1,6 @@
 """Write the workers' state to checkpoint files while training continues."""
 
+import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from concurrent.futures import Future
@@ -14,6 +15,7 @@ from torch.utils._pytree import tree_leaves, tree_map_only
 from decentral.errors import first_line, is_device_fault
 from decentral.records.storage import (
     MAX_COPY_BYTES,
+    StateStorage,
     Storage,
     StorageError,
     Written,
@@ -27,28 +29,76 @@ CHANGED = "changed_tensors"  # the key in a saved state; see model/changed_tenso
 
 
 def start_writing(
-    storage: Storage, folder: str, state: Any, contents: Mapping[str, Any]
+    storage: StateStorage, folder: str, state: Any, contents: Mapping[str, Any], processes: int = 1
 ) -> "Future[list[Written]]":
     """Copy the `contents` of some files now, and write them to `folder` in a background thread.
 
     The files hold a replica's `state`. If it is not finite, the future raises StorageError instead,
-    so that it cannot replace an earlier checkpoint.
+    so that it cannot replace an earlier checkpoint. `processes` is the number of processes that
+    each write such a state to this checkpoint.
     """
-    is_finite, spools = is_resumable(state), ExitStack()
-    fills: dict[str, Callable[[IO[bytes]], None]] = {}
-    for name, content in contents.items() if is_finite else ():
-        if (spooled := _spool(content)) is None:
-            fills[name] = partial(save_state, copy_to_host(content))
-        else:
-            fills[name] = partial(copy_file, spools.enter_context(spooled))
+    if not is_resumable(state):
+        return _failed(StorageError("the model is not finite"))
+    checkpoint_bytes = processes * state_bytes(dict(contents))
+    try:
+        with ExitStack() as on_error:
+            writes = [
+                _copy(storage, f"{folder}/{name}", content, checkpoint_bytes, on_error)
+                for name, content in contents.items()
+            ]
+            spools = on_error.pop_all()
+    except StorageError as error:
+        if isinstance(error.__cause__, Exception) and is_device_fault(error.__cause__):
+            raise error.__cause__ from None
+        return _failed(StorageError(str(error)))  # the traceback would keep the state alive
 
-    def write() -> list[Written]:
-        if not is_finite:
-            raise StorageError("the model is not finite")
+    def write_all() -> list[Written]:
         with spools:
-            return [storage.write(f"{folder}/{name}", fill) for name, fill in fills.items()]
+            return [write() for write in writes]
 
-    return background(write)
+    return background(write_all)
+
+
+def _failed(error: StorageError) -> "Future[list[Written]]":
+    future: Future[list[Written]] = Future()
+    future.set_exception(error)
+    return future
+
+
+def _copy(
+    storage: StateStorage, name: str, content: Any, checkpoint_bytes: int, spools: ExitStack
+) -> Callable[[], Written]:
+    """Copy `content`, and return a function that completes the file `name` from that copy.
+
+    A large state is copied to a disk instead of memory, but never into a temporary file that takes
+    room which the checkpoint needs. Temporary files are added to `spools`.
+    """
+    size = state_bytes(content)
+    if size > MAX_COPY_BYTES:
+        total_bytes, free_bytes = _temporary_space()
+        # Unlike the device number, the capacity also identifies a disk through a container's mount.
+        is_same_disk = storage.disk_bytes() == total_bytes
+        if is_same_disk and isinstance(storage, Storage):
+            return storage.begin_write(name, partial(_save_without_copy, content))
+        # The same disk must hold all temporary files, this checkpoint, and an unfinished older one.
+        needed_bytes = 3 * checkpoint_bytes if is_same_disk else size
+        if needed_bytes < free_bytes and (spool := _spool(content)) is not None:
+            return partial(_write_spool, storage, name, spools.enter_context(spool))
+    return partial(storage.write, name, partial(save_state, copy_to_host(content)))
+
+
+def _temporary_space() -> tuple[int, int]:
+    """Return the total and the free bytes of the disk for temporary files."""
+    try:
+        usage = shutil.disk_usage(tempfile.gettempdir())
+    except OSError:  # no folder is writable
+        return 0, 0
+    return usage.total, usage.free
+
+
+def _write_spool(storage: StateStorage, name: str, spool: IO[bytes]) -> Written:
+    with spool:
+        return storage.write(name, partial(copy_file, spool))
 
 
 def state_bytes(state: Any) -> int:
@@ -86,10 +136,8 @@ def apply_state(name: str, state: Any, apply: Callable[[Any], object]) -> None:
         raise StorageError(f"this run cannot use the state in {name} ({cause})") from error
 
 
-def _spool(state: Any) -> IO[bytes] | None:
-    """Save a large state to a temporary file. Return None if it is small or the disk is full."""
-    if state_bytes(state) <= MAX_COPY_BYTES:
-        return None
+def _save_without_copy(state: Any, file: IO[bytes]) -> None:
+    """Save `state`, and copy only those tensors that are views of others."""
     seen: set[int] = set()
 
     def with_own_storage(tensor: Tensor) -> Tensor:  # torch saves storages, and keeps them shared
@@ -98,9 +146,14 @@ def _spool(state: Any) -> IO[bytes] | None:
         seen.add(storage.data_ptr())
         return copy_to_host(tensor) if is_shared else tensor.detach()
 
+    save_state(tree_map_only(Tensor, with_own_storage, state), file)
+
+
+def _spool(state: Any) -> IO[bytes] | None:
+    """Save a state to a temporary file. Return None if the disk is full."""
     with suppress(OSError), ExitStack() as on_error:
         file = on_error.enter_context(tempfile.TemporaryFile())
-        save_state(tree_map_only(Tensor, with_own_storage, state), file)
+        _save_without_copy(state, file)
         file.flush()
         on_error.pop_all()
         return file
