@@ -160,7 +160,7 @@ class Engine(Protocol):
         ...
 
     def check_storage(self, storage: Storage) -> None:
-        """Raise UserError if a worker cannot read what the driver writes to this storage."""
+        """Find the workers that cannot use `storage`, whose files then pass through the driver."""
 
     def checkpoint_bytes(self) -> int:
         """Estimate the size of the files that `save` would write now.

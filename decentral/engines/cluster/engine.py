@@ -7,6 +7,7 @@ the remaining workers finish the segments together.
     worker.py             a worker in its process: trains, and joins a rendezvous after a failure
     shared_evaluation.py  evaluates and fetches the averaged model, through worker_evaluation.py
     transfers.py          makes the workers write and read checkpoints, through worker_files.py
+    file_relay.py         passes those files through the driver, if storage_access.py requires it
     poison_samples.py     finds samples that kill every process that reads them
     processes/            the cluster, and the workers' actors, which it watches and replaces
 """
@@ -395,7 +396,7 @@ class RayEngine(Engine):
         return self._evaluation.average_model(into, nearby)
 
     def check_storage(self, storage: Storage) -> None:
-        """Raise UserError if a worker cannot read a test file that is written to `storage`."""
+        """Find the workers that cannot use `storage`, whose files then pass through the driver."""
         self._transfers.check_storage(storage)
 
     def checkpoint_bytes(self) -> int:

@@ -1,30 +1,39 @@
 """The driver's side of writing and reading checkpoints. worker_files.py is the workers' side.
 
 A worker may finish writing while it trains, and then cannot answer a call. So it leaves its result
-in the driver's store, where a thread of the driver waits for it.
+in the driver's store, where a thread of the driver waits for it. The files of a process that cannot
+use the storage pass through a relay of the driver.
 """
 
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
-from concurrent.futures import Future
+from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain, count
 from typing import Any
 
+import ray
+
 from decentral.engines.checkpoints.shared_tensors import Digests, in_common
+from decentral.engines.cluster.file_relay import FileRelay
 from decentral.engines.cluster.processes.watchdog import STALL_FACTOR
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
+from decentral.engines.cluster.storage_access import PHASE, StorageAccess
 from decentral.engines.cluster.worker import ClusterWorker
+from decentral.engines.cluster.worker_files import Route
 from decentral.engines.cluster.worker_start import on_worker
-from decentral.errors import UserError, WorkerError
+from decentral.errors import WorkerError
 from decentral.records.storage import Storage, StorageError, Written, background
 from decentral.utils.wall_clock import WallClock
 
 POLL_S = 0.02
-PHASE = "the checkpoint"
+# Timeouts for the storage in a check of the workers: at the start, and while training waits.
+FIRST_CHECK_S = 30.0
+LATER_CHECK_S = 10.0
+CLEANUP_S = 1.0  # for the relay of an abandoned checkpoint to remove its partial files
 
 Call = Callable[..., dict[int, list[Any]]]  # calls a method of `ClusterWorker` on all members
 
@@ -36,6 +45,8 @@ class _Transfer:
     Attributes:
         folder: The folder of the checkpoint.
         workers: The workers that take part.
+        route: How their processes reach the storage.
+        relay: Serves the processes that cannot use the storage, if there are any.
         changed_at: The time at which `progress` has last changed.
         progress: The bytes that each unfinished process has transferred.
         error: Why the driver has given up on the transfer, or None.
@@ -43,9 +54,23 @@ class _Transfer:
 
     folder: str
     workers: Sequence[WorkerHandle]
+    route: Route
+    relay: FileRelay | None
     changed_at: float
     progress: list[int] = field(default_factory=list)
     error: str | None = None
+
+    def close_relay(self) -> None:
+        """Fail the files that are still passing through the driver."""
+        if self.relay is not None:
+            self.relay.close()
+
+    def wait_for_relay(self) -> None:
+        """Wait until the closed relay no longer writes, or until the driver has given up."""
+        if self.relay is not None:
+            while wait(self.relay.threads, CLEANUP_S).not_done:
+                if self.error is not None:
+                    return
 
 
 class Transfers:
@@ -64,22 +89,12 @@ class Transfers:
         self._limit_s = STALL_FACTOR * timeout_s
         self._clock = clock
         self._saves: list[tuple[_Transfer, Future[list[Written]]]] = []
+        self._access = StorageAccess(group)
         self._numbers = count()
 
     def check_storage(self, storage: Storage) -> None:
-        """Raise UserError if a worker cannot read a test file that is written to `storage`."""
-        group = self._group
-        nodes = {worker: group.workers[worker].node for worker in group.members}
-        with storage.probe() as name:
-            answers = group.ask(nodes, on_worker, why_unreadable, storage.address, name)
-        for worker, (reason, *_) in answers.items():
-            if reason is not None:
-                raise UserError(
-                    f"worker {worker} on node {nodes[worker]} does not see the files in"
-                    f" {storage.url} ({reason}); use storage that all nodes share, or set"
-                    " checkpoint.path=s3://bucket/run",
-                    "checkpoint.path",
-                )
+        """Find the workers that cannot use `storage`, whose files then pass through the driver."""
+        self._access.check(storage, FIRST_CHECK_S)
 
     def checkpoint_bytes(self) -> int:
         """Estimate the size of a checkpoint. Raise StorageError if a state cannot be saved."""
@@ -91,9 +106,14 @@ class Transfers:
         """Make each worker start writing its state to `folder`. See `Engine.save`."""
         candidates = self._find_shared(None)  # compares samples, so that few are hashed whole
         shared = self._find_shared(candidates) if any(candidates) else candidates
-        transfer = self._begin(folder)
+        transfer = self._begin(storage, folder)
         note = f"saved/{next(self._numbers)}"
-        self._call(ClusterWorker.save, storage, folder, shared, self._group.members, note)
+        members = self._group.members
+        try:
+            self._call(ClusterWorker.save, transfer.route, folder, shared, members, note)
+        except BaseException:
+            transfer.close_relay()
+            raise
         files = background(partial(self._collect, transfer, note))
         self._saves.append((transfer, files))
         return files
@@ -133,20 +153,35 @@ class Transfers:
         sources: Mapping[int, int],
     ) -> None:
         """Make each worker load its state, and wait for that. See `Engine.load`."""
-        self._call(ClusterWorker.load, storage, folder, files, sources)
-        transfer = self._begin(folder)
-        while True:
-            states = self._poll(transfer)
-            if transfer.error is not None:
-                raise StorageError(transfer.error)
-            if not transfer.progress:
-                break
-            time.sleep(POLL_S)
+        transfer = self._begin(storage, folder)
+        try:
+            self._call(ClusterWorker.load, transfer.route, folder, files, sources)
+            while True:
+                states = self._poll(transfer)
+                if transfer.error is not None:
+                    raise StorageError(transfer.error)
+                if not transfer.progress:
+                    break
+                time.sleep(POLL_S)
+        finally:
+            transfer.close_relay()
         _raise_first_error(states)
 
-    def _begin(self, folder: str) -> _Transfer:
+    def _begin(self, storage: Storage, folder: str) -> _Transfer:
+        """Check any new members, and open a relay if a process needs one."""
+        self._access.check(storage, LATER_CHECK_S)
         workers = [self._group.workers[worker] for worker in self._group.members]
-        return _Transfer(folder, workers, self._clock.now())
+        relayed = {
+            (handle.worker, process)
+            for handle in workers
+            for process in range(handle.processes)
+            if not self._access.has_access(handle, process)
+        }
+        relay = FileRelay(storage, ray.util.get_node_ip_address()) if relayed else None
+        processes = sum(handle.processes for handle in workers)
+        client = None if relay is None else relay.client
+        route = Route(storage.address, storage.pauses_s, processes, relayed, client)
+        return _Transfer(folder, workers, route, relay, self._clock.now())
 
     def _find_shared(self, only: list[Digests] | None) -> list[Digests]:
         """Return the tensors that are equal on all workers, for each process of a worker."""
@@ -181,42 +216,49 @@ class Transfers:
         Raises:
             StorageError: If a file was not written. It is raised once no process is writing.
         """
-        results = [
-            self._wait_for(transfer, handle, f"{note}/{handle.worker}/{process}")
+        pending = {
+            f"{note}/{handle.worker}/{process}": handle
             for handle in transfer.workers
             for process in range(handle.processes)
-        ]
-        _raise_first_error(results)
-        return [file for files in results if isinstance(files, list) for file in files]
+        }
+        files: list[Written] = []
+        errors: list[StorageError] = []
+        try:
+            while pending:
+                # Lost workers come first: their connections may keep others waiting for the relay.
+                key = min(pending, key=lambda key: self._group.is_present(pending[key]))
+                result = self._result_of(transfer, pending[key], key)
+                if result is None:
+                    time.sleep(POLL_S)
+                    continue
+                del pending[key]
+                if isinstance(result, StorageError):
+                    errors.append(result)
+                    transfer.close_relay()
+                else:
+                    files += result
+        finally:
+            transfer.close_relay()
+        transfer.wait_for_relay()
+        _raise_first_error(errors)
+        return files
 
-    def _wait_for(
+    def _result_of(
         self, transfer: _Transfer, handle: WorkerHandle, key: str
-    ) -> list[Written] | StorageError:
-        """Return the result that a process of the worker `handle` leaves in the note `key`."""
-        while True:
-            error = transfer.error  # read first, so that a note from before the error counts
-            if not self._group.is_present(handle):
-                error = f"worker {handle.worker} failed before it had written its file"
-            if text := self._group.read_note(key):
-                result = json.loads(text)
-                is_error = isinstance(result, str)
-                return StorageError(result) if is_error else [Written(*file) for file in result]
-            if error is not None:
-                return StorageError(error)
-            time.sleep(POLL_S)
-
-
-def why_unreadable(worker: ClusterWorker, address: str, name: str) -> str | None:
-    """Read the driver's test file `name` from the storage at `address`, on a worker's node.
-
-    Return None if the file is there with the expected content, and the reason otherwise.
-    """
-    try:
-        if Storage(address).read(name) == name.encode():
+    ) -> list[Written] | StorageError | None:
+        """Return the result that a process leaves in the note `key`, or None while it writes."""
+        error = transfer.error  # read first, so that a note from before the error counts
+        if not self._group.is_present(handle):
+            error = f"worker {handle.worker} failed before it had written its file"
+        if text := self._group.read_note(key):
+            result = json.loads(text)
+            if not isinstance(result, str):
+                return [Written(*file) for file in result]
+            error = result
+        if error is None:
             return None
-        return "another file is there"
-    except (StorageError, UserError) as error:
-        return str(error)
+        self._access.check_again(handle)
+        return StorageError(error)
 
 
 def _raise_first_error(results: Sequence[Any]) -> None:

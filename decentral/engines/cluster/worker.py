@@ -22,7 +22,7 @@ from decentral.engines.cluster.model_pieces import Checksums
 from decentral.engines.cluster.pieces import Piece
 from decentral.engines.cluster.stream_replay import NEXT_BATCH, catch_up
 from decentral.engines.cluster.worker_evaluation import Request, Share, WorkerEvaluation
-from decentral.engines.cluster.worker_files import WorkerFiles
+from decentral.engines.cluster.worker_files import Route, WorkerFiles
 from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
 from decentral.engines.evaluation.averaged_model import mean_of_workers
 from decentral.engines.evaluation.diagnostics import diagnostics_of
@@ -43,7 +43,7 @@ from decentral.network.rendezvous.rendezvous import Assignment, RendezvousClient
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
-from decentral.records.storage import Storage, StorageError, Written
+from decentral.records.storage import StorageError, Written
 from decentral.tasks import Sampler, Stream
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
@@ -194,7 +194,7 @@ class ClusterWorker:
 
     def save(
         self,
-        storage: Storage,
+        route: Route,
         folder: str,
         shared: Sequence[Digests],
         members: Sequence[int],
@@ -207,7 +207,7 @@ class ClusterWorker:
         report = partial(self._rendezvous.write_note, f"{note}/{self._number}/{self._local_rank}")
         own_shared = shared[self._local_rank]
         self._free_gradient()
-        self._files.save(storage, folder, self._saved_state, own_shared, members, report)
+        self._files.save(route, folder, self._saved_state, own_shared, members, report)
 
     def _saved_state(self) -> dict[str, Any]:
         state = self._replica.state_dict()
@@ -216,7 +216,7 @@ class ClusterWorker:
 
     def load(
         self,
-        storage: Storage,
+        route: Route,
         folder: str,
         files: Mapping[str, Written],
         sources: Mapping[int, int],
@@ -229,7 +229,7 @@ class ClusterWorker:
             self._replica.load_state_dict(state)
             self.has_begun = True
 
-        self._files.load(storage, folder, files, sources[self._number], apply)
+        self._files.load(route, folder, files, sources[self._number], apply)
 
     def transferred(self, folder: str) -> int | StorageError | None:
         """Return the progress of `save` or `load` for `folder`. See `WorkerFiles.poll`."""

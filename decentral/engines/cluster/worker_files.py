@@ -5,9 +5,9 @@ Links to a bucket may differ widely in speed. So no call waits for a transfer: t
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any
+from typing import Any, NamedTuple
 
 from decentral.engines.checkpoints import shared_tensors
 from decentral.engines.checkpoints.shared_tensors import Digests
@@ -16,7 +16,34 @@ from decentral.engines.checkpoints.state_files import (
     failing_only_the_checkpoint,
     start_writing,
 )
-from decentral.records.storage import Storage, StorageError, Written, background
+from decentral.engines.cluster.file_relay import RelayedStorage
+from decentral.records.storage import StateStorage, Storage, StorageError, Written, background
+
+
+class Route(NamedTuple):
+    """How the processes reach the storage. Not all of them can create a `Storage` for it.
+
+    Attributes:
+        address: See `Storage.address`.
+        pauses_s: See `Storage.pauses_s`.
+        processes: The number of processes of all workers.
+        relayed: The worker and the index of each process that must use `relay`.
+        relay: The connection through the driver, if any process needs it.
+    """
+
+    address: str
+    pauses_s: Sequence[float]
+    processes: int
+    relayed: Collection[tuple[int, int]]
+    relay: RelayedStorage | None
+
+    def storage_of(self, worker: int, process: int) -> StateStorage:
+        """Return the storage for one process of `worker`."""
+        if self.relay is not None and (worker, process) in self.relayed:
+            return self.relay
+        storage = Storage(self.address)
+        storage.pauses_s = self.pauses_s
+        return storage
 
 
 class WorkerFiles:
@@ -26,12 +53,12 @@ class WorkerFiles:
         self._number = number
         self._process = process
         # Both are by folder, because a stop saves while an older checkpoint is still uploading.
-        self._transfers: dict[str, tuple[Storage, Future[Any], Callable[[Any], None]]] = {}
+        self._transfers: dict[str, tuple[StateStorage, Future[Any], Callable[[Any], None]]] = {}
         self._errors: dict[str, StorageError] = {}
 
     def save(
         self,
-        storage: Storage,
+        route: Route,
         folder: str,
         get_state: Callable[[], Any],
         shared: Digests,
@@ -42,6 +69,7 @@ class WorkerFiles:
 
         When writing has ended, `report` gets the written files or the error's message, as JSON.
         """
+        storage = route.storage_of(self._number, self._process)
         own, common = (self._name(kind, self._number) for kind in ("worker", "shared"))
         names = [self._name("shared", worker) for worker in members]
         try:
@@ -51,7 +79,7 @@ class WorkerFiles:
                 if shared:
                     pieces = shared_tensors.split(state, shared, names, common)
                     contents[own], contents[common] = pieces
-                writing = start_writing(storage, folder, state, contents)
+                writing = start_writing(storage, folder, state, contents, route.processes)
         except StorageError as error:
             report(json.dumps(str(error)))
             return
@@ -64,13 +92,14 @@ class WorkerFiles:
 
     def load(
         self,
-        storage: Storage,
+        route: Route,
         folder: str,
         files: Mapping[str, Written],
         source: int,
         apply: Callable[[Any], None],
     ) -> None:
         """Start reading the state of the worker `source`. `poll` passes it to `apply`."""
+        storage = route.storage_of(self._number, self._process)
         name = self._name("worker", source)
         reading = background(lambda: shared_tensors.read_state(storage, folder, name, files))
         self._transfers[folder] = storage, reading, lambda state: apply_state(name, state, apply)
