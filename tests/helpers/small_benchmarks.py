@@ -21,6 +21,7 @@ HELPERS = {
     "baseline",
     "language_models",
     "long_job_program",
+    "own_disks_program",
     "outer_tasks",
     "race_figure",
     "trials",
@@ -39,6 +40,7 @@ SUBCOMMANDS = {
     "killed_driver",
     "long_job",
     "many_workers",
+    "own_disks",
     "simulator_rate",
 }
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
@@ -70,6 +72,7 @@ NEEDS_HOSTS = {
     "bad_days": ["--command", "launch", "--faults", "1", "--kind", "kill", "--build-s", "0"],
     "killed_driver": ["--minutes", "0.2", "--scale", "0.02"],
     "long_job": ["--job", "gossip_pga", "--scale", "0.2"],
+    "own_disks": ["--model-mb", "2"],
     # Two methods only, because each starts eight workers on Ray.
     "clock_against_reality": [
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
