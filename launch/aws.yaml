@@ -18,6 +18,8 @@ metadata: # Ray reads nothing here; the names are used below
     IamInstanceProfile: {Name: decentral} # by default, only the head may use S3
     BlockDeviceMappings: [{DeviceName: /dev/sda1, Ebs: {VolumeSize: 140}}]
   image: &image ghcr.io/you/decentral:latest # of launch/Dockerfile
+  # Shared storage is optional; README.md says when to use it. Without it, replace the command with
+  # `sudo mkdir -p /shared`, and fetch the results from the head before `ray down`.
   # The EFS file system must admit NFS (port 2049) from the machines' network.
   storage: &storage >-
     sudo mkdir -p /shared && { mountpoint -q /shared ||

@@ -31,6 +31,8 @@ metadata: # Ray reads nothing here; the names are used below
     # scheduling: [{onHostMaintenance: TERMINATE}]
   resources: &resources {CPU: 4} # of a machine; with GPUs: {CPU: 32, GPU: 4}
   image: &image ghcr.io/you/decentral:latest # of launch/Dockerfile
+  # Shared storage is optional; README.md says when to use it. Without it, replace the command with
+  # `sudo mkdir -p /shared`, and fetch the results from the head before `ray down`.
   # The Filestore share is in the machines' network; its page tells its address.
   storage: &storage >-
     sudo mkdir -p /shared && { mountpoint -q /shared ||

@@ -1,5 +1,5 @@
 # A Ray cluster on machines that you reach by SSH: ray up launch/on_premise.yaml. README.md has the
-# steps. decentral is installed once, on the shared storage, at the same path on all machines.
+# steps. Install decentral at the same path on all machines; they need no shared storage.
 # With four GPUs in each machine, set workers to the number of machines, and run with
 #   ray.gpus_per_worker=4 ray.processes_per_worker=4 ray.cpus_per_worker=4 ray.fsdp=false
 

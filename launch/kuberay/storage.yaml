@@ -1,4 +1,5 @@
-# Storage for data and results that all pods share, at /shared.
+# Storage for data and results that all pods share, at /shared. A pod's own disk is deleted with the
+# pod, so this volume is what lets a run survive the loss of the head.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata: {name: decentral}

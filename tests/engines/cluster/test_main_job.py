@@ -1,6 +1,7 @@
 """A user's model trains with Gossip-PGA on two hosts, as a job that launch/README.md submits.
 
-The hosts get the user's code only through the job's working directory.
+The hosts get the user's code only through the job's working directory, and only the first host
+has the run directory.
 """
 
 import json
@@ -88,6 +89,12 @@ def two_hosts():
 
 
 @pytest.fixture
+def out(two_hosts, tmp_path):
+    """The run directory, in the first host's own home folder."""
+    return two_hosts.shared / "home-node0" / tmp_path.name
+
+
+@pytest.fixture
 def submit(two_hosts, tmp_path, monkeypatch):
     """A function that submits CONFIG with further keys, waits, and returns the job's output."""
     project = tmp_path / "project"
@@ -97,12 +104,13 @@ def submit(two_hosts, tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(project)
 
     def run(job, keys):
-        command = SUBMIT.replace("/shared/runs/first", str(tmp_path / "run"))
+        command = SUBMIT.replace("/shared/runs/first", f"$HOME/{tmp_path.name}")
         command = command.replace("-id first", f"-id {job}")
         command = command.replace(" quickstart ", f" config.yaml {keys} ")
         printed = two_hosts.run(0, f"{TOKEN}{ADDRESS}\ncd {project}\n{command}", timeout_s=600)
         print(printed)
         assert "2 workers on 2 nodes" in printed
+        assert "through the driver" in " ".join(printed.split())
         return printed
 
     return run
@@ -120,9 +128,8 @@ def wait_for_record(folder, job, condition):
 
 
 def test_a_job_survives_a_killed_worker_and_a_stop_and_equals_its_simulation(
-    two_hosts, submit, tmp_path
+    two_hosts, submit, out
 ):
-    out = tmp_path / "run"
     keys = "ray.processes_per_worker=2 ray.cpus_per_worker=2 ray.fsdp=false task.fails=true"
     with ThreadPoolExecutor() as pool:
         job = pool.submit(submit, "first", f"{keys} epochs=200")
@@ -161,7 +168,7 @@ def test_a_job_survives_a_killed_worker_and_a_stop_and_equals_its_simulation(
         torch.testing.assert_close(torch.load(out / file), model.state_dict(), rtol=0, atol=1e-9)
 
 
-def test_bits_and_overlap_give_the_simulated_run_with_few_bytes(two_hosts, submit, tmp_path):
+def test_bits_and_overlap_give_the_simulated_run_with_few_bytes(two_hosts, submit, out):
     def sent():
         return int(two_hosts.run(1, "cat /sys/class/net/eth0/statistics/tx_bytes"))
 
@@ -171,7 +178,7 @@ def test_bits_and_overlap_give_the_simulated_run_with_few_bytes(two_hosts, submi
     submit("bits", " ".join(f"{key}={value}" for key, value in keys.items()))
     on_card = sent() - before
     simulated = decentral.run(CONFIG, engine="sim", **keys)
-    assert_same_records(pandas.DataFrame(rows_of(tmp_path / "run")), simulated.metrics)
+    assert_same_records(pandas.DataFrame(rows_of(out)), simulated.metrics)
     model_bytes = sum(parameter.nbytes for parameter in simulated.model.parameters())
     # The card also carries Ray's messages, and the models for evaluations.
     assert simulated.summary["final"]["bytes_sent"] / 2 < on_card < 120 * model_bytes / 8
