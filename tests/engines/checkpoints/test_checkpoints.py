@@ -22,6 +22,7 @@ from decentral import RunError, UserError
 from decentral.config.reading import load
 from decentral.engines.checkpoints import state_files
 from decentral.engines.checkpoints.checkpoints import Checkpoints
+from decentral.engines.cluster.storage_access import why_unusable
 from decentral.records.storage import Storage, StorageError
 from tests.helpers.command_line import call
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, use
@@ -468,6 +469,10 @@ def test_a_stopped_run_reports_its_failed_checkpoint(small, tmp_path, monkeypatc
     assert lines[-1].startswith("stopped at step 5; no checkpoint step-00000005: cannot write")
 
 
+def test_a_worker_without_a_needed_package_reports_it():
+    assert "needs a missing package" in why_unusable(None, "lakefs://bucket/run", "probe", 3600)
+
+
 # Damage.
 
 
@@ -521,6 +526,7 @@ def test_a_large_state_is_copied_to_a_temporary_file_if_possible(
     tmp_path, monkeypatch, disk_is_full
 ):
     monkeypatch.setattr(state_files, "MAX_COPY_BYTES", 0)
+    monkeypatch.setattr(Storage, "disk_bytes", lambda _: None)  # not the disk of TMPDIR
     copy = mock.Mock(wraps=state_files.copy_to_host)
     monkeypatch.setattr(state_files, "copy_to_host", copy)
     if disk_is_full:

@@ -110,7 +110,7 @@ def test_the_readmes_steps_start_a_cluster_that_takes_a_run(config, by_hand):
     printed = made.run(0, TOKEN + block("By hand", "doctor").strip() + " --seconds 1")
     assert "all is well" in printed
     assert printed.count("resolves to 127.0.1.1") == 3
-    command = block("By hand", "decentral run").replace("/shared", str(made.shared))
+    command = block("By hand", "decentral run").replace("runs/", f"{made.shared}/runs/")
     command = command.replace("quickstart", f"{made.shared}/config.yaml")
     printed = made.run(0, TOKEN + command)
     assert "3 workers on 3 nodes of the Ray cluster" in printed
