@@ -59,6 +59,7 @@ ALLOWED = {
     "wrapper/core/collectives.py": "counts the collectives of each group",
     "wrapper/core/ddp.py": "turns DDP off",
     "wrapper/core/replica_groups.py": "the names of process groups",
+    "training/model/buffer_caches.py": "buffers that are not persistent, and their versions",
     "wrapper/core/model.py": "shards, and buffers that are not persistent",
     "wrapper/optimizer.py": "tells Lightning from a GradScaler by the caller's frame",
     "wrapper/core/strategy.py": "unscales gradients",

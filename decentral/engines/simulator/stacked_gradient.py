@@ -37,7 +37,7 @@ from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.segment import Batches
 from decentral.utils.generators import seed_torch
-from decentral.utils.messages import warn
+from decentral.utils.messages import say_once, warn
 
 log = logging.getLogger(__name__)
 
@@ -56,7 +56,7 @@ class StackedGradient:
     splits a linear layer into a product and a sum, and autocast would round only the product.
 
     If stacked passes do not match plain modules (see stacking_check.py), each worker gets a
-    separate module, and a warning gives the reason. interfaces.py describes the attributes.
+    separate module, and a message gives the reason. interfaces.py describes the attributes.
 
     Args:
         model: The model that all workers start from.
@@ -132,9 +132,10 @@ class StackedGradient:
         self._is_collated = is_collated(task.train)
         if model.takes_vmap is None and self._is_collated:
             # Without a trial pass, assume that the model has state.
-            self._use_modules(
-                Obstacle("`collate` or nested samples may give batches any shape", True)
+            reason = (
+                "`collate` makes the batches" if task.collate else "samples are not flat tuples"
             )
+            self._use_modules(Obstacle(reason, has_state=True))
         if model.takes_vmap is None:
             first = tuple(tensor[:2] for tensor in self._samples(self._batch(0)))
             model.takes_vmap = True
@@ -143,7 +144,7 @@ class StackedGradient:
             elif self.scaling is not None:
                 self._use_modules(Obstacle("float16 needs a loss scale for each worker", False))
             elif autocast is not None:
-                warn("autocast rounds differently under vmap, so workers run one by one")
+                say_once("autocast rounds differently under vmap, so workers run one by one")
         if self.modules is not None:
             return
         self._stacked = replace(self._stacked, counts_targets=mean_over == "targets")
@@ -182,7 +183,7 @@ class StackedGradient:
         if self.modules is not None:
             model = self.modules.model_of(self.sampler.workers[row])
         for name, counter in self.counters.items():
-            if name not in model.reshaped:
+            if name not in model.caches:
                 model.module.get_buffer(name).copy_(counter[row])
         return model
 
@@ -210,8 +211,8 @@ class StackedGradient:
 
     def _use_modules(self, obstacle: Obstacle) -> None:
         """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
-        note = ". Checkpoints have only its tensors" if obstacle.has_state else ""
-        warn("workers run one by one, each with its own module: %s%s", obstacle.reason, note)
+        tell = warn if obstacle.needs_action else say_once
+        tell(f"workers run one by one, each with its own module: {obstacle.reason}")
         self._model.takes_vmap = False
         self.chunk = 1
         self._graphs = self._parallel = self._recorded = None

@@ -4,6 +4,7 @@ vmap and functional_call silently differ from a plain loop for some models. No l
 is complete, so the first gradient of two workers is computed both ways.
 """
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -24,6 +25,8 @@ from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_copies import copy_module, hooks_of
 from decentral.training.model.module_pass import ModulePass
 from decentral.utils.generators import drawn_since, generator_states, seed_generators
+
+log = logging.getLogger(__name__)
 
 SEED = 0
 # Scale of the noise added to the workers' parameters. Without noise both workers would be equal,
@@ -52,12 +55,14 @@ class Obstacle(NamedTuple):
     """The reason why workers cannot be stacked.
 
     Attributes:
-        reason: The explanation for the warning.
+        reason: The explanation for the user.
         has_state: Whether a pass modifies Python objects.
+        needs_action: Whether the user should change the code, which calls for a warning.
     """
 
     reason: str
     has_state: bool = False
+    needs_action: bool = False
 
 
 class Watch:
@@ -76,7 +81,8 @@ class Watch:
         """
         if changes := self._snapshot.changes():
             self._snapshot.restore()
-            return Obstacle(f"a pass changes {changes[0]}", has_state=True)
+            reason = f"a pass changes {changes[0]}. Checkpoints have only the model's tensors"
+            return Obstacle(reason, has_state=True)
         if library := drawn_since(self._generators, ("Python", "NumPy")):
             return Obstacle(f"a pass draws random numbers from {library}")
         return None
@@ -109,7 +115,8 @@ def find_obstacle(
 
 def obstacle_from_error(error: Exception) -> Obstacle:
     """Turn an `error` from a vmapped pass into a reason to compute workers one by one."""
-    return Obstacle(f"a stacked pass fails: {first_line(error)}")
+    log.info("a stacked pass fails: %s", first_line(error))
+    return Obstacle("the model or the loss uses an operation that cannot be stacked")
 
 
 def _compare(
@@ -144,7 +151,8 @@ def _compare(
     if trial.first_difference(again, expected, tolerance) is not None:
         return Obstacle(
             "the same pass gives two results. It seems to use a global variable or generator, which"
-            " all simulated workers share; move that into the model"
+            " all simulated workers share; move that into the model",
+            needs_action=True,
         )
     return Obstacle(f"stacked workers get another {different} than plain modules")
 

@@ -96,7 +96,7 @@ class FlatModel:
         self.module.train()  # an override may return None
         self.caller = _Caller(self.module)
         self._slots = _slots(self.module)
-        self.reshaped: set[str] = set()  # caches that the module has replaced by larger ones
+        self.caches: set[str] = set()  # buffers whose values are in the module instead of `b`
         self.dtype = dtype
         self.device = device
         self.takes_vmap: bool | None = None  # None until stacking_check.py has tested vmap
@@ -120,7 +120,7 @@ class FlatModel:
         function: Callable[[nn.Module], T],
     ) -> T:
         """Return `function(module)`, with the module's tensors replaced by the given ones."""
-        given = parameters | {name: b for name, b in buffers.items() if name not in self.reshaped}
+        given = parameters | {name: b for name, b in buffers.items() if name not in self.caches}
         given |= {name: given[name].to(self.base_dtype) for name in self._base_buffers & {*given}}
         tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
         # With tie_weights, torch swaps a shared layer's tensors twice, and loses the originals.
@@ -168,7 +168,7 @@ class FlatModel:
         copied = copy.copy(self)
         copied.module = copy_module(self.module, shared)
         copied.caller = _Caller(copied.module)
-        copied.reshaped = {*self.reshaped}
+        copied.caches = {*self.caches}
         return copied
 
     def gather(self, x: Tensor) -> Tensor:

@@ -8,13 +8,15 @@ import torch
 from torch import Tensor, nn
 
 from decentral.tasks.snapshot import Snapshot
+from decentral.training.model.closures import Rebinder
 
 
 def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
     """Return a deep copy of `module`, without copying the `shared` tensors.
 
     copy.deepcopy alone drops the hooks and attributes of parameters. It also rejects tensors that
-    were computed from parameters, which weight normalisation and pruning store.
+    were computed from parameters, which weight normalisation and pruning store, and leaves
+    lambdas and hooks bound to the original.
     """
     memo: dict[int, Any] = {id(tensor): tensor for tensor in shared}
     for value in Snapshot(module.parameters(), module=module).values():
@@ -24,14 +26,16 @@ def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
         if buffer.layout is not torch.strided and id(buffer) not in memo:
             memo[id(buffer)] = buffer.clone()  # deepcopy rejects compressed sparse layouts
     copied = copy.deepcopy(module, memo)
+    rebinder = Rebinder(memo)
+    rebinder.rebind_all()
     for old, new in zip(module.parameters(), copied.parameters(), strict=True):
         if new is not old:
             vars(new).update(vars(old))
             before, after = hooks_of(old)
             for hook in before:
-                new.register_hook(hook)
+                new.register_hook(rebinder.rebound(hook))
             for hook in after:
-                new.register_post_accumulate_grad_hook(hook)
+                new.register_post_accumulate_grad_hook(rebinder.rebound(hook))
     return copied
 
 

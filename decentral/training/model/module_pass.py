@@ -9,6 +9,7 @@ from torch import Tensor
 from decentral.errors import UserError
 from decentral.tasks import Task
 from decentral.tasks.target_counts import loss_and_count
+from decentral.training.model.buffer_caches import BufferCaches
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import lower_precision
 from decentral.utils.generators import seed_generators
@@ -47,10 +48,12 @@ class ModulePass:
         self._buffers = {name: model.module.get_buffer(name) for name in names}
         self._shapes = {name: buffer.shape for name, buffer in self._buffers.items()}
         self.tensors: list[Tensor] = [*self.parameters, *self._buffers.values()]
+        self._caches = BufferCaches(model)
 
     def load(self, values: Sequence[Tensor], first: int = 0) -> None:
         """Copy `values` into the module's parameters and then buffers, and clear its gradients."""
         copy_tensors(values[first:], self.tensors[first : len(values)])
+        self._caches.before_passes()
         for parameter in self.parameters:
             parameter.grad = None
 
@@ -71,10 +74,12 @@ class ModulePass:
             UserError: If a buffer in the module's state_dict has changed its shape.
         """
         model = self.model
+        self._caches.after_passes()
         # Clone, because one buffer may have been assigned to another.
         assigned = {
             name: value if value is None else value.detach().clone()
             for name, value in model.assigned_buffers(self._buffers).items()
+            if name not in model.caches
         }
         for name, original in self._buffers.items():
             value = assigned.get(name, original)
@@ -121,14 +126,14 @@ class ModulePass:
         Raises:
             UserError: If the buffer was resized in place, or is part of the state_dict.
         """
-        if name not in self.model.reshaped:
+        if name not in self.model.caches:
             if not is_assigned or name in self.model.module.state_dict():
                 raise UserError(
                     f"a buffer must keep its shape to be averaged, and a pass changes that of"
                     f" {name}; give it its final shape first, or make it a plain attribute",
                     "task.name",
                 )
-            self.model.reshaped.add(name)
+            self.model.caches.add(name)
 
 
 def _gradient(parameter: Tensor) -> Tensor:

@@ -1,0 +1,169 @@
+"""Makes the functions in a copy of a module refer to that copy, instead of the original.
+
+`copy.deepcopy` does not copy functions. So after `self.encode = lambda x: self.layer(x)`, a copy
+would compute with the layer of the original. module_copies.py calls this module.
+"""
+
+import dis
+import weakref
+from collections.abc import Iterator
+from contextlib import suppress
+from functools import lru_cache, partial
+from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
+from typing import Any
+
+from torch import Tensor, nn
+
+# deepcopy leaves these unchanged, or leaves the functions within them unchanged.
+UNCOPIED = (FunctionType, MethodType, BuiltinMethodType, partial, weakref.ref, tuple)
+MAX_ITEMS = 2**10  # a longer container in a closure holds data, and no layers
+
+
+class Rebinder:
+    """Replaces references to the parts of a module by references to their copies.
+
+    Whatever is not part of the module stays shared, such as a list to which a hook logs.
+
+    Args:
+        memo: The memo of the `copy.deepcopy` that has copied the module.
+    """
+
+    def __init__(self, memo: dict[int, Any]):
+        self._copies = {
+            key: value for key, value in memo.items() if key not in (id(memo), id(value))
+        }
+        self._new = {id(value) for value in self._copies.values()}
+        self._replaced: list[Any] = []  # keeps the ids of replaced objects from being reused
+
+    def rebind_all(self) -> None:
+        """Replace the functions in all attributes, dictionaries and lists of the copy."""
+        for copied in list(self._copies.values()):
+            if isinstance(copied, list):
+                self._rebind_items(copied, list(enumerate(copied)))
+            elif isinstance(copied, dict):
+                self._rebind_items(copied, list(copied.items()))
+            elif type(copied).__dictoffset__:
+                self._rebind_items(vars(copied), list(vars(copied).items()))
+
+    def _rebind_items(self, container: Any, items: list[tuple[Any, Any]]) -> None:
+        for key, value in items:
+            if isinstance(value, UNCOPIED) and self._refers_to_original(value, set()):
+                container[key] = self.rebound(value)
+
+    def rebound(self, value: Any) -> Any:
+        """Return what the copy must hold in place of `value`, which may be `value` itself."""
+        if id(value) in self._copies:
+            return self.rebound(self._copies[id(value)])
+        if not self._refers_to_original(value, set()):
+            return value
+        if isinstance(value, FunctionType):
+            return self._rebound_function(value)
+        if isinstance(value, MethodType):
+            return MethodType(self.rebound(value.__func__), self.rebound(value.__self__))
+        if isinstance(value, BuiltinMethodType):
+            return getattr(self.rebound(value.__self__), value.__name__)
+        if isinstance(value, weakref.ref):
+            return weakref.ref(self.rebound(value()))
+        if isinstance(value, partial):
+            keywords = self._rebound_values(value.keywords)
+            new = partial(self.rebound(value.func), *self.rebound(value.args), **keywords)
+            vars(new).update(vars(value))
+            return new
+        if isinstance(value, tuple):
+            return tuple(map(self.rebound, value))
+        # A container is registered before it is filled, because it may contain itself.
+        container = self._register(value, type(value)())
+        if isinstance(value, list):
+            container.extend(map(self.rebound, value))
+        else:
+            container.update(map(self.rebound, value.items()))
+        return container
+
+    def _rebound_function(self, function: FunctionType) -> FunctionType:
+        cells = function.__closure__ or ()
+        unfilled = [
+            cell
+            for cell in cells
+            if id(cell) not in self._copies and self._refers_to_original(cell, set())
+        ]
+        for cell in unfilled:
+            self._register(cell, CellType())
+        variables = function.__globals__
+        if layers := self._global_layers(function):
+            variables = variables | self._rebound_values(layers)
+        closure = tuple(self._copies.get(id(cell), cell) for cell in cells)
+        new = FunctionType(function.__code__, variables, function.__name__, None, closure)
+        self._register(function, new)
+        for cell in unfilled:
+            self._copies[id(cell)].cell_contents = self.rebound(cell.cell_contents)
+        new.__defaults__ = self.rebound(function.__defaults__)
+        new.__kwdefaults__ = self._rebound_values(function.__kwdefaults__ or {})
+        new.__qualname__ = function.__qualname__
+        vars(new).update(self._rebound_values(vars(function)))
+        return new
+
+    def _rebound_values(self, values: dict[str, Any]) -> dict[str, Any]:
+        return {name: self.rebound(value) for name, value in values.items()}
+
+    def _register(self, original: Any, new: Any) -> Any:
+        self._replaced.append(original)
+        self._copies[id(original)] = new
+        self._new.add(id(new))
+        return new
+
+    def _refers_to_original(self, value: Any, seen: set[int]) -> bool:
+        if id(value) in self._copies:
+            return True
+        if id(value) in seen:
+            return False
+        seen.add(id(value))
+        return any(self._refers_to_original(part, seen) for part in self._parts(value))
+
+    def _parts(self, value: Any) -> Iterator[Any]:
+        """Yield the references of `value` that `rebound` can replace."""
+        if isinstance(value, FunctionType) and id(value) not in self._new:
+            yield from value.__closure__ or ()
+            yield from (value.__defaults__, value.__kwdefaults__)
+            yield from self._global_layers(value).values()
+        elif isinstance(value, CellType):
+            with suppress(ValueError):  # the variable has no value yet
+                yield value.cell_contents
+        elif isinstance(value, MethodType):
+            yield from (value.__func__, value.__self__)
+        elif isinstance(value, BuiltinMethodType):
+            yield value.__self__
+        elif type(value) is weakref.ref:
+            yield value()
+        elif isinstance(value, partial):
+            yield from (value.func, *value.args, *value.keywords.values())
+        elif type(value) is tuple and len(value) <= MAX_ITEMS:
+            yield from value
+        elif type(value) in (list, dict) and len(value) <= MAX_ITEMS and id(value) not in self._new:
+            yield from value
+            yield from value.values() if isinstance(value, dict) else ()
+
+    def _global_layers(self, function: FunctionType) -> dict[str, Any]:
+        """Return the global variables of `function` that hold layers or tensors of the original."""
+        read, assigned = _global_names(function.__code__)
+        if assigned:  # a function with other globals would lose these assignments
+            return {}
+        values = {name: function.__globals__.get(name) for name in read}
+        return {
+            name: value
+            for name, value in values.items()
+            if id(value) in self._copies and isinstance(value, nn.Module | Tensor)
+        }
+
+
+@lru_cache(maxsize=1024)
+def _global_names(code: CodeType) -> tuple[set[str], set[str]]:
+    """Return the global variables that `code` and its inner functions read, and assign."""
+    instructions = list(dis.get_instructions(code))
+    read = {each.argval for each in instructions if each.opname == "LOAD_GLOBAL"}
+    assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            inner_read, inner_assigned = _global_names(constant)
+            read |= inner_read
+            assigned |= inner_assigned
+    return read, assigned

@@ -1,0 +1,420 @@
+"""Small programs in the styles of well-known training scripts. Plain PyTorch trains each of them.
+
+tests/test_programs.py requires the same of decentral. Add a program here for each new check.
+"""
+
+import argparse
+import copy
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+from types import MethodType
+
+import torch
+import torch.nn.functional as F
+from torch import nn
+from torch.utils.checkpoint import checkpoint
+
+import decentral
+
+TEXT = "workers average with their neighbours, and sometimes with everybody. " * 2
+
+
+@dataclass
+class Program:
+    """Attributes:
+    build: Returns the arguments of a Task, without the split of `data` into train and test.
+    options: The options of `build`.
+    is_random: Whether the loss of the test set depends on random numbers.
+    tolerance: Relative; the default allows the rounding of float64.
+    """
+
+    build: Callable
+    options: dict = field(default_factory=dict)
+    is_random: bool = False
+    tolerance: float = 1e-9
+
+
+PROGRAMS: dict[str, Program] = {}
+
+
+def program(**about):
+    def register(build):
+        PROGRAMS[build.__name__] = Program(build, **about)
+        return build
+
+    return register
+
+
+def arguments_of(name, **options):
+    """Return the arguments of the Task, with cross entropy on `points` by default."""
+    arguments = {"loss": F.cross_entropy, "data": points()} | PROGRAMS[name].build(**options)
+    data = arguments.pop("data")
+    return arguments | {"train": data[:-8], "test": data[-8:]}
+
+
+def task(workers, seed, program, hidden=0, weights=None, args=None):
+    given = {"hidden": hidden, "weights": weights, "args": args}
+    options = {name: given[name] for name in PROGRAMS[program].options}
+    return decentral.Task(**arguments_of(program, **options))
+
+
+def points(*shape):
+    x = torch.randn(44, *(shape or [4]), dtype=torch.float64)
+    return [*zip(x, x.flatten(1)[:, :3].argmax(1), strict=True)]
+
+
+def windows(letters=None):
+    letters = letters or sorted(set(TEXT))
+    ids = torch.tensor([letters.index(each) for each in TEXT])
+    return [(row[:-1], row[1:]) for row in ids.unfold(0, 6, 3)]
+
+
+def mlp(inputs=4, outputs=3, hidden=7):
+    return nn.Sequential(nn.Linear(inputs, hidden), nn.Tanh(), nn.Linear(hidden, outputs))
+
+
+def token_loss(output, target):
+    return F.cross_entropy(output.flatten(0, 1), target.flatten())
+
+
+# Language models.
+
+
+class TinyGPT(nn.Module):
+    """Tied embeddings, a causal mask, an MLP behind a lambda, and the loss in `forward`."""
+
+    def __init__(self):
+        super().__init__()
+        self.tokens, self.qkv, self.head = nn.Embedding(26, 6), nn.Linear(6, 18), nn.Linear(6, 26)
+        self.head.weight = self.tokens.weight
+        self.register_buffer("causal", torch.ones(5, 5).tril())
+        self.parts = parts = nn.ModuleDict({"up": nn.Linear(6, 9), "down": nn.Linear(9, 6)})
+        self.feed_forward = lambda x: parts.down(F.gelu(parts.up(x)))
+
+    def forward(self, ids, targets):
+        x = self.tokens(ids)
+        q, k, v = self.qkv(x).chunk(3, -1)
+        x = x + (q @ k.mT).masked_fill(self.causal == 0, -torch.inf).softmax(-1) @ v
+        logits = self.head(x + self.feed_forward(x))
+        return logits, token_loss(logits, targets)
+
+
+@program()
+def gpt_with_lambda():
+    return {"model": TinyGPT(), "loss": lambda model, batch: model(*batch)[1], "data": windows()}
+
+
+class CharacterLSTM(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.embedding, self.head = nn.Embedding(26, 5), nn.Linear(6, 26)
+        self.lstm = nn.LSTM(5, 6, batch_first=True)
+
+    def forward(self, ids):
+        self.lstm.flatten_parameters()
+        return self.head(self.lstm(self.embedding(ids))[0])
+
+
+@program()
+def character_lstm():
+    return {"model": CharacterLSTM(), "loss": token_loss, "data": windows()}
+
+
+@program()
+def vocabulary_from_set():
+    """All letters start alike, so the losses do not depend on their order."""
+    letters = list(set(TEXT))
+    model = nn.Embedding(len(letters), len(letters))
+    nn.init.zeros_(model.weight)
+    return {"model": model, "loss": token_loss, "data": windows(letters)}
+
+
+@program(tolerance=1e-6)  # transformers computes the loss in float32
+def gpt2():
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    sizes = {"vocab_size": 26, "n_positions": 5, "n_embd": 8, "n_layer": 1, "n_head": 2}
+    model = GPT2LMHeadModel(GPT2Config(**sizes, bos_token_id=0, eos_token_id=0))
+    rows = [
+        {"input_ids": x, "attention_mask": torch.ones_like(x), "labels": x} for x, _ in windows()
+    ]
+    return {"model": model, "loss": None, "data": rows}
+
+
+class Positions(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.filled = 0
+        self.register_buffer("table", torch.zeros(60, 1), persistent=False)
+
+    def forward(self, x):
+        length = x.shape[1]
+        if length > self.filled:
+            self.table[:length, 0] = torch.arange(length).cos()
+            self.filled = length
+        return (x * self.table[:length]).sum(1)
+
+
+def padded(samples):
+    inputs, targets = zip(*samples, strict=True)
+    return nn.utils.rnn.pad_sequence(inputs, batch_first=True), torch.stack(targets)
+
+
+@program()
+def position_cache():
+    data = [(x[: 1 + number], y) for number, (x, y) in enumerate(points(44, 4))]
+    return {"model": nn.Sequential(Positions(), mlp()), "data": data, "collate": padded}
+
+
+def f1(output, target):
+    predicted = output.argmax(1)
+    return 2 * (predicted * target).sum() / (predicted.sum() + target.sum()).clamp(min=1)
+
+
+@program()
+def text_classifier():
+    data = [(1 + x[: 2 + number % 4], y[0] % 2) for number, (x, y) in enumerate(windows())]
+    model = nn.Sequential(nn.EmbeddingBag(27, 5, padding_idx=0), nn.Dropout(0.2), nn.Linear(5, 2))
+    return {"model": model, "data": data, "collate": padded, "metrics": {"f1": f1}}
+
+
+# Generative models.
+
+
+@program(is_random=True)
+def vae():
+    def loss(model, batch):
+        mean, log_variance = model.encoder(batch).chunk(2, 1)
+        code = mean + torch.randn_like(mean) * (log_variance / 2).exp()
+        error = F.mse_loss(model.decoder(code), batch, reduction="sum") / len(batch)
+        kl = (mean.square() + log_variance.exp() - 1 - log_variance).sum(1).mean() / 2
+        return {"loss": error + kl, "kl": kl}
+
+    model = nn.ModuleDict({"encoder": mlp(4, 4), "decoder": mlp(2, 4)})
+    return {"model": model, "loss": loss, "data": [x for x, _ in points()]}
+
+
+class Denoiser(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.frequencies = nn.Parameter(torch.randn(3), requires_grad=False)
+        self.register_buffer("signal", torch.linspace(0.99, 0.8, 10).cumprod(0), persistent=False)
+        self.network = mlp(7, 4)
+
+    def forward(self, x):
+        time, noise = torch.randint(10, (len(x), 1)), torch.randn_like(x)
+        noisy = self.signal[time].sqrt() * x + (1 - self.signal[time]).sqrt() * noise
+        inputs = torch.cat([noisy, (time * self.frequencies).sin()], 1)
+        return F.mse_loss(self.network(inputs), noise)
+
+
+@program(is_random=True)
+def diffusion():
+    data = [x for x, _ in points()]
+    return {"model": Denoiser(), "loss": lambda model, batch: model(batch), "data": data}
+
+
+class Quantizer(nn.Module):
+    """A codebook that is a moving average, with a straight-through gradient."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("codes", torch.randn(5, 3))
+
+    def forward(self, x):
+        chosen = F.one_hot((x[:, None] - self.codes).square().sum(-1).argmin(1), 5).to(x)
+        if self.training:
+            self.codes.data.lerp_(chosen.T @ x.detach(), 0.1)
+        return x + (chosen @ self.codes - x).detach()
+
+
+@program()
+def vq_vae():
+    model = nn.Sequential(mlp(), Quantizer(), mlp(3, 4))
+    return {"model": model, "loss": F.mse_loss, "data": [(x, x) for x, _ in points()]}
+
+
+@program()
+def critic_with_gradient_penalty():
+    def loss(model, batch):
+        x = batch[0].clone().requires_grad_()
+        scores = model(x)
+        (slope,) = torch.autograd.grad(scores.sum(), x, create_graph=True)
+        return scores.mean() + (slope.norm(dim=1) - 1).square().mean()
+
+    model = mlp(4, 1)
+    nn.utils.spectral_norm(model[0])
+    return {"model": model, "loss": loss}
+
+
+# Vision.
+
+
+class Residual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.extra = 1
+        self.body = nn.Sequential(nn.Conv2d(2, 3, 3, 2, 1), nn.BatchNorm2d(3), nn.ReLU(True))
+        self.shortcut = lambda x: F.pad(x[..., ::2, ::2], (0, 0, 0, 0, 0, self.extra))
+
+    def forward(self, x):
+        return (self.body(x) + self.shortcut(x)).mean((2, 3))
+
+
+@program()
+def resnet():
+    return {"model": Residual(), "data": points(2, 4, 4)}
+
+
+class Hooked(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.backbone, self.side, self.features = mlp(), nn.Linear(7, 3), {}
+        self.backbone[1].register_forward_hook(self.saver("hidden"))
+
+    def saver(self, name):
+        def hook(layer, inputs, output):
+            self.features[name] = output
+
+        return hook
+
+    def forward(self, x):
+        return self.backbone(x) + self.side(self.features["hidden"])
+
+
+@program()
+def features_from_hook():
+    return {"model": Hooked()}
+
+
+class Scaled(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 3)
+        self.scale = lambda x: x if self.training else 0.8 * x
+
+    def forward(self, x):
+        return self.scale(super().forward(x))
+
+
+@program()
+def lambda_reads_training():
+    return {"model": Scaled()}
+
+
+class Teacher(nn.Module):
+    """A frozen copy that follows the student, as in self-supervised learning."""
+
+    def __init__(self):
+        super().__init__()
+        self.student = mlp()
+        self.teacher = copy.deepcopy(self.student).requires_grad_(False)
+
+    def forward(self, x):
+        if self.training:
+            for slow, fast in zip(
+                self.teacher.parameters(), self.student.parameters(), strict=True
+            ):
+                slow.data = 0.9 * slow.data + 0.1 * fast.data
+        return F.mse_loss(self.student(x.sin()), self.teacher(x))
+
+
+@program()
+def momentum_teacher():
+    return {"model": Teacher(), "loss": lambda model, batch: model(batch[0])}
+
+
+class Recomputed(nn.Sequential):
+    def forward(self, x):
+        return checkpoint(super().forward, x, use_reentrant=False)
+
+
+@program()
+def activation_checkpointing():
+    return {"model": Recomputed(*mlp())}
+
+
+# Patched models.
+
+
+@program()
+def lora_by_patch():
+    model = mlp().requires_grad_(False)
+    layer, plain = model[0], model[0].forward
+    layer.adapter = mlp(4, 7, hidden=2)
+    layer.forward = MethodType(lambda self, x: plain(x) + self.adapter(x), layer)
+    return {"model": model}
+
+
+@program()
+def prompt_in_closure():
+    model = mlp()
+    model.prompt = prompt = nn.Parameter(torch.randn(4))
+    model.register_forward_pre_hook(lambda layer, inputs: inputs[0] + prompt)
+    return {"model": model}
+
+
+@program()
+def masked_gradients():
+    model = mlp()
+    model.register_buffer("mask", torch.rand(7, 4) < 0.5)
+    model[0].weight.register_hook(lambda gradient: gradient * model.mask)
+    return {"model": model}
+
+
+@program()
+def backward_hook_reads_gradient():
+    model, norms = nn.Sequential(nn.Linear(4, 4), nn.Sequential(nn.Tanh(), mlp())), []
+    model[1].register_full_backward_hook(
+        lambda block, *_: norms.append(block[1][2].weight.grad.norm().item())
+    )
+    return {"model": model}
+
+
+# Scripts.
+
+
+@program()
+def own_autocast():
+    def loss(model, batch):
+        with torch.autocast("cuda" if torch.cuda.is_available() else "cpu", torch.bfloat16):
+            return F.cross_entropy(model(batch[0]), batch[1])
+
+    return {"model": mlp(), "loss": loss}
+
+
+MODEL = mlp()  # each process draws other weights
+MODEL.register_forward_hook(lambda layer, inputs, output: output + MODEL[2].bias)
+
+
+@program()
+def model_built_at_import():
+    return {"model": MODEL}
+
+
+@program(options={"hidden": 5, "weights": {1: 9.0}})
+def plain_options(hidden, weights):
+    weight = torch.tensor([1.0, weights[1], 1.0], dtype=torch.float64)
+    return {"model": mlp(hidden=hidden), "loss": partial(F.cross_entropy, weight=weight)}
+
+
+@program(options={"args": argparse.Namespace(hidden=5, smoothing=0.1)})
+def argparse_options(args):
+    loss = nn.CrossEntropyLoss(label_smoothing=args.smoothing)
+    return {"model": mlp(hidden=args.hidden), "loss": loss}
+
+
+class Factorization(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.users, self.items = nn.Embedding(7, 3, sparse=True), nn.Embedding(5, 3)
+
+    def forward(self, user, item):
+        return (self.users(user) * self.items(item)).sum(1)
+
+
+@program()
+def recommender():
+    rows = [{"user": n % 7, "item": n % 5, "y": x[0]} for n, (x, _) in enumerate(points())]
+    metrics = {"rmse": lambda output, target: F.mse_loss(output, target).sqrt()}
+    return {"model": Factorization(), "loss": F.mse_loss, "data": rows, "metrics": metrics}

@@ -1,0 +1,152 @@
+"""What plain PyTorch trains, decentral trains: the programs of tests/helpers/programs.py.
+
+Each equals a plain loop of Local SGD, returns the model that it has evaluated, survives an
+automatic checkpoint and a resume, and causes no warning. Every check of a user's code must pass.
+"""
+
+import inspect
+
+import pytest
+import torch
+from torch.utils.data import default_collate
+
+import decentral
+from decentral.config.reading import load
+from decentral.engines.experiment import build
+from decentral.records.checkpoint_timer import CheckpointTimer
+from decentral.utils.generators import seed_generators
+from tests.helpers import programs
+from tests.helpers.programs import PROGRAMS
+from tests.helpers.runs import Diary, crash, rows_of, summary_of
+
+pytestmark = pytest.mark.slow
+
+STEPS, PERIOD = 8, 3
+SGD = {"lr": 0.05, "momentum": 0.8}
+
+
+def config_of(name, **keys):
+    if name == "gpt2":
+        pytest.importorskip("transformers")
+    task = {"name": programs.task, "program": name, "batch_size": 4, **PROGRAMS[name].options}
+    return {
+        "workers": 3,
+        "steps": STEPS,
+        "dtype": "float64",
+        "task": task,
+        "optimizer": {"name": "sgd", **SGD},
+        "algorithm": {"name": "local_sgd", "period": PERIOD},
+        "record": {"every": 1, "evaluate_every": 4},
+    } | keys
+
+
+def arguments_of(name):
+    """Build a program anew, so that the plain loop needs no copy of a model."""
+    seed_generators(0)
+    arguments = programs.arguments_of(name, **PROGRAMS[name].options)
+    if arguments["model"] is programs.MODEL:
+        model = arguments["model"] = programs.mlp()
+        model.load_state_dict(programs.MODEL.state_dict())
+        model.register_forward_hook(lambda layer, inputs, output: output + layer[2].bias)
+    arguments["model"].double()
+    return arguments
+
+
+def loss_of(arguments, model, samples):
+    batch, loss = arguments.get("collate", default_collate)(samples), arguments["loss"]
+    if loss is None:
+        return model(**batch).loss
+    if "model" in inspect.signature(loss).parameters:
+        value = loss(model, batch)
+        return value["loss"] if isinstance(value, dict) else value
+    *inputs, target = batch.values() if isinstance(batch, dict) else batch
+    return loss(model(*inputs), target)
+
+
+def averaged_tensors(model):
+    state = model.state_dict()
+    buffers = [b for name, b in model.named_buffers() if b.is_floating_point() and name in state]
+    return [p for p in model.parameters() if p.requires_grad] + buffers
+
+
+def plain_loop(name, config):
+    """Return the loss of each step and the mean model, given the run's batches and seeds."""
+    sampler = build(config).data.sampler([*range(config.workers)])
+    workers = [arguments_of(name) for _ in range(config.workers)]
+    models = [each["model"] for each in workers]
+    optimizers = [torch.optim.SGD(model.parameters(), **SGD) for model in models]
+    losses = [0.0] * STEPS
+    for step in range(STEPS):
+        for number, rows in enumerate(sampler.indices(step)):
+            own = workers[number]
+            seed_generators(sampler.seed(step, number))
+            optimizers[number].zero_grad()
+            loss = loss_of(own, own["model"], [own["train"][row] for row in rows])
+            loss.backward()
+            optimizers[number].step()
+            losses[step] += loss.item() / config.workers
+        if (step + 1) % PERIOD == 0 or step + 1 == STEPS:
+            for tensors in zip(*map(averaged_tensors, models), strict=True):
+                mean = torch.stack(tensors).mean(0).detach()
+                for tensor in tensors:
+                    tensor.detach().copy_(mean)
+    return losses, models[0]
+
+
+def assert_right_after_a_resume(name, config, out, monkeypatch):
+    monkeypatch.setattr(CheckpointTimer, "is_due", True)
+    crash(config, out, 6)
+    assert [*out.glob("checkpoints/*/automatic")]
+    monkeypatch.setattr(CheckpointTimer, "is_due", False)
+    result = decentral.run(config, out=out, auto_resume=True, watcher=(diary := Diary()))
+    assert ("begin", STEPS, 0) not in diary.entries
+    assert result.summary.get("warnings", []) == []
+
+    tolerance = PROGRAMS[name].tolerance
+    losses, model = plain_loop(name, result.config)
+    assert [*result.metrics.loss] == pytest.approx(losses, rel=tolerance)
+    states = result.model.state_dict(), model.state_dict()
+    torch.testing.assert_close(*states, rtol=tolerance, atol=tolerance)
+
+    arguments = arguments_of(name)
+    draws = 100 if PROGRAMS[name].is_random else 1
+    values = [loss_of(arguments, result.model.eval(), arguments["test"]) for _ in range(draws)]
+    spread, mean = torch.std_mean(torch.stack(values).detach(), correction=0)
+    expected = pytest.approx(mean.item(), rel=tolerance, abs=4 * spread.item())
+    assert result.summary["final"]["eval_loss"] == expected
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+def test_the_simulator_trains_a_program(name, tmp_path, monkeypatch):
+    assert_right_after_a_resume(name, config_of(name), tmp_path, monkeypatch)
+
+
+# Workers with different vocabularies would average different letters, so a run refuses that.
+@pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"vocabulary_from_set"}))
+@pytest.mark.nightly_except("gpt_with_lambda", "position_cache")
+def test_ray_trains_a_program(cluster, name, tmp_path, monkeypatch):
+    config = config_of(name, engine="ray", workers=2, ray={"send_early": True, "ahead_s": 0})
+    assert_right_after_a_resume(name, config, tmp_path, monkeypatch)
+
+
+# A sweep stores its options as YAML, which cannot hold a Namespace.
+SWEPT = sorted(PROGRAMS.keys() - {"argparse_options"})
+SWEEPS = {"sample": ["vocabulary_from_set", "model_built_at_import", "plain_options"], "all": SWEPT}
+
+
+@pytest.mark.parametrize("names", SWEEPS.values(), ids=SWEEPS)
+@pytest.mark.nightly_except("sample")
+def test_a_sweep_trains_the_programs(names, tmp_path):
+    methods = {name: {"task": config_of(name)["task"]} for name in names}
+    for method in methods.values():
+        method["task"]["name"] = "tests.helpers.programs:task"
+    sweep = config_of(names[0], compare={"methods": methods, "processes": 1})
+    assert decentral.compare(sweep, out=tmp_path).failed.empty
+    for name in names:
+        (out,) = tmp_path.glob(f"points/{name}-*")
+        summary = summary_of(out)
+        assert (summary["status"], summary.get("warnings", [])) == ("done", []), name
+        if name != "model_built_at_import":  # its weights are those of the sweep's process
+            losses, _ = plain_loop(name, load(out / "config.yaml"))
+            expected = pytest.approx(losses, rel=PROGRAMS[name].tolerance)
+            assert [row["loss"] for row in rows_of(out)] == expected, name
