@@ -233,8 +233,17 @@ def quick():
 
 @pytest.fixture
 def caplog(caplog, monkeypatch):
-    """pytest's `caplog`, which also gets the warnings that a run or a command shows by itself."""
-    warn = Receiver.warn
+    """pytest's `caplog`, which also gets the warnings that a run or a command shows by itself.
+
+    It also gets the simulator's line about a slower fallback, so an empty log rules that out.
+    """
+    warn, once = Receiver.warn, Receiver.once
+
+    def log_fallback(receiver, text, is_warning=True):
+        if "one by one" in text and not is_warning:
+            logging.getLogger("decentral").warning(text)
+        else:
+            once(receiver, text, is_warning)
 
     def warn_and_log(receiver, text):
         logged = len(caplog.records)
@@ -243,6 +252,7 @@ def caplog(caplog, monkeypatch):
             logging.getLogger("decentral").warning(text)
 
     monkeypatch.setattr(Receiver, "warn", warn_and_log)
+    monkeypatch.setattr(Receiver, "once", log_fallback)
     return caplog
 
 

@@ -5,6 +5,7 @@ automatic checkpoint and a resume, and causes no warning. Every check of a user'
 """
 
 import inspect
+import warnings
 
 import pytest
 import torch
@@ -117,8 +118,10 @@ def assert_right_after_a_resume(name, config, out, monkeypatch):
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
-def test_the_simulator_trains_a_program(name, tmp_path, monkeypatch):
+def test_the_simulator_trains_a_program(name, tmp_path, monkeypatch, recwarn):
     assert_right_after_a_resume(name, config_of(name), tmp_path, monkeypatch)
+    assert [str(each.message) for each in recwarn if each.category is UserWarning] == []
+    assert "batching rule" not in str(warnings.filters)
 
 
 # Workers with different vocabularies would average different letters, so a run refuses that.

@@ -1,12 +1,11 @@
 """Models, data and settings from other libraries work, or get advice that leads somewhere."""
 
 import copy
-import warnings
 
 import pytest
 import torch
 from torch import nn
-from torch.nn.functional import cross_entropy, scaled_dot_product_attention
+from torch.nn.functional import cross_entropy
 from torch.utils.data import Subset, TensorDataset
 
 import decentral
@@ -63,16 +62,3 @@ def test_the_advice_on_adafactor_leads_to_the_steps_of_transformers():
         cross_entropy(model(DATA[0]), DATA[1]).backward()
         optimizer.step()
     torch.testing.assert_close(trained.weight, model.weight)
-
-
-class Attention(nn.Linear):
-    def forward(self, x):
-        x = super().forward(x).view(-1, 1, 2, 2)
-        return scaled_dot_product_attention(x, x, x, is_causal=True).flatten(1)
-
-
-def test_simulated_attention_shows_no_warning_about_batching_rules():
-    with warnings.catch_warnings(record=True) as caught:
-        warnings.simplefilter("always")
-        run(Attention(4, 4), test=DATA)
-        assert "batching rule" not in str([*map(str, caught), *warnings.filters])

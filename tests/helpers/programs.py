@@ -22,11 +22,13 @@ TEXT = "workers average with their neighbours, and sometimes with everybody. " *
 
 @dataclass
 class Program:
-    """Attributes:
-    build: Returns the arguments of a Task, without the split of `data` into train and test.
-    options: The options of `build`.
-    is_random: Whether the loss of the test set depends on random numbers.
-    tolerance: Relative; the default allows the rounding of float64.
+    """One row of the table.
+
+    Attributes:
+        build: Returns the arguments of a Task, without the split of `data` into train and test.
+        options: The options of `build`.
+        is_random: Whether the loss of the test set depends on random numbers.
+        tolerance: Relative; the default allows the rounding of float64.
     """
 
     build: Callable
@@ -265,6 +267,17 @@ class Residual(nn.Module):
 @program()
 def resnet():
     return {"model": Residual(), "data": points(2, 4, 4)}
+
+
+class Attention(nn.Linear):
+    def forward(self, x):
+        x = super().forward(x).view(-1, 1, 2, 2)
+        return F.scaled_dot_product_attention(x, x, x, is_causal=True).flatten(1)
+
+
+@program()
+def fused_attention():
+    return {"model": Attention(4, 4)}
 
 
 class Hooked(nn.Module):

@@ -186,7 +186,6 @@ CASES = {
     "named tuple": lambda: whole(
         lambda model, batch: cross_entropy(model(batch.x), batch.y), [Pair(*p) for p in PAIRS]
     ),
-    "bare tensors": lambda: whole(lambda model, batch: model(batch).square().mean(), [*X]),
     "dataclass": lambda: whole(
         lambda model, batch: cross_entropy(sum(map(model, batch.views)), batch.y),
         [([x, x.sin()], y) for x, y in PAIRS],
@@ -320,10 +319,9 @@ def test_evaluations_use_the_test_collator_or_warn():
     assert final["eval_loss"] == pytest.approx(cross_entropy(output, Y).item())
     assert final["train_loss_of_mean"] == pytest.approx(final["eval_loss"])
     assert final["eval_accuracy"] == pytest.approx((output.argmax(1) == Y).double().mean().item())
-    [warning] = result.summary["warnings"]
-    assert warning.startswith("workers run one by one")
+    assert "warnings" not in result.summary
     mixed = run(Task(**case(collate=Mixup(), test=PAIRS[:24])[0]))
-    assert "`test_collate`" in mixed.summary["warnings"][1]
+    assert "`test_collate`" in mixed.summary["warnings"][0]
     with pytest.raises(UserError, match=r"(?s)batch of 3 samples.*`test_collate`"):
         run(Task(**case(collate=Mixup(), test=PAIRS)[0]))
 

@@ -52,7 +52,8 @@ class ShardedModel(FlatModel):
         """Load `parameters` and `buffers` into the FSDP module, and return `function(module)`."""
         self._fill(parameters, buffers)
         try:
-            return function(self.module)
+            with self._forgetting_caches():
+                return function(self.module)
         finally:
             self._root.reshard()  # otherwise the next forward pass would reuse these parameters
 

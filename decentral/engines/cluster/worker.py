@@ -94,7 +94,7 @@ class ClusterWorker:
         # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
         self._initial_state = Snapshot(
-            averaged, model=self._model.module, loss=experiment.task.loss
+            averaged, model=self._model.module, loss=experiment.task.loss, caches=self._model.caches
         )
         self._evaluation = WorkerEvaluation(
             experiment, number, self._model, self._initial_state, self._local_rank

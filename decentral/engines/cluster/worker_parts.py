@@ -173,6 +173,8 @@ class WorkerParts:
         before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
         module = self.model.module
         trained = [p for p in module.parameters() if p.requires_grad]  # each pass loads them from x
-        with restoring(trained, model=module, loss=self.experiment.task.loss):
+        with restoring(
+            trained, model=module, loss=self.experiment.task.loss, caches=self.model.caches
+        ):
             yield
         copy_tensors(before, counters)

@@ -20,12 +20,10 @@ class BufferCaches:
 
     def __init__(self, model: FlatModel):
         self._model = model
-        self._watched: dict[str, tuple[nn.Module, Tensor]] = {}
-        for name in model.buffers.shapes:
-            path, _, attribute = name.rpartition(".")
-            layer = model.module.get_submodule(path)
-            if attribute in layer._non_persistent_buffers_set:
-                self._watched[name] = layer, model.module.get_buffer(name)
+        self._watched = {
+            name: (model.layer_of(name), model.module.get_buffer(name))
+            for name in model.not_persistent
+        }
         self.before_passes()
 
     def before_passes(self) -> None:

@@ -75,6 +75,7 @@ class FlatModel:
             frozen parameters are omitted.
         shard: The layout of `x`, which differs only if the worker has several processes.
         buffers: The layout of the float buffers.
+        not_persistent: The names of the float buffers with `persistent=False`.
         caller: A wrapper module through which `functional_call` runs any function of the module.
         base_dtype: The dtype of a frozen base that stays in the precision of `autocast`, or None.
         has_collective_passes: Whether all processes of a worker take part in a forward pass.
@@ -108,6 +109,11 @@ class FlatModel:
         floating = {name: b for name, b in dense_buffers(module).items() if b.is_floating_point()}
         self.parameters = self.shard = Layout(trainable)
         self.buffers = Layout(floating)
+        self.not_persistent = [
+            name
+            for name in floating
+            if name.rpartition(".")[2] in self.layer_of(name)._non_persistent_buffers_set
+        ]
         self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
         if with_x:
             self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised
@@ -123,8 +129,43 @@ class FlatModel:
         given = parameters | {name: b for name, b in buffers.items() if name not in self.caches}
         given |= {name: given[name].to(self.base_dtype) for name in self._base_buffers & {*given}}
         tensors = {slot: given[name] for slot, name in self._slots.items() if name in given}
-        # With tie_weights, torch swaps a shared layer's tensors twice, and loses the originals.
-        return functional_call(self.caller, tensors, (function,), tie_weights=False)
+        with self._pointing_to(given), self._forgetting_caches():
+            # With tie_weights, torch swaps a shared layer's tensors twice, and loses the originals.
+            return functional_call(self.caller, tensors, (function,), tie_weights=False)
+
+    @contextmanager
+    def _pointing_to(self, given: Mapping[str, Tensor]) -> Iterator[None]:
+        """Give the parameter objects the `given` values too, since a closure may hold them.
+
+        A model that can be stacked has no such references.
+        """
+        is_needed = not (self.takes_vmap or self.module.training)
+        held = self.module.named_parameters() if is_needed else ()
+        swapped = [(p, p.data, given[name]) for name, p in held if name in given]
+        try:
+            for parameter, _, value in swapped:
+                parameter.data = value.detach()
+            yield
+        finally:
+            for parameter, data, _ in swapped:
+                parameter.data = data
+
+    @contextmanager
+    def _forgetting_caches(self) -> Iterator[None]:
+        """Restore the attributes beside a buffer, since what an evaluation caches there is lost."""
+        names = () if self.module.training else self.not_persistent
+        layers = [self.layer_of(name) for name in names if name not in self.caches]
+        attributes = [dict(vars(layer)) for layer in layers]
+        try:
+            yield
+        finally:
+            for layer, before in zip(layers, attributes, strict=True):
+                vars(layer).clear()
+                vars(layer).update(before)
+
+    def layer_of(self, name: str) -> nn.Module:
+        """Return the layer that holds the parameter or buffer `name`."""
+        return self.module.get_submodule(name.rpartition(".")[0])
 
     @contextmanager
     def precision(self) -> Iterator[None]:

@@ -144,7 +144,7 @@ def warnings_of(caplog):
 
 
 @pytest.mark.parametrize("name", LAYERS)
-def test_a_layer_trains_as_in_a_plain_loop_and_a_warning_says_if_it_is_not_stacked(name, caplog):
+def test_a_layer_trains_as_in_a_plain_loop_and_a_line_says_if_it_is_not_stacked(name, caplog):
     assert_as_a_plain_loop([name], steps=14)
     told = [text for text in warnings_of(caplog) if "each with its own module" in text]
     assert len(told) == (not LAYERS[name][1])
