@@ -43,7 +43,7 @@ ALLOWED = {
     "tasks/sampling/sampler.py": "hides a DataLoader's worker from a stream",
     "utils/states.py": "pytree",
     "cli/tools/profile/hooks.py": "the parameters of the older FSDP",
-    "training/model/flat_model.py": "copies many tensors or shards; buffers that are not persistent",
+    "training/model/flat_model.py": "copies many tensors or shards; non-persistent buffers",
     "training/recovery.py": "pytree",
     "training/model/module_copies.py": "the hooks of parameters",
     "training/model/module_gradient.py": "scales many tensors at once",

@@ -85,6 +85,7 @@ class ShardedModel(FlatModel):
         """Copy `parameters` and `buffers` into the module."""
         module = self.module
         self._root.reshard()  # a direct call of the module leaves its parameters gathered
+        buffers = {name: value for name, value in buffers.items() if name not in self.caches}
         targets = [module.get_parameter(name) for name in parameters]
         copy_tensors(
             [*parameters.values(), *buffers.values()],
