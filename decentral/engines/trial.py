@@ -25,7 +25,7 @@ class EvaluationPlan:
         kept: Which leaves of the model's output are gathered.
         unmergeable: The metric objects that must see all batches in one process.
         on_cpu: The metric functions that fail on the worker's GPU, such as scikit-learn's.
-        entries: For each metric that returns a dict, the names of its recorded entries.
+        entries: For a loss or metric that returns a dict, the names of its recorded entries.
         alignment: How the loss pairs a sequence's scores with its targets, if that is known.
         head: Which of the loss's cross entropies gives the default accuracy, counted from the
             last. It applies to several targets per sample, if there is no `alignment`.

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from decentral.errors import UserError
 
@@ -42,6 +42,30 @@ def entries_of(name: str, result: Any) -> dict[str, Any]:
     entries = [f"{name}_{column}" for column in _column_names(scalars)]
     check_distinct(entries)
     return dict(zip(entries, scalars.values(), strict=True))
+
+
+def trained_loss(result: Any) -> Tensor:
+    """Return the tensor to minimize in the `result` of a loss. Raise UserError if it has none."""
+    loss = result.get("loss") if isinstance(result, Mapping) else result
+    if isinstance(loss, Tensor):
+        return loss
+    received = type(result).__name__
+    if isinstance(result, Mapping):
+        received = str({key: type(value).__name__ for key, value in result.items()})
+    raise UserError(
+        "a loss must return a scalar tensor, or a dict that has this tensor as `loss`; got"
+        f" {received:.200}. To record further values, return for example"
+        ' {"loss": total, "kl": kl}'
+    )
+
+
+def loss_entries(result: Any) -> dict[str, Any]:
+    """Name the `result` of a loss: first `loss`, and then the other scalars of a dict."""
+    entries = {"loss": trained_loss(result)}
+    if isinstance(result, Mapping):
+        scalars = {key: value for key, value in result.items() if is_scalar(value)}
+        entries.update(zip(_column_names(scalars), scalars.values(), strict=True))
+    return entries
 
 
 def numbers_of(name: str, result: Any) -> dict[str, float]:

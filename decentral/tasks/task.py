@@ -36,15 +36,15 @@ from decentral.tasks.data import (
     tensors_of,
     with_collator,
 )
-from decentral.tasks.metrics import entries_of, named_metrics
+from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
 from decentral.tasks.target_counts import TargetCounts
 from decentral.tasks.weights import Alignment
 from decentral.utils.generators import forked_generators
 
-Metric: TypeAlias = Callable[..., Tensor]
-"""A loss or metric that returns the mean over a batch as a scalar. Its signature is
+Metric: TypeAlias = Callable[..., Any]
+"""A loss or metric that returns the mean over a batch, or a dict of such scalars. Its signature is
 (output, target), where output = model(*inputs). If its first parameter is named `model`, the
 signature is (model, batch), where the batch has one tensor for each element of a sample."""
 
@@ -97,7 +97,8 @@ class Task:
             `loss(model, batch)`, with exactly these names. A batch has the form of a sample, or the
             form that `collate` returns. By default, the model gets the target as `labels`, and the
             loss is `output.loss`. torch's losses get `output.logits`, if there are any. If the loss
-            is a module, its parameters are trained too.
+            is a module, its parameters are trained too. If it returns a dict, the run minimizes the
+            entry `loss`, and evaluations record the other scalars as metrics.
         train: the training data: a map-style Dataset of tuples or dicts, such as a
             `datasets.Dataset`; a tuple of tensors whose first axis indexes the samples; or a
             `Stream` for data that do not fit into memory. The target is the last element of a
@@ -275,7 +276,11 @@ class Task:
         Returns:
             One scalar for each name.
         """
-        return self._compute(model, batch, names, overrides or {})[0]
+        results = self._compute(model, batch, names, overrides or {})[0]
+        return [
+            trained_loss(result) if name == "loss" else result
+            for name, result in zip(names, results, strict=True)
+        ]
 
     def _compute(
         self,
@@ -284,8 +289,8 @@ class Task:
         names: Sequence[str],
         overrides: Mapping[str, Metric],
         on_error: Callable[[str, Exception], None] | None = None,
-    ) -> tuple[list[Tensor], Any]:
-        """Return the result of `compute`, and the model's output or None if nothing needed it."""
+    ) -> tuple[list[Any], Any]:
+        """Return each function's result, and the model's output or None if nothing needed it."""
         if (collator := collator_of(self.train)) is not None and collator.convert is None:
             given, arguments = self.unpacked(batch), (model, batch, names, overrides, on_error)
             return find_form(
@@ -320,7 +325,7 @@ class Task:
 
     def loss_of_output(self, model: Any, output: Any, target: Any) -> Tensor:
         """Compute the loss from an `output` of `model`."""
-        return _apply(self._loss_of(model), output, target)
+        return trained_loss(_apply(self._loss_of(model), output, target))
 
     def _call_with_model(
         self, name: str, metric: Metric, model: Any, batch: Sequence[Any]
@@ -378,11 +383,12 @@ class Task:
         size: int | None = None,
         follows_count: bool = False,
         on_error: Callable[[str, Exception], None] | None = None,
+        on_loss: Callable[[Mapping[str, Any]], None] | None = None,
     ) -> Tensor:
         """Compute metrics on a batch, with the weights needed to average them over batches.
 
         A weight is the batch's `size`, unless a cross entropy or the default accuracy ignores or
-        weights some targets.
+        weights some targets. The other entries of a loss have the loss's weight by default.
 
         Args:
             model: the model to evaluate.
@@ -392,13 +398,14 @@ class Task:
             on_output: called with the model's output, the target and the weight of the loss.
             loss_trains: whether the loss needs the outputs of the training mode.
             alignment: how the loss pairs a sequence's scores with its targets, if that is known.
-            entries: for each metric that returns a dict, the entries that replace its name.
+            entries: for a loss or metric that returns a dict, the entries that replace its name.
             head: which of the loss's cross entropies gives the default accuracy, counted from the
                 last, if the output has several parts and there is no `alignment`.
             size: the number of samples; by default, the length of the batch's first axis.
             follows_count: whether the loss is weighted as with `gradient.mean_over=targets`.
             on_error: called with the name and the error of a metric that fails, whose value is
                 then NaN. By default, the error is raised.
+            on_loss: called with the scalars that the loss returns, by name.
 
         Returns:
             The values in row 0 and their weights in row 1, float64 [2, names].
@@ -423,25 +430,30 @@ class Task:
                 output, target, ignored = means.compared[-1 - head]
             return top1(output, target, ignored)
 
-        overrides = {"accuracy": accuracy} if self.accuracy is top1 else {}
+        overrides = {"accuracy": accuracy} if self.accuracy is top1 and "accuracy" in names else {}
         followed = TargetCounts()
         with means, followed if follows_count else nullcontext():
             first = []
             if loss_trains:
                 with _training_outputs(model):
-                    first = self.compute(model, batch)
+                    first = self._compute(model, batch, ["loss"], {})[0]
             values, output = self._compute(model, batch, names[len(first) :], overrides, on_error)
         values = [*first, *values]
-        samples = torch.tensor(size or size_of(tuple(batch)), device=values[0].device)
+        of_loss = loss_entries(values[0])
+        if on_loss is not None:
+            on_loss(of_loss)
+        samples = torch.tensor(size or size_of(tuple(batch)), device=of_loss["loss"].device)
         pairs = []
         results = {}
         for name, result in zip(names, values, strict=True):
-            found = entries_of(name, result)
+            found = of_loss if name == "loss" else entries_of(name, result)
             results |= {key: found.get(key, math.nan) for key in (entries or {}).get(name, [name])}
         for name, value in results.items():
             weight = means.count_of(value)
-            if name == "loss" and weight is None:
+            if name in of_loss and weight is None:
                 weight = followed.count_of(value)
+                if weight is None and name != "loss":
+                    weight = pairs[0][1]  # so that the terms of a sum still add up to the loss
             if name in overrides:
                 weight = _is_labelled(target, ignored).sum()
             if not isinstance(value, Tensor):

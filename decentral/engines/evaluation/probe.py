@@ -376,7 +376,14 @@ class _MetricTrial:
 
     def _evaluate(self, names: list[str]) -> None:
         arguments = self._module, self.batch, names, None, self._loss_trains, self._alignment
-        self.attempt(lambda: self._task.evaluate(*arguments, head=self._head))
+        self.attempt(
+            lambda: self._task.evaluate(*arguments, head=self._head, on_loss=self._note_loss)
+        )
+
+    def _note_loss(self, entries: Mapping[str, Any]) -> None:
+        """Note the entries of a loss that returns a dict. Like metrics, they need held-out data."""
+        if len(entries) > 1 and self._experiment.evaluation_data.held_out:
+            self._entries["loss"] = tuple(entries)
 
     def loss_of(self, data: Data, samples: Tensor) -> BatchLoss:
         """Compute the loss of another batch."""
@@ -452,6 +459,8 @@ class _MetricTrial:
     def try_metric(self, name: str, samples: int) -> None:
         """Try the metric `name`, which will be computed on sets of up to `samples` samples."""
         task, metric = self._task, self._task.all_metrics[name]
+        if metric is top1 and name in self._entries.get("loss", ()):
+            return  # the loss's own accuracy replaces the default
         if self._output is None and name not in task.take_model:
             self._observe_output(samples)
         if name == "accuracy" and metric is top1:

@@ -7,6 +7,7 @@ any batch, and the result does not depend on how the batches are dealt out.
 import copy
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -100,7 +101,7 @@ class Scoring:
     ):
         self._before_batch = before_batch
         self._task = with_cpu_metrics(task, plan.on_cpu) if plan.on_cpu else task
-        self._plan = plan
+        self._plan = plan if with_metrics else replace(plan, entries={})
         self._data = data
         self._samples = samples
         self.batches = range(-(-samples.shape[-1] // plan.batch_size))
