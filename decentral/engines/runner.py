@@ -28,9 +28,8 @@ from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.clock.options import has_network
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
-from decentral.engines.evaluation.directions import direction_warnings
 from decentral.engines.experiment import Experiment, build
-from decentral.engines.loop.advice import announce
+from decentral.engines.loop.advice import announce, announce_evaluation
 from decentral.engines.loop.callbacks import Callback, check_callbacks
 from decentral.engines.loop.output import Output
 from decentral.engines.loop.threads import exclusive_generators
@@ -312,8 +311,7 @@ def _execute(
         closing(_start_engine(experiment, watcher, resumes=resumed is not None)) as engine,
     ):
         experiment = engine.experiment
-        for warning in (*experiment.evaluation.warnings, *direction_warnings(experiment)):
-            warn(warning)
+        announce_evaluation(experiment)
         on_evaluation = programs.evaluate_of(watcher)
         coordinator = Coordinator(experiment, engine, on_evaluation, times, advisers(engine))
         output.load_checkpoint(coordinator, engine)

@@ -32,6 +32,7 @@ class EvaluationPlan:
         scores_positions: Whether the default accuracy counts several targets per sample.
         has_doubtful_accuracy: Whether the loss does not confirm the default accuracy.
         warnings: Messages about results that may not be what the user expects.
+        notes: Messages about the evaluation that require no action.
     """
 
     batch_size: int
@@ -52,6 +53,7 @@ class EvaluationPlan:
     scores_positions: bool = False
     has_doubtful_accuracy: bool = False
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
     def expanded(self, metrics: Iterable[str]) -> list[str]:
         """Return the names of `metrics`, with its entries in place of each that returns a dict."""

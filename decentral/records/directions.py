@@ -36,3 +36,8 @@ def direction_of(column: str, directions: Directions) -> bool | None:
         if (is_score := SCORES.search(name) is not None) != bool(ERRORS.search(name)):
             return is_score
     return True if ABBREVIATED.search(words) and not re.search("err|loss", words) else None
+
+
+def is_well_known(name: str) -> bool:
+    """Return whether a metric's `name` shows its direction. A "score" may be Brier's, an error."""
+    return direction_of(name.lower().replace("score", ""), {}) is not None

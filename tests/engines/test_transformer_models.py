@@ -78,13 +78,13 @@ def compiled(workers, seed, part: str = "whole"):
 
 
 @pytest.mark.parametrize("part", ["whole", "layer"])
-def test_a_compiled_model_trains_alike_and_has_the_keys_of_its_class(tmp_path, part):
+def test_a_compiled_model_trains_alike_and_has_the_keys_of_its_class(tmp_path, part, capsys):
     keys = CONFIG | {"record": {"evaluate_every": 2, "metric_for_best_model": "loss"}}
     keys["optimizer"] = keys["optimizer"] | {"param_groups": [{"params": "qkv.bias", "lr": 0.5}]}
     plain = decentral.run(keys, task={"name": compiled(2, 0, "none"), "batch_size": 4})
     keys["task"] = {"name": compiled(2, 0, part), "batch_size": 4}
     result = decentral.run(keys, out=tmp_path, auto_resume=True)
-    assert "ray.compile=true" in result.summary["warnings"][0]
+    assert "ray.compile=true" in capsys.readouterr().err
     assert hasattr(keys["task"]["name"].model.qkv, "_orig_mod") == (part == "layer")  # it is intact
     assert (type(result.model), type(result.model.qkv)) == (Attention, nn.Linear)
     for name in "model.pt", "best_model.pt":
@@ -111,11 +111,11 @@ def test_a_compiled_model_that_0_7_has_trained_continues(tmp_path, monkeypatch):
     assert not any("_orig_mod" in name for name in resumed.best_model.state_dict())
 
 
-def test_a_model_that_was_compiled_in_place_gets_a_warning():
+def test_a_model_that_was_compiled_in_place_gets_a_note(capsys):
     model = seeded()
     model.qkv.compile(backend="eager")
-    (warning,) = trained(model).summary["warnings"]
-    assert "ray.compile=true" in warning
+    assert "warnings" not in trained(model).summary
+    assert "ray.compile=true" in capsys.readouterr().err
 
 
 def test_error_in_the_first_batch_names_the_line_of_the_loss():

@@ -1,9 +1,8 @@
 """Decides whether higher values of each of a task's metrics are better."""
 
-from collections.abc import Iterator
-
 from decentral.engines.experiment import Experiment
-from decentral.records.directions import Directions, direction_of, metric_of
+from decentral.records.directions import Directions, direction_of, is_well_known, metric_of
+from decentral.utils.messages import say, warn
 
 
 def directions_of(experiment: Experiment) -> Directions:
@@ -14,19 +13,20 @@ def directions_of(experiment: Experiment) -> Directions:
     )
 
 
-def direction_warnings(experiment: Experiment) -> Iterator[str]:
-    """Yield a warning with the assumed directions, if the user has not declared some."""
+def announce_directions(experiment: Experiment) -> None:
+    """Show the directions that the user has not declared, with a warning if any is doubtful."""
+    plan = experiment.evaluation
     declared = _declared(experiment)
-    assumed = [
-        f"{name}: {'true' if direction_of(name, {}) else 'false'}"
-        for name in experiment.evaluation.names
-        if name not in declared
-    ]
-    if assumed:
-        yield (
-            f"assuming record.greater_is_better={{{', '.join(assumed)}}}, judging only by the"
-            " names; set that key to confirm or correct it"
-        )
+    names = [name for name in plan.names if name not in declared]
+    if not names:
+        return
+    assumed = [f"{name}: {'true' if direction_of(name, {}) else 'false'}" for name in names]
+    line = f"assuming record.greater_is_better={{{', '.join(assumed)}}}"
+    of_loss = plan.expanded(["loss"])  # these are usually terms that the run minimizes
+    if doubtful := [name for name in names if not (is_well_known(name) or name in of_loss)]:
+        warn(f"{line}; set that key to confirm or correct the guess for {', '.join(doubtful)}")
+    else:
+        say(line)
 
 
 def _declared(experiment: Experiment) -> dict[str, bool]:

@@ -1,6 +1,7 @@
 """Tries one batch of the evaluation before a run starts, and derives the `EvaluationPlan`."""
 
 import math
+import re
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
@@ -65,6 +66,12 @@ MAX_TENSOR_BYTES = 2**25
 TINY_TENSOR_BYTES = 2**22
 MIN_TRIAL_SAMPLES = 4  # the number of different samples for batch_trials.py
 COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
+# The names of well-known metrics that are not a mean over samples.
+NO_MEAN = re.compile(
+    r"(?<![a-z])(f1|fbeta|auc|auroc|precision|recall|m?iou|m?ap|mcc|r2|rmse|perplexity|ppl|bleu)"
+    r"(?![a-z])",
+    re.IGNORECASE,
+)
 
 
 def plan_evaluation(experiment: Experiment, model: FlatModel | None = None) -> EvaluationPlan:
@@ -145,7 +152,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         try:
             with _blaming(f"{config.task.name} fails on {larger} samples of its evaluation"):
                 if _depends_on_batch(experiment, plan, model, min(larger, 2 * size)):
-                    of_batches = _batch_warnings(experiment, size, larger, count)
+                    of_batches = _batch_notes(experiment, size, larger, count)
                 else:
                     try_batch(experiment, replace(plan, batch_size=larger), model)
                     plan = replace(plan, batch_size=larger, limits_memory=False)
@@ -156,20 +163,28 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     may_resize = not (config.record.batch_size or is_in_batch or of_batches)
     plan = with_last_batches(plan, loss_of, experiment, may_resize)
     model.module.train()
-    messages = [
-        f"the metric {name} is averaged over batches of {plan.batch_size} samples"
-        f" (record.batch_size), because {reason}. {REMEDY}"
-        for name, reason in trial.averaged.items()
-        if count > plan.batch_size
-    ]
+    messages = []
+    notes = [*of_batches, *trial.notes]
+    for name, reason in trial.averaged.items() if count > plan.batch_size else ():
+        line = (
+            f"the metric {name} is averaged over batches of {plan.batch_size} samples"
+            f" (record.batch_size), because {reason}"
+        )
+        # A function of a batch is meant to be averaged, unlike a function of the outputs.
+        if name in task.take_model and not any(map(NO_MEAN.search, plan.expanded([name]))):
+            notes.append(line)
+        else:
+            messages.append(f"{line}. {REMEDY}")
+    for name in filter(NO_MEAN.search, plan.expanded(["loss"])) if count > plan.batch_size else ():
+        messages.append(f"the entry {name} of the loss is averaged over batches. {REMEDY}")
     if plan.loss_trains:
-        messages.append(
-            "the loss fails in evaluation mode, so it is evaluated in training mode, except for"
+        notes.append(
+            "the loss requires the training mode, so it is evaluated in that mode, except for"
             " layers such as dropout and norms"
         )
     messages += augmentation_warnings(task, data, samples) if count else ()
-    messages += [*trial.warnings(), *validation_warnings(experiment), *of_batches]
-    return replace(plan, warnings=(*plan.warnings, *messages))
+    messages += [*trial.warnings(), *validation_warnings(experiment)]
+    return replace(plan, warnings=(*plan.warnings, *messages), notes=tuple(notes))
 
 
 def _depends_on_batch(
@@ -192,18 +207,15 @@ def _rounding(model: FlatModel) -> float:
     return max(1e-4, 2 * torch.finfo(model.base_dtype or model.dtype).eps)
 
 
-def _batch_warnings(experiment: Experiment, size: int, larger: int, count: int) -> list[str]:
-    """Return a warning that the loss is evaluated in batches of `size` instead of `larger`."""
+def _batch_notes(experiment: Experiment, size: int, larger: int, count: int) -> list[str]:
+    """Return a note that the loss is evaluated in batches of `size` instead of `larger`."""
     # The size of the largest evaluated set.
     samples = max(count, len(experiment.evaluation_data.train_samples))
     if (larger := min(larger, samples)) == min(size, samples):
         return []
     return [
-        f"the loss depends on its batch or on random numbers, so it is evaluated as a mean over"
-        f" batches of {size} samples, as in training; confirm that with record.batch_size={size}."
-        " For a mean over some of the targets, return decentral.mean_over_targets(total, count)."
-        f" For a loss such as RMSE, which should see as many samples as possible at once, set"
-        f" record.batch_size={larger}"
+        "the loss depends on its batch or on random numbers, so it is evaluated as a mean over"
+        f" batches of {size} samples, as in training (record.batch_size)"
     ]
 
 
@@ -230,6 +242,7 @@ class _MetricTrial:
 
     Attributes:
         averaged: Maps each metric that can only be averaged over batches to the reason.
+        notes: Messages that require no action.
     """
 
     def __init__(self, experiment: Experiment, model: FlatModel, batch: Batch):
@@ -242,6 +255,7 @@ class _MetricTrial:
         self._on_cpu: list[str] = []
         self.batch = batch
         self.averaged: dict[str, str] = {}
+        self.notes: list[str] = []
         self._needs_grad = self._loss_trains = False
         self._metrics: list[str] = []
         self._gathered: list[str] = []
@@ -277,7 +291,7 @@ class _MetricTrial:
         )
 
     def warnings(self) -> Iterator[str]:
-        """Yield warnings about results that are left out, or may pair the wrong targets."""
+        """Yield warnings about results that may use the wrong scores or targets."""
         yield from self._warnings
         task, alignment = self._task, self._alignment
         for name in (name for name in self._metrics if name not in task.take_model):
@@ -301,14 +315,8 @@ class _MetricTrial:
                 )
 
     def _accuracy_warnings(self) -> Iterator[str]:
-        """Yield a warning if the default accuracy leaves out some of the scores or positions."""
+        """Yield a warning if the default accuracy leaves out some of the positions."""
         calls = self._compared
-        if self._has_heads:
-            yield (
-                f"the loss has {len(calls)} cross entropies, and the accuracy uses the scores of"
-                f" number {len(calls) - self._head}, the last with the largest weight; for other"
-                " scores, pass your own `accuracy` to the Task"
-            )
         is_partial = len(calls) == 1 and calls[0].target.numel() < self._target.numel()
         if is_partial and self._is_sequence and self._alignment is None:
             yield (
@@ -447,9 +455,7 @@ class _MetricTrial:
         if isinstance(result, Mapping):
             self._entries[name] = (*entries,)
             if others := [key for key, value in result.items() if not is_scalar(value)]:
-                self._warnings.append(
-                    f"only scalars are recorded, so the metric {name} lacks {others}"
-                )
+                self.notes.append(f"only scalars are recorded, so the metric {name} lacks {others}")
         return numbers_of(name, result)
 
     @property
@@ -470,6 +476,12 @@ class _MetricTrial:
             except NoAccuracy:
                 return
             self._check_accuracy()
+            if self._has_heads:
+                heads = len(self._compared)
+                self.notes.append(
+                    f"the loss has {heads} cross entropies, and the default accuracy uses the"
+                    f" scores of number {heads - self._head}, the last with the largest weight"
+                )
             self._scores_positions = self._target.ndim > 1
         elif name in task.take_model:
             self._checked(

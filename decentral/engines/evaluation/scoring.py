@@ -26,7 +26,6 @@ from decentral.engines.evaluation.outputs import (
 )
 from decentral.engines.evaluation.single_process import single_process
 from decentral.engines.trial import EvaluationPlan
-from decentral.errors import first_line
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import is_collated
@@ -35,7 +34,7 @@ from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import seed_generators
-from decentral.utils.messages import receiver, warn, warn_once
+from decentral.utils.messages import receiver, say_once, warn_once
 
 # Limits of a pass of stacked models: the bytes of its activations, and models x samples. In much
 # larger passes, a ResNet takes three times as long.
@@ -228,9 +227,8 @@ class Scoring:
                     in_dims = 0, 0, None if is_shared else 0
                     stacked = vmap(evaluate_one, in_dims, out_dims=2, randomness="different")
                     return stacked(x, buffers, batch, on_error=None)
-                except (RuntimeError, NotImplementedError) as error:
-                    message = "vmap cannot take a metric, so models are tested in turn: %s"
-                    warn(message, first_line(error))
+                except (RuntimeError, NotImplementedError):
+                    say_once("models are evaluated one by one, because a metric cannot be stacked")
                     model.evaluates_stacked = False
                 except Exception:  # the loop below finds out whether the loss or a metric fails
                     pass

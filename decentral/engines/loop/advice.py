@@ -9,6 +9,7 @@ from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.config.epochs import steps_for_samples
 from decentral.engines.checkpoints import task_file
 from decentral.engines.clock.options import unused_all_reduce
+from decentral.engines.evaluation.directions import announce_directions
 from decentral.engines.experiment import Experiment
 from decentral.tasks.task import model_and_loss
 from decentral.training.optim.optimizers import (
@@ -26,7 +27,16 @@ def announce(experiment: Experiment, resumes: bool) -> None:
     _about_training(experiment, resumes)
     _about_method(experiment, resumes)
     if (resumes or experiment.config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
-        warn(f"cannot verify that every process has the same data: {gaps}")
+        say(f"cannot verify that every process has the same data: {gaps}")
+
+
+def announce_evaluation(experiment: Experiment) -> None:
+    """Tell the user what the trial of the task has found."""
+    for note in experiment.evaluation.notes:
+        say(note)
+    for warning in experiment.evaluation.warnings:
+        warn(warning)
+    announce_directions(experiment)
 
 
 def _about_training(experiment: Experiment, resumes: bool) -> None:
@@ -37,7 +47,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
     for warning in (*experiment.task.warnings, *optimizer_warnings(config.optimizer)):
         warn(warning)
     if experiment.was_compiled and not config.ray.compile:
-        warn(
+        say(
             "the model is compiled, but a run trains the plain model; to compile it on"
             " the workers of a cluster, set ray.compile=true"
         )

@@ -97,15 +97,14 @@ class Heads(nn.Conv1d):
 @pytest.mark.parametrize(
     "weights", [{"aux": 0.4, "out": 1}, {"out": 1, "aux": 0.4}, {"aux": 1, "out": 1}]
 )
-def test_the_accuracy_of_several_heads_is_that_of_the_last_with_the_largest_weight(weights):
+def test_the_accuracy_of_several_heads_is_that_of_the_last_with_the_largest_weight(weights, capsys):
     def loss(output, target):
         return sum(w * cross_entropy(output[head], target) for head, w in weights.items())
 
     result = run(Task(Heads(3, 3, 1), loss, *[(IMAGES, PIXELS)] * 2))
     expected = (result.model(IMAGES)["out"].argmax(1) == PIXELS).float().mean().item()
     assert result.summary["final"]["eval_accuracy"] == pytest.approx(expected)
-    (warning,) = result.summary["warnings"]
-    assert f"scores of number {[*weights].index('out') + 1}," in warning
+    assert f"scores of number {[*weights].index('out') + 1}," in capsys.readouterr().err
 
 
 def test_an_accuracy_of_only_some_positions_has_a_warning():
@@ -132,15 +131,29 @@ def test_a_metric_may_expect_sorted_keys_although_the_loss_does_not(caplog):
     assert caplog.text.count("The metric sorted_loss fails on its batch") == 1
 
 
+@pytest.mark.parametrize(
+    ("name", "takes_model", "warns"),
+    [
+        ("f1", False, False),
+        ("f1", True, True),  # a mean over batches is wrong
+        ("error", True, False),
+        ("brier_score", False, True),  # the name suggests the wrong direction
+    ],
+)
+def test_a_metric_causes_a_warning_only_if_the_user_should_act(name, takes_model, warns):
+    metric = (lambda model, batch: model(batch[0]).mean()) if takes_model else cross_entropy
+    summary = run(classifier(metrics={name: metric}), record={"batch_size": 7}).summary
+    assert ("warnings" in summary) == warns
+
+
 def rmse(output, target):
     return mse_loss(output, target).sqrt()
 
 
-def test_a_loss_that_is_no_mean_names_the_batch_size_that_makes_it_exact():
+def test_a_loss_that_is_no_mean_names_the_key_that_makes_it_exact(capsys):
     task = Task(nn.Linear(5, 5), rmse, *[(X, X.flip(1) ** 3)] * 2)
-    (warning,) = run(task).summary["warnings"]
-    assert "batches of 6 samples" in warning
-    assert warning.endswith("set record.batch_size=60")
+    assert "warnings" not in run(task).summary
+    assert "batches of 6 samples, as in training (record.batch_size)" in capsys.readouterr().err
     result = run(task, record={"batch_size": 60})
     exact = rmse(result.model(X), X.flip(1) ** 3).item()
     assert result.summary["final"]["eval_loss"] == pytest.approx(exact)
@@ -247,7 +260,7 @@ class Counts:
 @pytest.mark.parametrize(
     ("engine", "size"), [("sim", 7), ("sim", 60), pytest.param("ray", 7, marks=pytest.mark.nightly)]
 )
-def test_each_number_of_a_dict_has_a_column(request, engine, size):
+def test_each_number_of_a_dict_has_a_column(request, engine, size, capsys):
     if engine == "ray":
         request.getfixturevalue("cluster")
     task = classifier(metrics={"out": extremes, "n": Counts()}, validation=(X[:9], Y[:9]))
@@ -256,7 +269,7 @@ def test_each_number_of_a_dict_has_a_column(request, engine, size):
     assert final["eval_out_min_value"] == pytest.approx(output.min().item())
     assert final["validation_out_max"] == pytest.approx(output[:9].max().item())
     assert [final[f"eval_n_{label}_workers"] for label in range(3)] == Y.bincount().tolist()
-    assert "lacks ['all']" in result.summary["warnings"][0]
+    assert "lacks ['all']" in capsys.readouterr().err
 
 
 def test_each_member_of_a_collection_has_a_column_and_a_direction():

@@ -87,10 +87,10 @@ def test_the_recorded_metric_is_that_of_the_returned_model(squeezed):
 
 
 @pytest.mark.slow
-def test_a_metric_that_vmap_refuses_is_computed_model_by_model(squeezed, caplog):
+def test_a_metric_that_vmap_refuses_is_computed_model_by_model(squeezed, capsys):
     task = CONFIG["task"] | {"vmap": False}
     metrics = decentral.run(CONFIG | {"task": task}).metrics
-    assert "vmap cannot take a metric" in caplog.text
+    assert "models are evaluated one by one" in capsys.readouterr().err
     stacked = decentral.run(CONFIG).metrics
     np.testing.assert_allclose(metrics.eval_spread_workers, stacked.eval_spread_workers, rtol=1e-12)
     assert (metrics.eval_largest_workers > 0).all()
