@@ -10,7 +10,7 @@ import json
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, ParamSpec, TypeVar, get_type_hints
+from typing import Any, Literal, ParamSpec, TypeVar, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
@@ -114,7 +114,7 @@ def _from_plain(name: str, kind: Any, value: Any) -> Any:
     with suppress(TypeError, ValueError):  # ValidationError is a ValueError
         text = json.dumps({name: value})
         if UNIMPORTABLE not in text:  # the name of an object must not become a path
-            return getattr(_schema(((name, kind),)).model_validate_json(text), name)
+            return getattr(_schema(((name, kind),), "forbid").model_validate_json(text), name)
     return value
 
 
@@ -204,12 +204,17 @@ def keep_results(function: Callable[P, T]) -> Callable[P, T]:
 
 
 @keep_results
-def _schema(types: tuple[tuple[str, Any], ...]) -> type[BaseModel]:
-    """Create a strict pydantic model with a required field for each (name, type) pair."""
+def _schema(
+    types: tuple[tuple[str, Any], ...], extra: Literal["ignore", "forbid"] = "ignore"
+) -> type[BaseModel]:
+    """Create a strict pydantic model with a required field for each (name, type) pair.
+
+    `extra` applies to the undeclared keys of a TypedDict or a dataclass.
+    """
     return create_model(
         "Options",
         __config__=ConfigDict(
-            strict=True, extra="forbid", arbitrary_types_allowed=True, protected_namespaces=()
+            strict=True, extra=extra, arbitrary_types_allowed=True, protected_namespaces=()
         ),
         **{option: (kind, ...) for option, kind in types},  # type: ignore[call-overload]
     )

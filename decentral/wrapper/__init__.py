@@ -17,11 +17,12 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
+    from decentral.wrapper.core.ddp import turn_off
     from decentral.wrapper.optimizer import AveragingOptimizer
     from decentral.wrapper.wrapping import wrap
 
-__all__ = ["AveragingOptimizer", "wrap"]
-_MODULES = {"AveragingOptimizer": "optimizer", "wrap": "wrapping"}
+__all__ = ["AveragingOptimizer", "turn_off", "wrap"]
+_MODULES = {"AveragingOptimizer": "optimizer", "turn_off": "core.ddp", "wrap": "wrapping"}
 
 
 def __getattr__(name: str) -> Any:
