@@ -361,6 +361,8 @@ def _advising_resume(config: Config, out: Path | None, output: Output) -> Iterat
 def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -> None:
     """Announce the step of the loaded checkpoint, and record and apply changed settings."""
     say(f"resuming from step {coordinator.step}")
+    if coordinator.is_last_step and resumed.repeats_evaluation():
+        output.drop_record(coordinator.step)
     for key, (old, new) in resumed.changes.items():
         say(f"{key} changes from {old:g} to {new:g}")
     output.writer.note_changes(coordinator.config, coordinator.step, resumed.changes)
@@ -370,7 +372,7 @@ def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -
 
 def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
     """Read the result of a finished run. Return None if it must continue from its checkpoint."""
-    if (summary := resumed.finished_summary()) is None:
+    if (summary := resumed.finished_summary()) is None or resumed.repeats_evaluation():
         return None
     out = resumed.directory
     step = summary["final"]["step"]
@@ -488,8 +490,9 @@ def _summary(
         summary["best"] = output.best.info
     if coordinator.not_finite is not None:
         summary["not_finite"] = coordinator.not_finite
-    if coordinator.evaluator.error is not None:
-        summary["evaluation_error"] = coordinator.evaluator.error
+    error = coordinator.evaluator.error or coordinator.evaluator.metric_error
+    if error is not None:
+        summary["evaluation_error"] = error
     if output.checkpoints is not None and output.checkpoints.failure is not None:
         summary["checkpoint_error"] = output.checkpoints.failure
     if output.checkpoints is not None and output.checkpoints.skipped_steps:

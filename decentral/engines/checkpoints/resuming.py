@@ -128,6 +128,14 @@ class Resumed(NamedTuple):
         is_whole = had_no_last or self.checkpoint.step == final.get("step")
         return summary if is_over and is_whole and (self.directory / "model.pt").exists() else None
 
+    def repeats_evaluation(self) -> bool:
+        """Return whether the run has finished with a failed metric, and can evaluate it again."""
+        summary = self.finished_summary() or {}
+        if "evaluation_error" not in summary or "stopped_early" in summary:
+            return False
+        is_last = self.checkpoint.step == summary["final"]["step"]
+        return is_last and bool(self.checkpoint.state.get("unwritten"))
+
     def save_moved_files(self) -> None:
         """Store the new paths of moved data files, so that later resumes find them."""
         directory, files = self.directory, run_directory.check_format(self.directory)

@@ -38,6 +38,7 @@ class Evaluator:
     Attributes:
         worker_metrics: The per-worker metrics of the last evaluation, or None.
         error: Why the last evaluation has failed, or None.
+        metric_error: Why a metric of the final averaged model is NaN, or None.
     """
 
     def __init__(
@@ -51,6 +52,7 @@ class Evaluator:
     ):
         self.worker_metrics: dict[str, Any] | None = None
         self.error: str | None = None
+        self.metric_error: str | None = None
         self._experiment = experiment
         self._engine = engine
         self._progress = progress
@@ -70,7 +72,7 @@ class Evaluator:
         """Evaluate the models after `step` steps, and add the results to `record`.
 
         If that fails while there is a trained model to keep, warn and set `error`. A metric that
-        fails is NaN. It sets `error` only for the final averaged model.
+        fails is NaN. It sets `metric_error` for the final averaged model.
 
         Raises:
             EvaluationInterrupted: If a stop is requested, after at least `grace_s` seconds.
@@ -94,7 +96,7 @@ class Evaluator:
         columns |= dict.fromkeys(failed, math.nan)
         # Many metrics reject the outputs of a diverged model, and would do so in a resume too.
         if failed and is_last_step and not has_diverged(columns):
-            self.error = next(iter(failed.values())).reason
+            self.metric_error = next(iter(failed.values())).reason
         for name, values in self._before_average.metrics_for(per_worker).items():
             per_worker.setdefault(name, values)
         self._add_columns(record, columns, per_worker)

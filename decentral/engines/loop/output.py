@@ -1,7 +1,7 @@
 """Manage the output of a run: its records, checkpoints, and run directory."""
 
 import tempfile
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -74,6 +74,21 @@ class Output:
             self.checkpoints.check_storage(engine)
             if self._resumes_at is not None:
                 self.checkpoints.resume(coordinator, engine, self._resumes_at)
+
+    def drop_record(self, step: int) -> None:
+        """Remove the stored record of `step` before `start`, so that the run writes it again."""
+        assert self.writer.directory is not None, "a resumed run has a directory"
+        path = self.writer.directory.path
+        try:
+            files = {
+                "workers.jsonl": run_directory.read_workers(path),
+                "metrics.jsonl": run_directory.read(path / "metrics.jsonl"),
+            }
+            for name, rows in files.items():
+                with closing(run_directory.Lines(path / name)) as lines:
+                    lines.start([row for row in rows if row["step"] != step])
+        except OSError as error:
+            raise RunError(f"cannot rewrite the records in {path}: {error.strerror}") from None
 
     def start(self, experiment: Experiment, coordinator: Coordinator) -> None:
         """Prepare the output before the first step."""

@@ -223,6 +223,12 @@ class TrainingLoop:
                 raise self._evaluation_error()
             lifecycle.fail(self._evaluation_error)
             return
+        if coordinator.evaluator.metric_error is not None and self._saver is not None:
+            # A resume can repeat the evaluation only from a checkpoint that precedes its record.
+            with suppress(RunError):  # the model is saved, so the run can finish without it
+                self._saver.at_end(State.FAILED)
+            if self._has_checkpoint:
+                say("a metric has failed in the last evaluation; a resume repeats that evaluation")
         self._consider_best(record)  # first, because a callback may end the process
         if self._callbacks.functions:
             self._call_callbacks(record, has_failed)

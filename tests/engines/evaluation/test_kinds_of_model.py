@@ -178,10 +178,15 @@ def test_a_resume_repeats_a_last_evaluation_whose_metric_has_failed(
     task = Task(nn.Linear(5, 5), F.cross_entropy, (X, Y), (X, Y), metrics={"frail": metric})
     config = config_of(task, batch_size=size, evaluate_every=1, every=1) | {"steps": 3}
     callbacks = [lambda progress: monkeypatch.setattr(FrailMetric, "is_broken", True)]
-    with pytest.raises(decentral.RunError, match=r"repeats the evaluation.*frail.*server is down"):
-        decentral.run(config, out=tmp_path, callbacks=callbacks)
+    first = decentral.run(config, out=tmp_path, callbacks=callbacks)
+    assert first.summary["status"] == "done"
+    assert "server is down" in str(first.summary["warnings"])
+    assert math.isnan(first.metrics.filter(regex="^eval.*frail$").iloc[-1, 0])
     monkeypatch.undo()
-    metrics = decentral.resume(tmp_path, **{"task.name": task}).metrics
+    resumed = decentral.resume(tmp_path, **{"task.name": task})
+    assert "evaluation_error" not in resumed.summary
+    assert resumed.workers.step.equals(first.workers.step)
+    metrics = resumed.metrics
     values = metrics.filter(regex="^eval.*frail$").squeeze()
     assert [*values] == pytest.approx([7, math.nan, 7], nan_ok=True)
     summary = decentral.run(config, callbacks=callbacks).summary  # without a directory
