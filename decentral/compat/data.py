@@ -80,6 +80,11 @@ def is_before_0_7(stored_format: int) -> bool:
     return stored_format < 8
 
 
+def is_before_0_12(stored_format: int) -> bool:
+    """Return whether release 0.11 or an earlier one wrote checkpoints of this format."""
+    return stored_format < 13
+
+
 def is_same_object_name(stored: str, given: str) -> bool:
     """Compare the names of two objects, without the attributes that have changed since 0.5."""
     changed = r" (accuracy=top1|(remembers|of_place|common)=\([^)]*\)?|keeps=\S*\.\.\.[^)]*\))"
@@ -206,7 +211,9 @@ def coordinator_state(content: State, latest: int) -> State:
         if isinstance(content.get("progress"), dict):
             intervals = {"evaluates_epochs": True, "saves_epochs": True}
             content = content | {"progress": content["progress"] | intervals}
-        content = content | {"format": latest}
+        content = content | {"format": 12}
+    if content["format"] == 12:  # 0eee1f9, which converted the options of a user's function
+        content = content | {"format": latest, "option_forms": []}
     return content
 
 

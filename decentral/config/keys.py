@@ -6,6 +6,7 @@ from typing import Any, get_args, get_origin
 
 from pydantic import BaseModel
 
+from decentral.config.given import FUNCTION_SECTIONS, as_config, as_plain, is_user_defined
 from decentral.config.objects import is_object
 from decentral.errors import UserError
 
@@ -34,9 +35,13 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
     """Return `keys` with null values removed and abbreviations expanded.
 
     `topology: ring` is short for `topology: {name: ring}`, and `workers: {min: 4, max: 16}` is
-    short for `workers: 16` with `min_workers: 4`.
+    short for `workers: 16` with `min_workers: 4`. The options of a user's function keep their
+    form, including nested nulls.
     """
-    keys = {key: _without_nulls(value) for key, value in keys.items() if value is not None}
+    of_functions = user_options(keys, schema)
+    keys = dict(as_plain(keys))
+    for key, options in of_functions.items():
+        keys[key] |= {name: as_config(each) for name, each in options.items() if each is not None}
     for key, value in keys.items():
         field = schema.model_fields.get(key)
         section = section_of(field.annotation) if field is not None else None
@@ -54,10 +59,15 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
     return keys
 
 
-def _without_nulls(value: Any) -> Any:
-    if isinstance(value, Mapping):
-        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
-    return value
+def user_options(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, dict[str, Any]]:
+    """Return the options of each section in `keys` that names a user's function."""
+    options = {}
+    for key in schema.model_fields.keys() & FUNCTION_SECTIONS:
+        section = keys.get(key)
+        kind = section_of(schema.model_fields[key].annotation)
+        if kind and isinstance(section, Mapping) and is_user_defined(section.get("name")):
+            options[key] = {str(k): v for k, v in section.items() if k not in kind.model_fields}
+    return options
 
 
 def check_keys(raw: Mapping[str, Any], schema: type[BaseModel], path: str = "") -> None:

@@ -14,6 +14,7 @@ from typing import Any, Literal, ParamSpec, TypeVar, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
+from decentral.config.given import as_given, as_plain
 from decentral.config.wording import REQUIRED, broken_rules
 from decentral.errors import UserError
 
@@ -60,7 +61,8 @@ def bind(
 ) -> dict[str, Any]:
     """Validate `options` against the signature of `function`.
 
-    A parameter without an annotation has the type of its default.
+    In a user's function, a parameter without an annotation gets its option unchanged. In any other
+    function, it has the type of its default.
 
     Args:
         function: the function or class that takes the options.
@@ -89,21 +91,45 @@ def bind(
             ]
             known = [*parameters] if owners else [*beside, *parameters]
             raise UnknownOption(name, option, known, f"{key}.{option}", owners)
+    unchanged = untyped_parameters(function).keys() & options.keys() if ":" in name else set()
     types = tuple(
         (option, kind)
         for option, (kind, default) in parameters.items()
-        if option in options or default is ...  # defaults need no check
+        if option not in unchanged and (option in options or default is ...)  # not the defaults
     )
+    typed = {option: options[option] for option in options if option not in unchanged}
+    bound = _validated(types, typed, key)
+    return {
+        option: as_given(value) if option in unchanged else getattr(bound, option)
+        for option, value in options.items()
+    }
+
+
+def _validated(
+    types: tuple[tuple[str, Any], ...], options: Mapping[str, Any], key: str
+) -> BaseModel:
+    """Convert `options` to their `types`. Raise UserError for the section `key` if that fails."""
+    values = {name: as_plain(value, keeps_keys=True) for name, value in options.items()}
     try:
-        bound = _schema(types)(**options)
+        return _schema(types)(**values)
     except ValidationError as error:
         refused = {str(fault["loc"][0]) for fault in error.errors()} & options.keys()
-        converted = {name: _from_plain(name, dict(types)[name], options[name]) for name in refused}
-        try:
-            bound = _schema(types)(**{**options, **converted})
-        except ValidationError as remaining:
-            raise validation_error(remaining, key) from None
-    return {option: getattr(bound, option) for option in options}
+    for name in refused:
+        values[name] = _accepted_form(name, dict(types)[name], options[name])
+    try:
+        return _schema(types)(**values)
+    except ValidationError as error:
+        raise validation_error(error, key) from None
+
+
+def _accepted_form(name: str, kind: Any, option: Any) -> Any:
+    """Return `option` in a form that has the type `kind`, or as plain data if there is none."""
+    plain = as_plain(option)
+    for value in plain, as_given(option):
+        with suppress(ValidationError):
+            _schema(((name, kind),))(**{name: value})
+            return value
+    return _from_plain(name, kind, plain)
 
 
 def _from_plain(name: str, kind: Any, value: Any) -> Any:
@@ -226,10 +252,8 @@ def _options(function: Callable[..., Any], given: Collection[str]) -> dict[str, 
     The default of a required parameter is `...`.
     """
     annotated = function.func if isinstance(function, partial) else function
-    # torch's annotations allow tensors, and some are missing, so use the types of its defaults.
-    trusted = not (annotated.__module__ or "").startswith("torch.")
     annotated = annotated.__init__ if isinstance(annotated, type) else annotated
-    hints = get_type_hints(annotated, include_extras=True) if trusted else {}
+    hints = {} if _is_from_torch(function) else get_type_hints(annotated, include_extras=True)
     options = {}
     for parameter in inspect.signature(function).parameters.values():
         if parameter.name in given or parameter.kind in (
@@ -240,6 +264,18 @@ def _options(function: Callable[..., Any], given: Collection[str]) -> dict[str, 
         default = ... if parameter.default is parameter.empty else parameter.default
         options[parameter.name] = (hints.get(parameter.name, _type_of(default)), default)
     return options
+
+
+def untyped_parameters(function: Callable[..., Any]) -> dict[str, Any]:
+    """Return the default of each parameter of a user's `function` that has no annotation."""
+    parameters = () if _is_from_torch(function) else inspect.signature(function).parameters.values()
+    return {each.name: each.default for each in parameters if each.annotation is each.empty}
+
+
+def _is_from_torch(function: Callable[..., Any]) -> bool:
+    """Return whether `function` is torch's, whose defaults show its types better than its hints."""
+    function = function.func if isinstance(function, partial) else function
+    return (function.__module__ or "").startswith("torch.")
 
 
 def _type_of(default: object) -> Any:

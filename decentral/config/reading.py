@@ -10,12 +10,19 @@ from enum import Enum
 from pathlib import Path, PurePath
 from typing import Any, TypeAlias
 
-import numpy as np
 import yaml
-from pydantic import BaseModel
 
 from decentral.config.decoding import decode
 from decentral.config.epochs import INTERVALS, in_steps
+from decentral.config.given import (
+    FUNCTION_SECTIONS,
+    ConfigObject,
+    PassedAsFloat,
+    TextKey,
+    as_config,
+    is_user_defined,
+    key_in,
+)
 from decentral.config.objects import is_object, name_of
 from decentral.config.paths import VARIABLE, expand_home, expand_variables
 from decentral.config.scaling import has_scaled_lr, scale_learning_rate
@@ -118,7 +125,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
         UserError: if the path of a key passes through a value that is not a section.
     """
     _check_size(raw)
-    changed = _copy(raw)
+    changed = dict(as_config(raw))
     for key, other in ("steps", "epochs"), ("epochs", "steps"):
         if overrides.get(key) is not None:
             changed.pop(other, None)
@@ -130,10 +137,12 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
     for key, value in overrides.items():
         _check_size(value, key)
         *parents, last = key.split(".")
+        is_within_option = len(parents) > 1 and parents[0] in FUNCTION_SECTIONS
+        objects: dict[int, ConfigObject] = {}  # those that the key passes through, by depth
         section = changed
         for depth, parent in enumerate(parents, 1):
             if section.get(parent) is None:
-                section[parent] = {}
+                section[key_in(section, parent)] = {}
             elif isinstance(section[parent], str) or is_object(section[parent]):
                 # Expand a bare name or object to a section, so that it can take options.
                 has_kind = ".".join(parents[:depth]) in CHOSEN_BY_KIND
@@ -142,24 +151,19 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
             if not isinstance(section, dict):
                 path = ".".join(parents[:depth])
                 raise UserError(f"cannot be set: {path} is {section!r}, not a section", key)
+            if is_within_option and depth > 1 and isinstance(section, ConfigObject):
+                objects[depth] = section
         before = section.get(last)
         is_bare_kind = key in CHOSEN_BY_KIND and isinstance(value, str)
         if is_bare_kind and isinstance(before, dict) and before.get("kind") in (None, value):
             value = before | {"kind": value}
-        section[last] = _copy(value)
+        if value is None and is_within_option:  # a user's function would get a nested null
+            section.pop(last, None)
+        else:
+            section[key_in(section, last)] = as_config(value)
+        for depth, each in reversed(objects.items()):
+            each.apply_override([*parents[depth:], last], value, key)
     return changed
-
-
-def _copy(value: Any) -> Any:
-    """Copy nested mappings and lists, converting pydantic models and NumPy scalars to builtins."""
-    if isinstance(value, BaseModel):  # a section, or a whole config
-        return {key: _copy(item) for key, item in value if key in value.model_fields_set}
-    if isinstance(value, Mapping):
-        return {str(key): _copy(item) for key, item in value.items()}
-    if isinstance(value, np.generic):  # from a grid such as np.linspace
-        return value.item()
-    is_list = isinstance(value, list) or type(value).__name__ == "ListConfig"  # of OmegaConf
-    return [_copy(item) for item in value] if is_list else value
 
 
 # Paths
@@ -179,7 +183,7 @@ def find_files(raw: dict[str, Any], folder: Path) -> None:
         (task, "test_file"),
         (data, "path"),  # or a name on Hugging Face
     ):
-        if not isinstance(section, dict) or _is_user_defined(section.get("name")):
+        if not isinstance(section, dict) or is_user_defined(section.get("name")):
             continue
         name = section.get(key)
         if isinstance(name, str):
@@ -190,11 +194,6 @@ def find_files(raw: dict[str, Any], folder: Path) -> None:
                 section[key] = str(graph)
             elif key != "path" or beside or os.path.exists(name):
                 section[key] = str((folder / name if beside else Path(name)).absolute())
-
-
-def _is_user_defined(name: Any) -> bool:
-    """Return whether `name` is a user's object, or names a user's `module:function`."""
-    return is_object(name) or ":" in str(name)
 
 
 def _make_checkpoint_path_absolute(raw: dict[str, Any]) -> None:
@@ -228,7 +227,7 @@ def with_expanded_path(config: Config, source: Source, overrides: Mapping[str, A
 
 def overridden_address(overrides: Mapping[str, Any]) -> str | None:
     """Return the `ray.address` that `overrides` set, or None."""
-    section = _copy(overrides.get("ray"))
+    section = as_config(overrides.get("ray"))
     in_section = section.get("address") if isinstance(section, dict) else None
     return overrides.get("ray.address", in_section)
 
@@ -264,7 +263,7 @@ def open_config(source: Source) -> tuple[dict[str, Any], Path]:
     Returns its keys as a mapping, and the folder in which to look up its relative paths.
     """
     if isinstance(source, Config | Mapping):
-        return _copy(source), Path()
+        return dict(as_config(source)), Path()
     if not isinstance(source, str | Path):
         raise UserError(
             "a config is the path of a YAML file, a mapping, or a decentral.Config; got"
@@ -365,6 +364,11 @@ class _Loader(yaml.SafeLoader):
 class _Dumper(yaml.SafeDumper):
     """A SafeDumper that quotes strings such as "1e-3", and writes objects by their name."""
 
+    def represent_key(self, key: TextKey) -> yaml.Node:
+        """Write a key as it was given if it is a scalar, and otherwise as a text."""
+        is_scalar = type(key.original) in (int, float, bool, type(None))
+        return self.represent_data(key.original if is_scalar else str(key))
+
 
 _Dumper.add_multi_representer(
     object, lambda dumper, value: dumper.represent_str(str(name_of(value)))
@@ -372,6 +376,9 @@ _Dumper.add_multi_representer(
 
 _Dumper.add_multi_representer(PurePath, lambda dumper, path: dumper.represent_str(str(path)))
 _Dumper.add_multi_representer(Enum, lambda dumper, member: dumper.represent_data(member.value))
+_Dumper.add_representer(TextKey, _Dumper.represent_key)
+_Dumper.add_representer(ConfigObject, _Dumper.represent_dict)
+_Dumper.add_representer(PassedAsFloat, _Dumper.represent_int)
 
 for _tag in (INTEGER, FLOAT):
     _Loader.add_constructor(_tag, _Loader.construct_number)

@@ -20,7 +20,7 @@ from pydantic import (
 )
 
 from decentral.config.faults import Fault
-from decentral.config.keys import check_keys, written_out
+from decentral.config.keys import check_keys, user_options, written_out
 from decentral.config.options import validation_error
 from decentral.config.types import (
     NEVER,
@@ -612,6 +612,7 @@ class Config(Keys):
     if not TYPE_CHECKING:  # hidden from type checkers, so that editors show the keys above
 
         def __init__(self, /, **keys):
+            of_functions = user_options(keys, Config)
             keys = written_out(keys, Config)
             check_keys(keys, Config)
             missing = [] if {"steps", "epochs"} & {*keys} else ["steps"]
@@ -622,6 +623,8 @@ class Config(Keys):
             if missing:
                 raise UserError("is required; set it, or epochs", "steps")
             _check_workers(self)
+            for key, options in of_functions.items():  # with the nulls, for `removed_options`
+                getattr(self, key).model_fields_set.update(options)
 
     @property
     def has_gpu_actors(self) -> bool:

@@ -16,10 +16,17 @@ import numpy as np
 from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
+from decentral.config.given import (
+    FUNCTION_SECTIONS,
+    PassedAsFloat,
+    as_plain,
+    form_of,
+    is_user_defined,
+)
 from decentral.config.objects import ObjectName, name_of
 from decentral.config.schema import Config
 from decentral.errors import UserError
-from decentral.utils.messages import warn_once
+from decentral.utils.messages import say_once, warn_once
 
 HASHES = re.compile(r" #object:(?P<content>[0-9a-f]{16}):(?P<details>\w+)$")
 INCOMPLETE = "incomplete"  # in place of the hash of the details
@@ -51,6 +58,39 @@ def options_of(config: Config) -> dict[str, Any]:
     options: dict[str, Any] = {}
     _map_options(config, options.setdefault)
     return options
+
+
+def option_forms(config: Config) -> dict[str, str]:
+    """Return the `form_of` each option of a user's function, which `to_json` loses, by key."""
+    forms = {}
+    for key in FUNCTION_SECTIONS:
+        section = getattr(config, key)
+        if section is not None and is_user_defined(section.name):
+            forms |= {f"{key}.{name}": form_of(value) for name, value in section.options.items()}
+    return forms
+
+
+def with_forms(config: Config, forms: Mapping[str, str]) -> Config:
+    """Return `config` with the `option_forms` that its run has had. Warn if that is impossible."""
+
+    def convert(key: str, option: Any) -> Any:
+        form = form_of(option)
+        if forms.get(key, form) == form:
+            return option
+        earlier = PassedAsFloat(option) if type(option) is int else as_plain(option)
+        if form_of(earlier) == forms[key]:
+            if form:
+                say_once(f"{key} is passed as plain data, without {form:.200}, as it is stored")
+            return earlier
+        if not isinstance(option, float):
+            warn_once(
+                f"{key} was passed with {forms[key] or 'plain data':.200}, and is now passed with"
+                f" {form or 'plain data':.200}. If that matters to your function, resume from"
+                f" Python with the original value: **{{{key!r}: ...}}"
+            )
+        return option
+
+    return _map_options(config, convert)
 
 
 def object_keys(config: Config) -> list[str]:

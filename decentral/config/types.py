@@ -124,6 +124,11 @@ class Choice(BaseModel):
         """The section's undeclared keys, which are passed to the function that it selects."""
         return dict(self.model_extra or {})
 
+    @property
+    def removed_options(self) -> list[str]:
+        """The options of a user's function that were set to null."""
+        return sorted(self.model_fields_set - {*type(self).model_fields, *self.options})
+
 
 class Kind(Choice):
     """A config section that selects a function by `kind`. A kind alone is short for the section."""

@@ -7,15 +7,17 @@ import runpy
 import sys
 import sysconfig
 import traceback
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from decentral.config.given import FUNCTION_SECTIONS, is_user_defined
 from decentral.config.objects import ObjectName
-from decentral.config.options import bind, call
+from decentral.config.options import bind, call, untyped_parameters
 from decentral.config.paths import expand_home
+from decentral.config.schema import Config
 from decentral.errors import UserError
 
 # Stack frames in decentral and torch do not help to explain an error in the user's code.
@@ -66,6 +68,38 @@ def call_named(
         raise
     except Exception as error:
         raise UserError(f"{name} failed: {error_with_frames(error)}", f"{key}.name") from error
+
+
+def user_function(config: Config, key: str) -> Callable[..., Any] | None:
+    """Return the user's function that the section `key` names, or None if it names none."""
+    name = getattr(getattr(config, key), "name", None)
+    if name is None or not is_user_defined(name):
+        return None
+    function = name.object if isinstance(name, ObjectName) else import_function(name, f"{key}.name")
+    return function if callable(function) else None
+
+
+def option_warnings(config: Config) -> Iterator[str]:
+    """Yield a warning for each option that a user's function may not get as it is meant."""
+    for key in FUNCTION_SECTIONS:
+        if (function := user_function(config, key)) is None:
+            continue
+        section = getattr(config, key)
+        for name, parameter in inspect.signature(function).parameters.items():
+            has_default = parameter.default is not None and parameter.default is not parameter.empty
+            if name in section.removed_options and has_default:
+                yield (
+                    f"null removes {key}.{name}, so the function uses its default,"
+                    f" {parameter.default!r:.80}. To pass None, make None the default; otherwise"
+                    " set the key to the value that you want"
+                )
+        for name, default in untyped_parameters(function).items():
+            value = section.options.get(name)
+            if isinstance(default, bool) and isinstance(value, str) and value:
+                yield (
+                    f"{key}.{name} is the text {value!r:.80}, which counts as true; set true or"
+                    " false, or annotate the parameter if it takes a text"
+                )
 
 
 def import_function(path: str, key: str) -> Callable[..., Any]:

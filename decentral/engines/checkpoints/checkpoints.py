@@ -42,7 +42,7 @@ CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
 # compat/data.py convert the checkpoints of releases.
-FORMAT = 12
+FORMAT = 13
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
 NO_STATE = f"{COORDINATOR} is not a valid state for this run"
@@ -232,7 +232,7 @@ class Checkpoints:
         is_valid = (
             isinstance(config, dict) and isinstance(run, dict) and _has_valid_progress(content)
         )
-        if not is_valid or "version" not in content:
+        if not is_valid or "version" not in content or not _has_valid_forms(content):
             raise StorageError(NO_STATE)
         state = {key: content[key] for key in content.keys() - {"format", "version", "config"}}
         return Checkpoint(folder, files, content["config"], state, stored_format, run)
@@ -283,6 +283,7 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         "away": [],
         "clock": [],
         "links": [],
+        "option_forms": [],
         "order": template["order"] and template["order"] | {"members": []},
         "progress": template["progress"] | {"evaluations": []},
         "pace": template["pace"] and [],
@@ -319,6 +320,12 @@ def _has_valid_progress(state: dict[str, Any]) -> bool:
         and (epoch["steps"] > 0 or epoch["samples"] == 0)
         and (order is None or _is_valid_order(order, state["drawn"]))
     )
+
+
+def _has_valid_forms(state: dict[str, Any]) -> bool:
+    """Return whether `state` lists the forms of options as pairs of texts."""
+    forms = state.get("option_forms")
+    return isinstance(forms, list) and all(_same_structure(item, ["", ""]) for item in forms)
 
 
 def _is_valid_order(order: Any, batches: int) -> bool:

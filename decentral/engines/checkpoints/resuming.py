@@ -23,11 +23,14 @@ from decentral.config.epochs import (
     steps_for_samples,
     with_samples,
 )
+from decentral.config.given import FUNCTION_SECTIONS, PassedAsFloat, as_plain, form_of
 from decentral.config.keys import changed_keys
+from decentral.config.options import untyped_parameters
 from decentral.config.reading import dump, load
 from decentral.config.scaling import has_scaled_lr, lr_factor, scale_learning_rate
 from decentral.config.schema import Config, ScaleConfig
-from decentral.config.storing import ObjectChanged, options_of, to_json, with_objects
+from decentral.config.storing import ObjectChanged, options_of, to_json, with_forms, with_objects
+from decentral.config.user_code import user_function
 from decentral.engines.checkpoints import run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import Checkpoint, Checkpoints, NotResumable
 from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
@@ -257,6 +260,7 @@ def _resumed_from(
     before = clipping_rule.load_stored(unscaled or directory / "config.yaml")
     scale = _stored_scale(stored)
     before = _with_given_objects(directory, before, config)
+    config = with_forms(config, _stored_forms(newest, config))
     is_scaled_again = scale is None and has_scaled_lr(config)
     config = _with_stored_optimizer(before, config, scale, _initial_workers(newest, before))
     config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
@@ -283,6 +287,24 @@ def _resumed_from(
         raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
     _check_length(newest, before, config)
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
+
+
+def _stored_forms(checkpoint: Checkpoint, config: Config) -> dict[str, str]:
+    """Return the forms in which the user's functions have got their options, by key.
+
+    Up to 0.11, these were plain data, and floats for unannotated parameters with numeric defaults.
+    """
+    if not data.is_before_0_12(checkpoint.format):
+        return dict(checkpoint.state["option_forms"])
+    forms = {}
+    for key in FUNCTION_SECTIONS:
+        if (function := user_function(config, key)) is None:
+            continue
+        defaults = untyped_parameters(function)
+        for name, value in getattr(config, key).options.items():
+            was_float = type(value) is int and isinstance(defaults.get(name), int | float)
+            forms[f"{key}.{name}"] = form_of(PassedAsFloat(value) if was_float else as_plain(value))
+    return forms
 
 
 def _with_given_objects(directory: Path, before: Config, config: Config) -> Config:

@@ -15,6 +15,7 @@ import numpy as np
 from torch import nn
 
 from decentral.config.schema import Config
+from decentral.config.storing import option_forms
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.clock.timeline import Timeline
 from decentral.engines.coordinator.before_average import BeforeAverage
@@ -327,6 +328,7 @@ class Coordinator:
             **self._recorder.state(),
             "before_average": self._before_average.state(),
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
+            "option_forms": [[*item] for item in option_forms(self.config).items()],
         }
 
     def restore(self, state: dict[str, Any], load: Callable[[dict[int, int]], None]) -> None:

@@ -1,0 +1,153 @@
+"""Without an annotation, an option reaches the user's function as it was given."""
+
+import json
+import pickle
+from collections import UserDict, defaultdict
+from typing import Any
+
+import pytest
+import torch
+import yaml
+from pydantic import BaseModel
+from typing_extensions import TypedDict
+
+import decentral
+from decentral.config.given import as_given
+from decentral.config.options import bind
+from decentral.config.reading import dump, load
+from decentral.engines.checkpoints import checkpoint_writer
+from tests.helpers.runs import small_config
+
+
+class Settings(dict):
+    __getattr__ = dict.__getitem__
+
+
+class Model(BaseModel):
+    width: int
+    depth: int = 2
+
+
+def task(workers, seed, hidden=16, extra=None, expected=None):
+    """Describe the options, which must be as `expected` in every process."""
+    got = f"{hidden} {type(extra).__name__} {extra}"
+    assert expected in (None, got), got
+    x = torch.randn(40, 3)
+    return decentral.Task(torch.nn.Linear(3, 3), torch.nn.MSELoss(), (x, x), description=got)
+
+
+def config_with(**options):
+    return small_config() | {"workers": 2, "steps": 2, "task": {"name": task, **options}}
+
+
+def received(config, overrides=None, function: Any = task):
+    section = pickle.loads(pickle.dumps(load(load(config), overrides))).task
+    return bind(function, section.options, "task", ("workers", "seed"), section.name)
+
+
+PLAIN = [32, "wide", {1: 9.0, "a": {"norm": None}}, [{0.5: None, True: 1}]]
+OBJECTS = [Settings(a=Settings(b=None)), defaultdict(int, {1: 2}), Model(width=8), {(0, 1): 2}]
+
+
+@pytest.mark.parametrize("value", PLAIN + OBJECTS, ids=str)
+def test_an_option_arrives_unchanged(value):
+    got = received(config_with(hidden=value))["hidden"]
+    assert (type(got), repr(got)) == (type(value), repr(value))
+
+
+@pytest.mark.parametrize("value", PLAIN, ids=str)
+def test_a_stored_config_keeps_keys_and_nulls(value):
+    stored = yaml.safe_load(dump(load(config_with(hidden=value))))
+    assert repr(received(stored)["hidden"]) == repr(value)
+
+
+def test_overrides_change_a_copy_of_an_object():
+    given = Settings(model=Model(width=8), weights={1: 9.0}, norm="batch")
+    keys = {"task.extra.model.depth": 3, "task.extra.weights.2": 5.0, "task.extra.norm": None}
+    got = received(config_with(extra=given), keys)["extra"]
+    assert got == {"model": Model(width=8, depth=3), "weights": {1: 9.0, 2: 5.0}}
+    assert (got.model.depth, given.model.depth, given.weights) == (3, 2, {1: 9.0})
+
+
+def test_a_dictconfig_is_kept_unless_the_whole_config_is_one():
+    kind = type("DictConfig", (UserDict,), {"__module__": "omegaconf.dictconfig"})
+    config = config_with(extra=kind({1: 2}))
+    assert type(as_given(load(config).task.options["extra"])) is kind
+    assert type(received(kind(config))["extra"]) is dict
+
+
+class Sizes(TypedDict):
+    width: int
+
+
+@pytest.mark.parametrize(
+    ("kind", "given", "expected"),
+    [
+        (float, 32, 32.0),
+        (dict, {1: 9.0, 2: None}, {1: 9.0}),
+        (dict[str, float], {1: 9.0}, {"1": 9.0}),
+        (Settings, Settings(a=1), Settings(a=1)),
+        (Sizes, {"width": 8, "further": 1}, {"width": 8}),
+    ],
+    ids=str,
+)
+def test_an_annotation_decides_the_type(kind, given, expected):
+    def typed(extra): ...
+
+    typed.__annotations__ = {"extra": kind}
+    got = received(config_with(extra=given), function=typed)["extra"]
+    assert (type(got), got) == (type(expected), expected)
+
+
+@pytest.mark.slow
+def test_null_warns_unless_the_default_is_none(tmp_path):
+    config = load(config_with(hidden=None, extra=None))
+    assert config == load(config_with())
+    (warning,) = decentral.run(config, out=tmp_path).summary["warnings"]
+    assert "null removes task.hidden, so the function uses its default, 16" in warning
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("stored_format", "expected"),
+    [(13, "32 dict {1: 9.0, 'a': None}"), (12, "32.0 dict {'1': 9.0}")],
+)
+def test_a_run_resumes_with_the_options_of_its_start(
+    stored_format, expected, tmp_path, monkeypatch
+):
+    config = config_with(hidden=32, extra={1: 9.0, "a": None})
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint_writer, "FORMAT", stored_format)
+        decentral.run(config, out=tmp_path, auto_resume=True)
+    for steps in 3, 5:
+        again = decentral.run(config, out=tmp_path, auto_resume=True, steps=steps).summary
+        resumed = decentral.resume(tmp_path, steps=steps + 1).summary
+        assert again["data"] == resumed["data"] == expected
+        assert "warnings" not in resumed
+
+
+@pytest.mark.slow
+def test_a_resume_warns_if_it_lacks_the_class_of_an_option(tmp_path):
+    config = config_with(extra=Settings(a=1))
+    for steps in 2, 3:
+        summary = decentral.run(config, out=tmp_path, auto_resume=True, steps=steps).summary
+        assert summary["data"] == "16 Settings {'a': 1}"
+    (warning,) = decentral.resume(tmp_path, steps=4).summary["warnings"]
+    assert "task.extra was passed with the class Settings" in warning
+
+
+@pytest.mark.nightly
+def test_ray_workers_get_unchanged_options(cluster):
+    config = config_with(hidden=32, extra=Settings({1: None}), expected="32 Settings {1: None}")
+    assert decentral.run(config, engine="ray").summary["status"] == "done"
+
+
+@pytest.mark.nightly
+def test_the_runs_of_a_sweep_get_unchanged_options(tmp_path):
+    compare = {"grid": {"task.hidden": [32, {2: None}]}, "processes": 2}
+    config = config_with(extra=Settings({1: 9.0})) | {"compare": compare}
+    decentral.compare(config, out=tmp_path)
+    got = {json.loads(file.read_text())["data"] for file in tmp_path.rglob("summary.json")}
+    assert got == {"32 Settings {1: 9.0}", "{2: None} Settings {1: 9.0}"}
+    stored = yaml.safe_load((tmp_path / "compare.yaml").read_text())
+    assert stored["compare"]["grid"] == compare["grid"]
