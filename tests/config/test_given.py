@@ -145,9 +145,12 @@ def test_ray_workers_get_unchanged_options(cluster):
 @pytest.mark.nightly
 def test_the_runs_of_a_sweep_get_unchanged_options(tmp_path):
     compare = {"grid": {"task.hidden": [32, {2: None}]}, "processes": 2}
-    config = config_with(extra=Settings({1: 9.0})) | {"compare": compare}
+    unimportable = type("Settings", (dict,), {"__module__": "__main__"})
+    config = config_with(extra=unimportable({1: 9.0})) | {"compare": compare}
     decentral.compare(config, out=tmp_path)
     got = {json.loads(file.read_text())["data"] for file in tmp_path.rglob("summary.json")}
     assert got == {"32 Settings {1: 9.0}", "{2: None} Settings {1: 9.0}"}
     stored = yaml.safe_load((tmp_path / "compare.yaml").read_text())
     assert stored["compare"]["grid"] == compare["grid"]
+    winners = [received(file)["hidden"] for file in tmp_path.glob("winner-*.yaml")]
+    assert {2: None} in winners

@@ -8,15 +8,18 @@ import contextlib
 import multiprocessing
 import multiprocessing.connection
 import os
+import pickle
 import signal
 import threading
 import time
 from collections.abc import Iterator, Sequence
 from multiprocessing.connection import Connection
+from multiprocessing.reduction import ForkingPickler
 
 import torch
 
 from decentral.analysis.sweeps.job import Job, Outcome, record_failure, run
+from decentral.config.given import ConfigObject
 from decentral.engines.inheritance import Inheritance
 from decentral.records.signals import ignoring_interrupts
 from decentral.training.freed_memory import keep_freed_memory
@@ -31,6 +34,16 @@ def visible_gpus() -> list[str]:
     if VISIBLE in os.environ:
         return [name.strip() for name in os.environ[VISIBLE].split(",")][:count]
     return [str(index) for index in range(count)]
+
+
+def _reduce_by_value(option: ConfigObject) -> tuple[object, ...]:
+    """Pickle an option with its class, because a process cannot import a notebook's classes."""
+    from ray import cloudpickle  # slow to import
+
+    return pickle.loads, (cloudpickle.dumps(option),)
+
+
+ForkingPickler.register(ConfigObject, _reduce_by_value)
 
 
 class Processes:

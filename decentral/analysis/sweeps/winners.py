@@ -16,7 +16,9 @@ from decentral.analysis.results.groups import Group, by_method
 from decentral.analysis.results.ranking import leaders, rank
 from decentral.analysis.results.verdicts import Answer, Verdict
 from decentral.analysis.sweeps.follow_up import race_advice, seed_advice
+from decentral.config.keys import user_options
 from decentral.config.reading import override, to_yaml
+from decentral.config.schema import Config
 from decentral.records.run_directory import write_atomically
 
 if TYPE_CHECKING:
@@ -114,7 +116,11 @@ def _config_of(comparison: "Comparison", group: Group) -> dict[str, Any]:
         raw.pop("topology", None)
     # A stored config must not choose the cluster: see `check_cluster`.
     changes = {"name": f"{comparison.sweep.name}-winner", "ray.address": None, "faults": None}
-    return _without_nulls(override(raw, changes))
+    raw = override(raw, changes)
+    kept = _without_nulls(raw)
+    for key, options in user_options(raw, Config).items():  # their nested nulls are values
+        kept[key] |= {name: value for name, value in options.items() if value is not None}
+    return kept
 
 
 def _without_nulls(raw: dict[str, Any]) -> dict[str, Any]:
