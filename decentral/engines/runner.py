@@ -28,9 +28,8 @@ from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.clock.options import has_network
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
-from decentral.engines.evaluation.directions import direction_warnings
 from decentral.engines.experiment import Experiment, build
-from decentral.engines.loop.advice import announce
+from decentral.engines.loop.advice import announce, announce_evaluation
 from decentral.engines.loop.callbacks import Callback, check_callbacks
 from decentral.engines.loop.output import Output
 from decentral.engines.loop.threads import exclusive_generators
@@ -312,8 +311,7 @@ def _execute(
         closing(_start_engine(experiment, watcher, resumes=resumed is not None)) as engine,
     ):
         experiment = engine.experiment
-        for warning in (*experiment.evaluation.warnings, *direction_warnings(experiment)):
-            warn(warning)
+        announce_evaluation(experiment)
         on_evaluation = programs.evaluate_of(watcher)
         coordinator = Coordinator(experiment, engine, on_evaluation, times, advisers(engine))
         output.load_checkpoint(coordinator, engine)
@@ -363,6 +361,8 @@ def _advising_resume(config: Config, out: Path | None, output: Output) -> Iterat
 def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -> None:
     """Announce the step of the loaded checkpoint, and record and apply changed settings."""
     say(f"resuming from step {coordinator.step}")
+    if coordinator.is_last_step and resumed.repeats_evaluation():
+        output.drop_record(coordinator.step)
     for key, (old, new) in resumed.changes.items():
         say(f"{key} changes from {old:g} to {new:g}")
     output.writer.note_changes(coordinator.config, coordinator.step, resumed.changes)
@@ -372,7 +372,7 @@ def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -
 
 def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
     """Read the result of a finished run. Return None if it must continue from its checkpoint."""
-    if (summary := resumed.finished_summary()) is None:
+    if (summary := resumed.finished_summary()) is None or resumed.repeats_evaluation():
         return None
     out = resumed.directory
     step = summary["final"]["step"]
@@ -490,8 +490,9 @@ def _summary(
         summary["best"] = output.best.info
     if coordinator.not_finite is not None:
         summary["not_finite"] = coordinator.not_finite
-    if coordinator.evaluator.error is not None:
-        summary["evaluation_error"] = coordinator.evaluator.error
+    error = coordinator.evaluator.error or coordinator.evaluator.metric_error
+    if error is not None:
+        summary["evaluation_error"] = error
     if output.checkpoints is not None and output.checkpoints.failure is not None:
         summary["checkpoint_error"] = output.checkpoints.failure
     if output.checkpoints is not None and output.checkpoints.skipped_steps:

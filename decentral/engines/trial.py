@@ -25,13 +25,14 @@ class EvaluationPlan:
         kept: Which leaves of the model's output are gathered.
         unmergeable: The metric objects that must see all batches in one process.
         on_cpu: The metric functions that fail on the worker's GPU, such as scikit-learn's.
-        entries: For each metric that returns a dict, the names of its recorded entries.
+        entries: For a loss or metric that returns a dict, the names of its recorded entries.
         alignment: How the loss pairs a sequence's scores with its targets, if that is known.
         head: Which of the loss's cross entropies gives the default accuracy, counted from the
             last. It applies to several targets per sample, if there is no `alignment`.
         scores_positions: Whether the default accuracy counts several targets per sample.
         has_doubtful_accuracy: Whether the loss does not confirm the default accuracy.
         warnings: Messages about results that may not be what the user expects.
+        notes: Messages about the evaluation that require no action.
     """
 
     batch_size: int
@@ -52,6 +53,7 @@ class EvaluationPlan:
     scores_positions: bool = False
     has_doubtful_accuracy: bool = False
     warnings: tuple[str, ...] = ()
+    notes: tuple[str, ...] = ()
 
     def expanded(self, metrics: Iterable[str]) -> list[str]:
         """Return the names of `metrics`, with its entries in place of each that returns a dict."""
