@@ -85,12 +85,17 @@ class Restarts(RuleBasedStateMachine):
         shutil.rmtree(self.root)
 
     @initialize(
-        every=st.sampled_from([None, None, 4]), is_external=st.booleans(), auto=st.booleans()
+        every=st.sampled_from([None, None, 4]),
+        is_external=st.booleans(),
+        auto=st.booleans(),
+        is_killed=st.sampled_from([True, True, False]),
     )
-    def configure(self, every, is_external, auto):
+    def configure(self, every, is_external, auto, is_killed):
         self.store = self.disk / ("store" if is_external else "run/checkpoints")
         self.keys = {"every": every, "keep": 1, "path": str(self.store) if is_external else None}
         self.auto_resume = auto
+        if is_killed:  # so that a default run has only an automatic checkpoint
+            self.kill_when(lambda: self.saved)
 
     def checkpoints(self):
         """Return the run, the step and the folder of all intact checkpoints, oldest first."""
@@ -158,12 +163,16 @@ class Restarts(RuleBasedStateMachine):
 
     @rule(number=st.sampled_from(range(70)), changes_data=st.booleans())
     def kill(self, number, changes_data):
-        """Keep the files as they were before the operation with this `number`."""
         world["samples"] += changes_data
-        numbers, saved = count(), []
+        numbers = count()
+        self.kill_when(lambda: next(numbers) == number)
+
+    def kill_when(self, is_time):
+        """Keep the files as they were before the first operation at which `is_time()`."""
+        saved = []
 
         def before_operation(name):
-            if next(numbers) == number:
+            if not saved and is_time():
                 self.copy_disk()
                 saved.append(self.saved)
 
@@ -221,10 +230,8 @@ class Restarts(RuleBasedStateMachine):
             assert [*result.metrics.loss] == [*whole.metrics.loss]
 
 
-@pytest.mark.parametrize("examples", [8, 100])
-@pytest.mark.nightly_except("8")
-@pytest.mark.timeout(1800)
-def test_saved_work_is_never_lost(monkeypatch, examples):
+@pytest.fixture(autouse=True)
+def long_steps(monkeypatch):
     clock, run_step, begin = ManualClock(), SynchronousReplica.run_step, CheckpointWriter.begin
 
     def slow(replica, segment, step):
@@ -240,6 +247,12 @@ def test_saved_work_is_never_lost(monkeypatch, examples):
     monkeypatch.setattr(SynchronousReplica, "run_step", slow)
     monkeypatch.setattr(CheckpointWriter, "begin", whole)
     monkeypatch.setattr(save_policy, "CheckpointTimer", lambda keys: CheckpointTimer(keys, clock))
+
+
+@pytest.mark.parametrize("examples", [8, 100])
+@pytest.mark.nightly_except("8")
+@pytest.mark.timeout(1800)
+def test_saved_work_is_never_lost(examples):
     limits = settings(
         max_examples=examples,
         stateful_step_count=5,
@@ -248,3 +261,17 @@ def test_saved_work_is_never_lost(monkeypatch, examples):
         suppress_health_check=list(HealthCheck),
     )
     run_state_machine_as_test(seed(0)(Restarts), settings=limits)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("is_external", [False, True])
+def test_a_run_may_be_killed_at_each_operation_that_sets_it_aside(is_external):
+    for number in range(45):
+        machine = Restarts()
+        machine.configure(every=None, is_external=is_external, auto=True, is_killed=True)
+        machine.kill(number=number, changes_data=True)
+        machine.newest_checkpoints_remain_and_resume()
+        machine.train(stop_after=None)
+        machine.newest_checkpoints_remain_and_resume()
+        assert len(machine.saved) == 2
+        machine.teardown()
