@@ -203,6 +203,33 @@ def test_a_failed_start_of_ray_is_repeated_and_leaves_no_process(alone, monkeypa
         assert (of_ray.returncode, other.returncode) == (-signal.SIGKILL, 0)
 
 
+SLOW_AGENT = """
+import sys, time
+if sys.argv[0].endswith("agent.py"):
+    time.sleep(40)
+"""
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+@pytest.mark.parametrize("slow", ["agent", "raylet"])
+def test_a_slow_start_of_ray_is_awaited(alone, monkeypatch, tmp_path, slow):
+    start = local_head.services.start_ray_process
+
+    def start_late(command, kind, *arguments, **options):
+        if kind == "raylet":
+            command = ["sh", "-c", 'sleep 40; exec "$@"', "sh", *command]
+        return start(command, kind, *arguments, **options)
+
+    if slow == "agent":
+        (tmp_path / "sitecustomize.py").write_text(SLOW_AGENT)
+        monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=":")
+    else:
+        monkeypatch.setattr(local_head.services, "start_ray_process", start_late)
+    with local_head.local_cluster(1, "json", logs=False):
+        assert ray.get(ray.remote(lambda: 7).remote()) == 7
+
+
 @pytest.mark.system
 @pytest.mark.nightly
 def test_sigterm_during_the_start_of_ray_acts_like_ctrl_c(quick, tmp_path):

@@ -8,17 +8,19 @@ import logging
 import os
 import secrets
 import signal
+import socket
 import sys
 import tempfile
+import time
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from types import ModuleType
 from typing import Any
 
 import psutil
 import ray
 import torch
-from ray._private import ray_constants
+from ray._private import ray_constants, services
 from ray._private.node import Node
 
 from decentral.engines.cluster.processes import worker_script
@@ -36,6 +38,13 @@ SOCKET_SUFFIX = "/ray/session_2026-01-01_00-00-00_000000_4194304/sockets/plasma_
 METRICS = "RAY_AUTH_SKIP_METRICS"  # exempts metrics from the token, as before Ray 2.61
 FREE_BATCH = "RAY_free_objects_batch_size"  # the number of objects that Ray frees together
 MAX_STARTS = 3  # attempts to start Ray
+START_TIMEOUT_S = 600  # for a process of Ray that is alive, but still starting
+AGENT_PORTS = (
+    "metrics_agent_port",
+    "metrics_export_port",
+    "dashboard_agent_listen_port",
+    "runtime_env_agent_port",
+)
 # By default, Ray stops sending the workers' output to a driver that was suspended for 5 minutes.
 SUBSCRIBER_TIMEOUT_MS = 7 * 24 * 3600 * 1000
 
@@ -82,8 +91,7 @@ def private_folder() -> Iterator[str]:
 def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True) -> None:
     """Start a cluster that only this machine can reach, and join it.
 
-    Ray waits 30 s for its processes. That may be too short on a busy machine, so the start is
-    retried.
+    A slow start is awaited. If one of Ray's processes exits, the start is repeated.
 
     Args:
         cpus: The number of CPUs that the cluster offers.
@@ -105,6 +113,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                 # seconds. `include_dashboard=False` leaves out only a part of the dashboard.
                 _patched(Node, start_api_server=_start_nothing, start_monitor=_start_nothing),
                 workers_from(address),
+                _waiting_for_node(is_retry=attempt > 1),
                 # By default, Ray frees objects once a second, so a model's pieces fill the store.
                 _environment({FREE_BATCH: os.environ.get(FREE_BATCH, "1")}),
                 signals_blocked(signal.SIGHUP, signal.SIGTSTP),
@@ -119,7 +128,10 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                     log_to_driver=logs,
                     object_store_memory=128 * 2**20,
                     _temp_dir=f"{folder}/ray",  # Ray lets all users read this folder
-                    _system_config={"subscriber_timeout_ms": SUBSCRIBER_TIMEOUT_MS},
+                    _system_config={
+                        "subscriber_timeout_ms": SUBSCRIBER_TIMEOUT_MS,
+                        "agent_register_timeout_ms": 1000 * START_TIMEOUT_S,
+                    },
                 )
             _check_loopback()
             return
@@ -135,6 +147,51 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                     " try again later"
                 ) from None
             warn("Ray has not started; trying again: %s", error)
+
+
+@contextmanager
+def _waiting_for_node(is_retry: bool) -> Iterator[None]:
+    """Make `ray.init` wait for its node while the node's processes live, and not only for 30 s.
+
+    The raylet exits if its agents are slow to report their ports, and Ray has no setting for that.
+    So a retry chooses the ports, at the small risk that another program takes one. It also waits
+    longer for the head's port, although Ray does not notice a dead head in that wait.
+    """
+    start = require_attribute(Node, "start_ray_processes")
+
+    def start_and_wait(node: Node) -> None:
+        if is_retry:
+            _choose_ports(node)
+        start(node)
+        deadline = time.monotonic() + START_TIMEOUT_S
+        while time.monotonic() < deadline:
+            if dead := node.dead_processes():
+                node.kill_all_processes(check_alive=False, wait=True)
+                raise ChildProcessError(f"Ray's {dead[0][0]} has exited.")
+            with suppress(RuntimeError):  # the node has not registered yet
+                services.get_node(node.gcs_address, node.node_id)
+                return
+            time.sleep(0.05)
+
+    name = "RAY_gcs_server_port_wait_time_s"
+    timeout = {name: os.environ.get(name, str(START_TIMEOUT_S))} if is_retry else {}
+    with _patched(Node, start_ray_processes=start_and_wait), _environment(timeout):
+        yield
+
+
+def _choose_ports(node: Node) -> None:
+    """Give the agents of `node` different free ports, and report these on their behalf."""
+    try:
+        from ray._raylet import persist_port  # pyright: ignore
+    except ImportError:
+        return  # this Ray does not wait for the ports
+    with ExitStack() as stack:
+        for name in AGENT_PORTS:
+            reserved = stack.enter_context(socket.socket())
+            reserved.bind(("127.0.0.1", 0))
+            port = reserved.getsockname()[1]
+            set_existing(require_attribute(node, "_ray_params"), **{name: port})
+            persist_port(node.get_session_dir_path(), node.node_id, name, port)
 
 
 def _check_loopback() -> None:
