@@ -1,11 +1,12 @@
 """Checks that require the model. They run once, before a run starts."""
 
+import inspect
 import math
+import re
 import statistics
 import time
 import warnings
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import replace
 
 import torch
@@ -21,20 +22,23 @@ from decentral.engines.trial import Trial
 from decentral.errors import UserError, first_line
 from decentral.network.checksums import digest
 from decentral.network.comm import accumulation_dtype
-from decentral.tasks import Reader
+from decentral.tasks import Reader, Task
 from decentral.tasks.batches.collation import size_of
 from decentral.tasks.checks.mistakes import task_warnings
-from decentral.tasks.snapshot import restoring
 from decentral.tasks.target_counts import TargetCounts
+from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
-from decentral.training.model.freed_gradients import freeing_gradients
-from decentral.training.model.gradients import autograd_nodes, parameters_of
 from decentral.training.model.module_copies import copy_module
 from decentral.training.model.module_pass import ModulePass
-from decentral.utils.generators import forked_generators
 
 COUNTED_BATCHES, COUNTED_BATCHES_IF_LARGE = 12, 4  # batches whose targets are counted before a run
 MAX_COUNT_VARIATION = 0.3  # standard deviation of these counts over their mean, without a warning
+# Losses such as mse_loss only warn when they broadcast. If the shapes differ only in a later axis
+# of size 1, as [8] and [8, 1] do, they compare each output with the targets of other samples.
+MIXED_SAMPLES = (
+    r"Using a target size .*\[(?!1\b)(.+)(.*)\].*\[\1, 1\2\]",
+    r"Using a target size .*\[(?!1\b)(.+), 1(.*)\].*\[\1\2\]",
+)
 
 
 def prepare(config: Config) -> Experiment:
@@ -65,13 +69,12 @@ def with_trial(
     """
     config = experiment.config
     device = "cpu" if model is None else model.device
-    with forked_generators(), restoring(loss=experiment.task.loss):
+    with trials.isolated(experiment.task, experiment.unread_data):
         check_memory(experiment)
         trial = _try_first_batch(experiment, model or experiment.trial_model(), processes)
         experiment = replace(experiment, trial=trial)
         if config.diagnostics is not None and config.diagnostics.curvature:
             _try_curvature(experiment, device)
-    experiment.unread_data.restore()
     criterion_of(experiment)
     return experiment
 
@@ -90,30 +93,31 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     counts = TargetCounts(allows_empty=by_targets)
     sparse = _sparse_digests(model)
     started = time.perf_counter()
+    samples = 0
+
+    def forward() -> torch.Tensor:
+        nonlocal samples
+        batch = tuple(part[0] for part in model.cast(Reader(experiment.task.train, sampler)(0)))
+        samples = size_of(batch)
+        with counts:
+            return module.loss(batch, sampler.seed(0))
+
     try:
-        with warnings.catch_warnings(), _tracking_gradients(experiment.task.model) as reached:
-            # mse_loss and similar losses only warn when they broadcast outputs against targets.
-            warnings.filterwarnings("error", "Using a target size")
-            batch = model.cast(Reader(experiment.task.train, sampler)(0))
-            with torch.enable_grad():
-                with counts:
-                    loss = module.loss([part[0] for part in batch], sampler.seed(0))
-                outside = parameters_of(autograd_nodes(loss)) - {*module.parameters}
-                if processes > 1 and experiment.config.ray.fsdp:
-                    outside.clear()  # FSDP computes with temporary parameters
-                gradients = {parameter: parameter.grad for parameter in outside}
-                with freeing_gradients([] if model.has_collective_passes else module.parameters):
-                    loss.backward()
+        with warnings.catch_warnings():
+            for pattern in MIXED_SAMPLES:
+                warnings.filterwarnings("error", pattern)
+            loss, _, outside = trials.run_pass(model, forward)
             module.store(())
     except Exception as error:
-        raise UserError(
-            f"{name} fails on its first batch: {error_with_frames(error)}", "task.name"
-        ) from error
+        reason = error_with_frames(error) + _signature_hint(experiment.task)
+        raise UserError(f"{name} fails on its first batch: {reason}", "task.name") from error
+    originals = experiment.task.model.named_parameters()
+    reached = [key for key, p in originals if p in outside or p.grad is not None]
     if reached and experiment.config.engine == "sim":
         raise UserError(
             f"the simulator trains copies of the model, but a pass of {name} uses {reached[0]} of"
-            " the original, through a closure or a global variable; write the loss as"
-            " loss(model, batch), and use methods in place of a module's lambdas",
+            " the original, to which the loss or a global variable refers; write the loss as"
+            " loss(model, batch), and use only that model",
             "task.name",
         )
     if loss.dim() != 0:
@@ -127,7 +131,6 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             message += "; its first batch has no target, so set gradient.mean_over=targets"
         raise UserError(message, "task.name")
     batch_s = time.perf_counter() - started
-    model.module.zero_grad()
     if changed := sparse.items() - _sparse_digests(model).items():
         raise UserError(
             f"a sparse buffer must be constant, but a pass of {name} changes {min(changed)[0]};"
@@ -137,19 +140,29 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     _check_state_dict(model)
     plan = plan_evaluation(experiment, model)
     found = [*task_warnings(experiment.task, experiment.config.workers)]
-    for parameter, gradient in gradients.items():
-        parameter.grad = gradient
     if untrained := outside - {*experiment.task.model.parameters()}:
         found.append(
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
             " Freeze them, or put them into the model or a loss module in training mode"
         )
     # With one target for each sample, all batches are equal.
-    samples = size_of(tuple(part[0] for part in batch))
     may_differ = count is not None and not count == counts.positions == samples
     if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):
         found.append(warning)
     return Trial(replace(plan, warnings=(*plan.warnings, *found)), batch_s)
+
+
+def _signature_hint(task: Task) -> str:
+    """Return a further line for an error, if the loss may expect the model but gets its output."""
+    with suppress(TypeError, ValueError):  # it has no signature, or fewer parameters
+        first, second, *_ = inspect.signature(getattr(task.loss, "forward", task.loss)).parameters
+        is_output = re.search("out|pred|logit|score|input|^[xy]", first) and second != "batch"
+        if first != "model" and not is_output:
+            return (
+                "\nThe loss is called as loss(output, target). To get the model and the batch, its"
+                f" first parameter must be named `model`, not `{first}`"
+            )
+    return ""
 
 
 def _sparse_digests(model: FlatModel) -> dict[str, int]:
@@ -170,7 +183,7 @@ def _unequal_batches(experiment: Experiment, model: FlatModel) -> str | None:
     module = ModulePass(model, experiment.task, config.gradient.autocast, counts_targets=True)
     counts = []
     # This machine may lack other workers' data. Training reports any other error, with its step.
-    with suppress(Exception), torch.enable_grad():
+    with trials.optional(experiment.task), torch.enable_grad():
         for worker in range(workers):
             sampler = experiment.data.sampler([worker], local_rank=(0, processes))
             read = Reader(experiment.task.train, sampler)
@@ -204,21 +217,6 @@ def _check_state_dict(model: FlatModel) -> None:
             " not replace that method, and save what you need from result.model",
             "task.name",
         )
-
-
-@contextmanager
-def _tracking_gradients(module: torch.nn.Module) -> Iterator[list[str]]:
-    """Yield a list that, on exit, names the parameters that got a gradient within the context."""
-    named = dict(module.named_parameters())
-    reached: list[str] = []
-    before = {name: parameter.grad for name, parameter in named.items()}
-    module.zero_grad()
-    try:
-        yield reached
-    finally:
-        reached += [name for name, parameter in named.items() if parameter.grad is not None]
-        for name, parameter in named.items():
-            parameter.grad = before[name]
 
 
 def _try_curvature(experiment: Experiment, device: str) -> None:

@@ -24,6 +24,9 @@ from decentral.engines.cluster.processes import capacity
 from decentral.engines.experiment import build
 from decentral.engines.inheritance import Inheritance
 from decentral.engines.runner import result_rows
+from decentral.errors import NodeError
+from decentral.training.model import trials
+from decentral.utils.messages import muted
 from tests.helpers.runs import Diary, command, same_model
 
 pytestmark = pytest.mark.slow
@@ -211,22 +214,35 @@ def difference(model, change=lambda: None):
     config = load(with_task(of_model, model=model))
     expected = trial_loss.trial_loss(build(config))
     change()
-    return trial_loss.difference_from(expected, build(config))
+    with muted() as received:
+        trial_loss.verify_worker(expected, build(config))
+    return received.warnings
 
 
 @pytest.mark.parametrize("model", MODELS)
 def test_the_trial_is_silent_about_a_right_program(model):
-    assert [difference(model) for _ in range(5)] == [None] * 5
+    assert [difference(model) for _ in range(5)] == [[]] * 5
 
 
 @pytest.mark.parametrize(("setting", "name"), [("dropout", "loss"), ("gradient", "gradient norm")])
 def test_the_trial_finds_another_setting(monkeypatch, setting, name):
-    found = difference("configured", lambda: monkeypatch.setitem(SETTINGS, setting, 0.5))
-    assert found.startswith(f"computes the {name} ")
+    with pytest.raises(NodeError, match=f"in the {name} on a trial batch"):
+        difference("configured", lambda: monkeypatch.setitem(SETTINGS, setting, 0.5))
+
+
+@pytest.mark.parametrize(("gradient", "warnings"), [(1.01, 0), (0.5, 1)])
+def test_a_worker_with_another_device_at_most_warns(monkeypatch, gradient, warnings):
+    other = not trial_loss.has_gpu()
+
+    def change():
+        monkeypatch.setitem(SETTINGS, "gradient", gradient)
+        monkeypatch.setattr(trial_loss, "has_gpu", lambda: other)
+
+    assert len(difference("configured", change)) == warnings
 
 
 def test_the_trial_gives_up_on_a_slow_model(monkeypatch):
-    monkeypatch.setattr(trial_loss, "MAX_FORWARD_S", -1)
+    monkeypatch.setattr(trials, "MAX_FORWARD_S", -1)
     assert trial_loss.trial_loss(build(load(with_task(of_model, model="configured")))) is None
 
 

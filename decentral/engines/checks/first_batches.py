@@ -11,8 +11,8 @@ from decentral.network.checksums import digest
 from decentral.tasks import Reader, Stream
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import in_memory
-from decentral.utils.generators import forked_generators
-from decentral.utils.messages import muted, warn
+from decentral.training.model import trials
+from decentral.utils.messages import warn
 
 BATCHES = 2  # one batch could be equal by chance, or because all samples are equal
 
@@ -33,7 +33,7 @@ def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstB
     if ":" not in config.task.name or in_memory(data) or config.task.sampling == "full":
         return []
     found = []
-    with forked_generators(), muted():
+    with trials.optional(experiment.task, experiment.unread_data):
         for worker in workers:
             with suppress(Exception):  # training reports the error, with its step
                 sampler = experiment.data.sampler([worker])
@@ -42,7 +42,6 @@ def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstB
                 indices = sampler.indices(0).sort().values.tolist()
                 if batches[0] != batches[1]:
                     found.append(FirstBatches(_hash(indices), _hash(batches)))
-    experiment.unread_data.restore()
     if isinstance(data, Stream):
         data.begin(config.seed)
     return found

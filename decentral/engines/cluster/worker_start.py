@@ -17,8 +17,9 @@ from torch import Tensor
 from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.config.user_code import user_traceback
+from decentral.engines.build_lock import build_in_turn, lock_name
 from decentral.engines.checks.first_batches import FirstBatches, first_batches
-from decentral.engines.checks.trial_loss import difference_from
+from decentral.engines.checks.trial_loss import verify_worker
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import missing_module
 from decentral.engines.cluster.reader_data import picklable_data
@@ -62,7 +63,8 @@ class Parts(NamedTuple):
     fingerprints: dict[str, Fingerprint]
     code: dict[str, str]
     initial_workers: int
-    keeps_shards: bool = False
+    keeps_shards: bool
+    lock: str
 
 
 def parts_of(experiment: Experiment) -> Parts:
@@ -79,6 +81,7 @@ def parts_of(experiment: Experiment) -> Parts:
         code,
         experiment.initial_workers,
         experiment.keeps_shards,
+        lock_name(),
     )
     experiment.unread_data.restore()  # the config may hold the Task itself
     if config.ray.readers:
@@ -128,7 +131,7 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
     keep_freed_memory()
     if not gc.get_freeze_count():
         gc.freeze()  # scanning the imported modules takes 0.15 s, and would stall all workers
-    experiment, other_weights = process.state = build_again(parts.unpickle())
+    experiment, other_weights = process.state = _load(parts.unpickle(), process.place.processes)
     if process.has_nccl_group:
         try:  # NCCL starts at its first collective, whose error would be blamed on the task
             dist.all_reduce(torch.zeros(1, device="cuda"))
@@ -138,6 +141,13 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
     if experiment.algorithm.compiles_codec(size, experiment.config.steps):
         experiment.algorithm.compile_codec(process.device)  # no timeout applies yet
     return bool(other_weights)
+
+
+def _load(parts: Parts, processes: int) -> Loaded:
+    """Call `build_again` when it is this process's turn. The worker has `processes` processes."""
+    if ":" not in parts.config.task.name:  # built-in tasks lock their downloads
+        return build_again(parts)
+    return build_in_turn(parts.lock, lambda: build_again(parts), is_collective=processes > 1)
 
 
 def try_on_worker(process: ProcessActor) -> Trial | UserError:
@@ -193,8 +203,7 @@ def join(
         start.weights.copy_to(weights_of(experiment))
     batches = []
     if not is_late:
-        if difference := difference_from(ray.get(start.trial_loss), experiment):
-            raise NodeError(difference)
+        verify_worker(ray.get(start.trial_loss), experiment)
         if process.place.process == 0 and config.workers > 1:
             batches = first_batches(experiment, [number])
     local_rank = process.place.process, process.place.processes

@@ -1,18 +1,16 @@
 """Trains the parameters of a loss module, such as ArcFace's class centers, with the model."""
 
 import copy
-from contextlib import suppress
+from functools import partial
 
 import torch
 from torch import Tensor, nn
 
 from decentral.config.schema import Config
-from decentral.tasks import Task, fetch
+from decentral.tasks import Task
 from decentral.tasks.task import WithLoss, top1
-from decentral.training.model.flat_model import FlatModel
-from decentral.training.model.freed_gradients import freeing_gradients
+from decentral.training.model import trials
 from decentral.training.model.module_copies import copy_module
-from decentral.utils.generators import forked_generators, seed_generators
 
 
 def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
@@ -32,17 +30,10 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
     }
 
     def without_gradient(samples: int) -> set[str] | None:
-        with forked_generators(), suppress(Exception):  # the preflight explains a batch that fails
-            seed_generators(0)
-            indices = torch.arange(samples)  # the shard of a stream is empty
-            batch = fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
-            autocast = config.gradient.autocast
-            trial = FlatModel(copy_module(both), torch.float32, autocast=autocast, with_x=False)
-            reached: set[Tensor] = set()
-            with torch.enable_grad(), trial.precision():
-                value = task.compute(trial.module, trial.cast(batch))[0]
-                with freeing_gradients(trial.module.parameters(), lambda p, _: reached.add(p)):
-                    value.backward()
+        with trials.optional(task):
+            trial = trials.cpu_copy(both, torch.float32, config.gradient.autocast)
+            read = partial(trials.first_samples, task, shard, samples)
+            reached = trials.run_pass(trial, lambda: trials.seeded_loss(task, trial, read)).norms
             return {n for n in names if trial.module.get_parameter(f"loss.{n}") not in reached}
         return None
 

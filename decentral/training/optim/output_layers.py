@@ -4,21 +4,16 @@
 """
 
 from collections.abc import Collection
-from contextlib import suppress
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from decentral.config.schema import Config
-from decentral.tasks import Task, fetch
-from decentral.training.model.flat_model import FlatModel
+from decentral.tasks import Task
+from decentral.training.model import trials
 from decentral.training.model.gradients import autograd_nodes, reachable_nodes
-from decentral.training.model.module_copies import copy_module
 from decentral.training.optim.parameter_groups import chosen_matrices, trained_by_name
-from decentral.utils.generators import forked_generators, seed_generators
-
-SAMPLES = 2  # the graph does not depend on the batch size, and BatchNorm needs two
 
 Node = Any  # of the autograd graph
 
@@ -29,14 +24,9 @@ def output_layer_warnings(task: Task, shard: Tensor, config: Config) -> list[str
     if chosen.matrices is None or chosen.matrices.params is not None:
         return []
     names: list[str] = []
-    with forked_generators(), suppress(Exception):  # the preflight explains a batch that fails
-        seed_generators(0)
-        indices = torch.arange(SAMPLES)  # the shard of a stream is empty
-        batch = fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
-        autocast = config.gradient.autocast
-        trial = FlatModel(copy_module(task.model), torch.float32, autocast=autocast, with_x=False)
-        with torch.enable_grad(), trial.precision():
-            loss = task.compute(trial.module, trial.cast(batch))[0]
+    with trials.optional(task):
+        trial = trials.cpu_copy(task.model, torch.float32, config.gradient.autocast)
+        loss = trials.seeded_loss(task, trial, lambda: trials.first_samples(task, shard))
         last = _last_matrices(loss, trial.module) & chosen_matrices(chosen, trial.module)
         names = [name for name, p in trained_by_name(trial.module).items() if id(p) in last]
     if not names:

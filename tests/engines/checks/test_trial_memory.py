@@ -7,10 +7,10 @@ from torch import nn
 import decentral
 from decentral.config.reading import load
 from decentral.engines import experiment as experiments
-from decentral.engines.checks.trial_loss import difference_from, trial_loss
+from decentral.engines.checks.trial_loss import differing_values, trial_loss
 from decentral.engines.experiment import build
 from decentral.engines.preflight import with_trial
-from decentral.training.model.freed_gradients import freeing_gradients
+from decentral.training.model import trials
 from tests.helpers.peak_bytes import PeakBytes
 
 WIDTH, LAYERS = 384, 16
@@ -47,22 +47,45 @@ def test_the_start_holds_two_models(monkeypatch):
         experiment = with_trial(build(load(CONFIG)))
         expected = trial_loss(experiment)
         assert expected is not None
-        assert difference_from(expected, experiment) is None
+        assert not differing_values(expected, experiment)
     assert 2 < memory.peak / MODEL_BYTES < 2.15
     assert experiment.parameters == MODEL_BYTES // 4 + 1, "the loss's parameter is trained"
 
 
 @pytest.mark.parametrize("has_hook", [False, True])
-def test_each_gradient_is_observed_once_and_a_users_hook_sees_the_others(has_hook):
-    first, last, unused = (nn.Parameter(torch.tensor(value)) for value in (2.0, 3.0, 4.0))
-    unused.grad = torch.tensor(5.0)  # as from a backward pass within the loss
-    seen, observed = [], []
+def test_each_gradient_is_measured_and_a_users_hook_sees_the_others(has_hook):
+    model = trials.cpu_copy(nn.ParameterList(map(torch.tensor, (2.0, 3.0, 4.0))), torch.float32)
+    first, last, inner = model.module
+    outside = nn.Parameter(torch.tensor(1.0))
+    outside.grad = torch.tensor(7.0)
+    seen = []
     if has_hook:
-        first.register_post_accumulate_grad_hook(lambda _: seen.append(last.grad))
-    with freeing_gradients([first, last, unused], lambda _, grad: observed.append(grad.item())):
-        (first.square() * last).backward()
-    assert sorted(observed) == [4, 5, 12]
+        first.register_post_accumulate_grad_hook(lambda _: seen.append(last.grad.item()))
+
+    def forward():
+        (5 * inner).backward()
+        return first.square() * last * outside
+
+    result = trials.run_pass(model, forward)
+    assert [result.norms[each] for each in model.module] == [12, 4, 5]
     assert seen == [4] * has_hook
-    assert first.grad is last.grad is unused.grad is None
+    assert outside.grad == 7
+    assert first.grad is last.grad is inner.grad is None
     last.backward()
     assert last.grad is not None, "the hooks are removed"
+
+
+def test_the_host_of_a_gpu_run_computes_few_samples_within_a_bound(monkeypatch):
+    def wide(workers, seed):
+        model = nn.Sequential(nn.Embedding(8, 2), nn.Linear(2, 1024))
+        tokens = torch.zeros(64, 64, dtype=torch.int64)
+        return decentral.Task(model, lambda output, _: output.square().mean(), (tokens, tokens))
+
+    keys = {"task": {"name": wide, "batch_size": 32}, "engine": "ray", "ray.gpus_per_worker": 1}
+    experiment = build(load(CONFIG, keys))
+    sample_bytes = 4 * 64 * 1024
+    with PeakBytes() as memory:
+        assert trial_loss(experiment) is not None
+    assert memory.peak < 16 * sample_bytes
+    monkeypatch.setattr(f"{trial_loss.__module__}.MAX_ACTIVATION_BYTES", sample_bytes)
+    assert trial_loss(experiment) is None

@@ -1,0 +1,37 @@
+"""Calls a function in a new interpreter. A fork would share the order of sets, and generators."""
+
+import multiprocessing
+import pickle
+from collections.abc import Callable
+from contextlib import suppress
+from multiprocessing.connection import Connection
+from typing import TypeVar
+
+from decentral.engines.inheritance import Inheritance
+
+T = TypeVar("T")
+
+
+def in_fresh_process(function: Callable[[], T], timeout_s: float) -> T | None:
+    """Return `function()` from a child of a sweep's process, or None if it fails or times out."""
+    dumps = pickle.dumps
+    if multiprocessing.parent_process() is None:  # a Ray task cannot import the user's script
+        from ray.cloudpickle import dumps
+    context = multiprocessing.get_context("spawn")
+    reader, writer = context.Pipe(duplex=False)
+    with reader, writer, suppress(Exception):
+        arguments = writer, Inheritance.of_this_process(), dumps(function)
+        process = context.Process(target=_answer, args=arguments)
+        process.start()
+        try:
+            writer.close()
+            return reader.recv() if reader.poll(timeout_s) else None
+        finally:
+            process.kill()
+            process.join()
+    return None
+
+
+def _answer(writer: Connection, inheritance: Inheritance, function: bytes) -> None:
+    inheritance.use()
+    writer.send(pickle.loads(function)())

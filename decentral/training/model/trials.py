@@ -1,0 +1,154 @@
+"""Runs the trials of a task before its training, so that they never harm a correct program.
+
+Every trial runs `isolated`. A run is refused only if a plain pass fails too, or if its result is
+shown to be wrong. So all but the plain passes are `optional`, and their errors mean nothing.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager
+from typing import NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.nn.modules.module import register_module_forward_hook
+
+from decentral.errors import is_device_fault
+from decentral.tasks import Task, fetch
+from decentral.tasks.batches.collation import Batch
+from decentral.tasks.batches.nests import tensors_in
+from decentral.tasks.snapshot import DataSnapshot, restoring
+from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.gradients import autograd_nodes, parameters_of
+from decentral.training.model.module_copies import copy_module
+from decentral.utils.generators import forked_generators, seed_generators
+from decentral.utils.messages import muted
+
+MIN_SAMPLES = 2  # BatchNorm needs two
+MAX_FORWARD_S = 3.0
+
+
+class Pass(NamedTuple):
+    """The `loss`, the gradient `norms` by parameter, and the parameters `outside` of the model."""
+
+    loss: Tensor
+    norms: dict[Tensor, Tensor]
+    outside: set[Tensor]
+
+
+@contextmanager
+def isolated(task: Task, data: DataSnapshot | None = None) -> Iterator[None]:
+    """On exit, restore the generators, the task's model and loss, and the state `data` of its data.
+
+    Trials use a copy of the model, but a loss may refer to the original.
+    """
+    data = data or task.data_snapshot()
+    parameters = [*task.model.parameters()]
+    with (
+        forked_generators(),
+        restoring(loss=task.loss),
+        restoring(parameters, model=task.model),
+        _without_gradients(parameters),
+    ):
+        try:
+            yield
+        finally:
+            data.restore()
+
+
+@contextmanager
+def optional(task: Task, data: DataSnapshot | None = None) -> Iterator[None]:
+    """Run the context `isolated`, and discard its messages and errors, except for a GPU's fault."""
+    try:
+        with isolated(task, data), muted():
+            yield
+    except Exception as error:
+        if is_device_fault(error):
+            raise
+
+
+@contextmanager
+def bounded(max_bytes: float) -> Iterator[None]:
+    """Abort an optional pass after `MAX_FORWARD_S`, or once layers have returned `max_bytes`."""
+    deadline = time.monotonic() + MAX_FORWARD_S
+    thread = threading.get_ident()
+    total = 0
+
+    def check(module: nn.Module, inputs: object, output: object) -> None:
+        nonlocal total
+        if threading.get_ident() == thread:  # the hook applies to all modules of the process
+            total += sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(output))
+            if total > max_bytes or time.monotonic() > deadline:
+                raise RuntimeError("the trial needs too much time or memory")
+
+    with register_module_forward_hook(check):
+        yield
+
+
+def cpu_copy(module: nn.Module, dtype: torch.dtype, autocast: str | None = None) -> FlatModel:
+    """Return a copy of `module` for `seeded_loss`."""
+    return FlatModel(copy_module(module), dtype, autocast=autocast, with_x=False)
+
+
+def first_samples(task: Task, shard: Tensor, count: int = MIN_SAMPLES) -> Batch:
+    """Read the first `count` samples of `shard`, which is empty for a stream."""
+    indices = torch.arange(count)
+    return fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
+
+
+def seeded_loss(task: Task, model: FlatModel, read: Callable[[], Batch]) -> Tensor:
+    """Return the loss of the batch `read()`, with fixed random numbers."""
+    seed_generators(0)
+    batch = model.cast(read())
+    with torch.enable_grad(), model.precision():
+        return task.compute(model.module, batch)[0]
+
+
+@torch.enable_grad()
+def run_pass(model: FlatModel, forward: Callable[[], Tensor], is_plain: bool = False) -> Pass:
+    """Differentiate the loss `forward()` of `model`, and leave no gradient behind.
+
+    Unless the pass `is_plain`, each gradient is freed at once, to save memory. If that fails, as
+    when a hook reads a gradient, the pass is repeated as a plain one.
+    """
+    loss = forward()
+    if model.has_collective_passes:  # FSDP computes with temporary parameters, which it frees
+        loss.backward()
+        model.module.zero_grad()
+        return Pass(loss, {}, set())
+    trained = [parameter for parameter in model.module.parameters() if parameter.requires_grad]
+    outside = parameters_of(autograd_nodes(loss)) - {*trained}
+    norms: dict[Tensor, Tensor] = {}
+
+    def free(parameter: Tensor) -> None:
+        if parameter.grad is not None:
+            norms[parameter] = parameter.grad.detach().to_dense().norm()
+        parameter.grad = None
+
+    try:
+        with _without_gradients(outside), ExitStack() as stack:
+            for parameter in trained:
+                stack.callback(free, parameter)
+                if not is_plain:
+                    stack.enter_context(parameter.register_post_accumulate_grad_hook(free))
+            loss.backward()
+        return Pass(loss, norms, outside)
+    except Exception as error:
+        if is_plain or is_device_fault(error):
+            raise
+    del loss  # its graph holds activations
+    return run_pass(model, forward, is_plain=True)
+
+
+@contextmanager
+def _without_gradients(parameters: Iterable[Tensor]) -> Iterator[None]:
+    """Remove the gradients of `parameters`, and put them back on exit."""
+    before = {parameter: parameter.grad for parameter in parameters}
+    for parameter in before:
+        parameter.grad = None
+    try:
+        yield
+    finally:
+        for parameter, gradient in before.items():
+            parameter.grad = gradient
