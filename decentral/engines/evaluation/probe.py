@@ -51,12 +51,12 @@ from decentral.tasks.batches.nests import moved, tensors_in
 from decentral.tasks.data import is_collated, is_integer
 from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
 from decentral.tasks.own_test import random_parts
-from decentral.tasks.snapshot import restoring
 from decentral.tasks.target_counts import CROSS_ENTROPIES, TargetCounts, loss_factors
 from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
 from decentral.tasks.weights import Alignment, Compared, find_alignment
+from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
-from decentral.utils.generators import forked_generators, seed_generators
+from decentral.utils.generators import seed_generators
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
 # and still larger batches while none exceeds TINY_TENSOR_BYTES.
@@ -74,7 +74,7 @@ def plan_evaluation(experiment: Experiment, model: FlatModel | None = None) -> E
         UserError: If the loss or a metric fails on a batch of the evaluation.
     """
     model = model or experiment.trial_model()
-    with forked_generators(), restoring(loss=experiment.task.loss), warnings.catch_warnings():
+    with trials.isolated(experiment.task), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # such as a class that is missing from this batch
         with model.precision():
             return _probe(experiment, model)

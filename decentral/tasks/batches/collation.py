@@ -221,7 +221,7 @@ def require_target(batch: Any) -> Any:
     got = f"a tuple of {len(batch)}" if isinstance(batch, tuple | list) else f"{batch!r:.80}"
     raise UserError(
         f"a sample must be a tuple (input, ..., target) or a dict; got {got}. If the loss needs no"
-        " target, write it as a function loss(model, batch)"
+        " target, write it as a function loss(model, batch), whose first parameter is named `model`"
     )
 
 
