@@ -120,9 +120,6 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             " loss(model, batch), and use only that model",
             "task.name",
         )
-    if loss.dim() != 0:
-        shape = tuple(loss.shape)
-        raise UserError(f"the loss of {name} must be a scalar; its shape is {shape}", "task.name")
     count = counts.required_count(loss) if by_targets else counts.count_of(loss)
     if not math.isfinite(loss.item()):
         is_empty = count is not None and count == 0 and not by_targets

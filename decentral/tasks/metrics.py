@@ -48,7 +48,7 @@ def trained_loss(result: Any) -> Tensor:
     """Return the tensor to minimize in the `result` of a loss. Raise UserError if it has none."""
     loss = result.get("loss") if isinstance(result, Mapping) else result
     if isinstance(loss, Tensor):
-        return loss
+        return loss.reshape(()) if loss.ndim and loss.numel() == 1 else loss
     received = type(result).__name__
     if isinstance(result, Mapping):
         received = str({key: type(value).__name__ for key, value in result.items()})

@@ -396,6 +396,16 @@ def own_autocast():
     return {"model": mlp(), "loss": loss}
 
 
+@program()
+def loss_of_shape_one():
+    """Detectors often add their terms to `torch.zeros(1)`."""
+
+    def loss(output, target):
+        return output.new_zeros(1) + F.cross_entropy(output, target)
+
+    return {"model": mlp(), "loss": loss}
+
+
 MODEL = mlp()  # each process draws other weights
 MODEL.register_forward_hook(lambda layer, inputs, output: output + MODEL[2].bias)
 

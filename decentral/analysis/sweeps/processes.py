@@ -12,7 +12,7 @@ import pickle
 import signal
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import ForkingPickler
 
@@ -36,7 +36,7 @@ def visible_gpus() -> list[str]:
     return [str(index) for index in range(count)]
 
 
-def _reduce_by_value(option: ConfigObject) -> tuple[object, ...]:
+def _reduce_by_value(option: ConfigObject) -> tuple[Callable[[bytes], object], tuple[bytes]]:
     """Pickle an option with its class, because a process cannot import a notebook's classes."""
     from ray import cloudpickle  # slow to import
 

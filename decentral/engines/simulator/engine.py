@@ -41,8 +41,8 @@ from decentral.network.comm import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
+from decentral.training.model import trials
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.recovery import change_workers, rows_of
 from decentral.training.segment import Report, Segment
@@ -152,7 +152,7 @@ class Simulator(Engine):
         model = experiment.flat_model(device)
         options = experiment.config.gradient.model_dump()
         gradient = ModuleGradient(model, experiment.task, experiment.data.sampler([0]), **options)
-        with self._using_threads(), restoring(loss=experiment.task.loss):
+        with self._using_threads(), trials.isolated(experiment.task):
             return np.full(experiment.config.workers, step_seconds(experiment, model, gradient))
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:

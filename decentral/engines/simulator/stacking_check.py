@@ -20,7 +20,8 @@ from torch.utils.checkpoint import CheckpointError
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.errors import first_line
 from decentral.tasks import Task
-from decentral.tasks.snapshot import Snapshot, restoring
+from decentral.tasks.snapshot import Snapshot
+from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_copies import copy_module, hooks_of
 from decentral.training.model.module_pass import ModulePass
@@ -102,7 +103,7 @@ def find_obstacle(
         batch: The first batch of two workers, or of the only worker.
         chunk: Returns the number of workers per pass, once the memory sizes are measured.
     """
-    with restoring(loss=stacked.task.loss):
+    with trials.isolated(stacked.task):
         # A copy, because a stacked pass that fails may leave its tensors in the module.
         trial = _Trial(model.copy(model.module.parameters()), stacked, batch)
         try:

@@ -41,8 +41,9 @@ class BufferCaches:
             current = getattr(layer, name.rpartition(".")[2])
             if current is buffer and buffer._version == version:
                 continue
-            is_resized = current is None or current.shape != model.buffers.shapes[name]
-            if is_resized or (current is not buffer and name in model.caches):
+            if current is None or current.shape != model.buffers.shapes[name]:
+                continue  # `ModulePass` handles another shape
+            if current is not buffer and name in model.caches:
                 continue
             initial = model.buffers.views(model.b)[name].to(current.dtype)
             if _plain_attributes(layer) != attributes:

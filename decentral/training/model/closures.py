@@ -121,7 +121,9 @@ class Rebinder:
 
     def _parts(self, value: Any) -> Iterator[Any]:
         """Yield the references of `value` that `rebound` can replace."""
-        if isinstance(value, FunctionType) and id(value) not in self._new:
+        if id(value) in self._new and isinstance(value, FunctionType | list | dict):
+            return
+        if isinstance(value, FunctionType):
             yield from value.__closure__ or ()
             yield from (value.__defaults__, value.__kwdefaults__)
             yield from self._global_layers(value).values()
@@ -136,11 +138,10 @@ class Rebinder:
             yield value()
         elif isinstance(value, partial):
             yield from (value.func, *value.args, *value.keywords.values())
-        elif type(value) is tuple and len(value) <= MAX_ITEMS:
+        elif type(value) in (tuple, list, dict) and len(value) <= MAX_ITEMS:
             yield from value
-        elif type(value) in (list, dict) and len(value) <= MAX_ITEMS and id(value) not in self._new:
-            yield from value
-            yield from value.values() if isinstance(value, dict) else ()
+            if isinstance(value, dict):
+                yield from value.values()
 
     def _global_layers(self, function: FunctionType) -> dict[str, Any]:
         """Return the global variables of `function` that hold layers or tensors of the original."""
