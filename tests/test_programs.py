@@ -143,7 +143,8 @@ def test_a_sweep_trains_the_programs(names, tmp_path):
     methods = {name: {"task": config_of(name)["task"]} for name in names}
     for method in methods.values():
         method["task"]["name"] = "tests.helpers.programs:task"
-    sweep = config_of(names[0], compare={"methods": methods, "processes": 1})
+    compare = {"methods": methods, "processes": 1}
+    sweep = config_of(names[0], compare=compare, network={"compute_ms": 1})
     assert decentral.compare(sweep, out=tmp_path).failed.empty
     for name in names:
         (out,) = tmp_path.glob(f"points/{name}-*")

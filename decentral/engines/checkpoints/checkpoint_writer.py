@@ -231,9 +231,9 @@ class CheckpointWriter:
         self,
         coordinator: Coordinator,
         engine: Engine,
-        is_prepared: bool,
-        is_automatic: bool,
-        save_task: Callable[[], None],
+        is_prepared: bool = False,
+        is_automatic: bool = False,
+        save_task: Callable[[], None] = lambda: None,
     ) -> None:
         """Start writing a checkpoint of the current step. Workers may continue once this returns.
 

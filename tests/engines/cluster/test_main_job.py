@@ -168,6 +168,7 @@ def test_a_job_survives_a_killed_worker_and_a_stop_and_equals_its_simulation(
         torch.testing.assert_close(torch.load(out / file), model.state_dict(), rtol=0, atol=1e-9)
 
 
+@pytest.mark.nightly
 def test_bits_and_overlap_give_the_simulated_run_with_few_bytes(two_hosts, submit, out):
     def sent():
         return int(two_hosts.run(1, "cat /sys/class/net/eth0/statistics/tx_bytes"))
