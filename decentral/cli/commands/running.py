@@ -12,7 +12,7 @@ from typer import Argument, Option
 
 from decentral.cli.commands.shared import Words, console, expanded, find_user_code, parse
 from decentral.cli.commands.tables import fitted
-from decentral.errors import UserError
+from decentral.errors import RunError, UserError
 from decentral.records.progress import (
     Terminal,
     Watcher,
@@ -249,7 +249,17 @@ def launch(
         launch(partial(function, **arguments), **given, out=folder, resume=resume is not None)
     except KeyboardInterrupt as stop:
         print_line(console, str(stop) or "stopped")
-        if (folder / "checkpoint/checkpoint.json").exists():
-            print_line(console, f"to continue: decentral launch --resume {folder}")
+        _show_how_to_continue(folder)
         raise typer.Exit(130) from None
+    except RunError:
+        _show_how_to_continue(folder)
+        raise
     print_line(console, f"written to {folder}")
+
+
+def _show_how_to_continue(folder: Path) -> None:
+    """Print the command that resumes the launched run in `folder`, if it has a checkpoint."""
+    from decentral.engines.checkpoints.resume_command import launch_command
+
+    if (folder / "checkpoint/checkpoint.json").exists():
+        print_line(console, f"to continue: {launch_command(folder)}")

@@ -13,8 +13,6 @@ def resume_command(directory: Path, config: Config) -> str:
     If the config has objects that config.yaml cannot restore, return a Python call instead, with
     `...` in place of each object.
     """
-    if config.engine == "launch":
-        return shlex.join(["decentral", "launch", "--resume", str(directory)])
     address = config.ray.address if config.engine == "ray" else None
     overrides = [f"{key!r}: ..." for key in object_keys(config)]
     if overrides:
@@ -25,3 +23,8 @@ def resume_command(directory: Path, config: Config) -> str:
     if address is not None:
         words.append(f"ray.address={address}")
     return shlex.join(words)
+
+
+def launch_command(directory: Path) -> str:
+    """Return the shell command that resumes the launched run in `directory`."""
+    return shlex.join(["decentral", "launch", "--resume", str(directory)])

@@ -22,6 +22,7 @@ from decentral.engines.launcher.worker import HAS_FAILED
 from decentral.errors import WorkerError
 from decentral.records.checkpoint_timer import CheckpointTimer
 from decentral.records.progress import Watcher
+from decentral.utils.messages import say
 from decentral.wrapper.saving import folder as checkpoint_folder
 
 
@@ -120,6 +121,10 @@ class Driver:
         if kind == "begin":
             if not self._records.has_begun:
                 self._timer.restart()
+                if self._request.resumes:
+                    say(f"resuming from step {message['step']}")
+                if self._request.out is not None:
+                    say(f"run directory: {self._request.out}")
             self._in_loop.add(incarnation)
             self._records.begin(incarnation, **message)
         elif kind == "end":
