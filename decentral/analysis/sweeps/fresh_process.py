@@ -16,7 +16,9 @@ def in_fresh_process(function: Callable[[], T], timeout_s: float) -> T | None:
     """Return `function()` from a child of a sweep's process, or None if it fails or times out."""
     dumps = pickle.dumps
     if multiprocessing.parent_process() is None:  # a Ray task cannot import the user's script
-        from ray.cloudpickle import dumps
+        from ray import cloudpickle
+
+        dumps = cloudpickle.dumps
     context = multiprocessing.get_context("spawn")
     reader, writer = context.Pipe(duplex=False)
     with reader, writer, suppress(Exception):
