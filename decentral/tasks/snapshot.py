@@ -105,7 +105,7 @@ class Snapshot:
 
     def _has_state(self, obj: object) -> bool:
         """Return whether to save the attributes of `obj`."""
-        return isinstance(obj, nn.Module) or not _is_library_class(type(obj))
+        return isinstance(obj, nn.Module) or not is_library_class(type(obj))
 
 
 class DataSnapshot(Snapshot):
@@ -139,7 +139,7 @@ def restoring(ignored: Iterable[Tensor] = (), **roots: object) -> Iterator[None]
 
 
 @cache
-def _is_library_class(kind: type) -> bool:
+def is_library_class(kind: type) -> bool:
     """Return whether `kind` comes from the standard library or from an installed package.
 
     Snapshots skip such objects, such as loggers and files. `SimpleNamespace` does not count.

@@ -9,10 +9,14 @@ import weakref
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import filterfalse
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any
 
 from torch import Tensor, nn
+
+from decentral.tasks.snapshot import is_library_class
+from decentral.utils.messages import warn_once
 
 # deepcopy leaves these unchanged, or leaves the functions within them unchanged.
 UNCOPIED = (FunctionType, MethodType, BuiltinMethodType, partial, weakref.ref, tuple)
@@ -44,6 +48,22 @@ class Rebinder:
                 self._rebind_items(copied, list(copied.items()))
             elif type(copied).__dictoffset__:
                 self._rebind_items(vars(copied), list(vars(copied).items()))
+            if isinstance(copied, nn.Module) and not is_library_class(type(copied)):
+                self._rebind_methods(copied)
+
+    def _rebind_methods(self, layer: nn.Module) -> None:
+        """Give `layer` its own version of each method of its class that refers to the original."""
+        for kind in filterfalse(is_library_class, type(layer).__mro__):
+            for name, member in vars(kind).items():
+                function = member.fget if isinstance(member, property) else member
+                if name == "__init__" or not isinstance(function, FunctionType):
+                    continue
+                if not self._refers_to_original(function, set()):
+                    continue
+                if getattr(type(layer), name) is function and not name.startswith("__"):
+                    vars(layer).setdefault(name, MethodType(self.rebound(function), layer))
+                else:  # Python looks these up in the class
+                    _warn_of_original(function)
 
     def _rebind_items(self, container: Any, items: list[tuple[Any, Any]]) -> None:
         for key, value in items:
@@ -146,14 +166,24 @@ class Rebinder:
     def _global_layers(self, function: FunctionType) -> dict[str, Any]:
         """Return the global variables of `function` that hold layers or tensors of the original."""
         read, assigned = _global_names(function.__code__)
-        if assigned:  # a function with other globals would lose these assignments
-            return {}
         values = {name: function.__globals__.get(name) for name in read}
-        return {
+        layers = {
             name: value
             for name, value in values.items()
             if id(value) in self._copies and isinstance(value, nn.Module | Tensor)
         }
+        if layers and assigned:  # a function with other globals would lose these assignments
+            _warn_of_original(function)
+            return {}
+        return layers
+
+
+def _warn_of_original(function: FunctionType) -> None:
+    warn_once(
+        f"{function.__qualname__} uses a layer of the model through an outer variable. In copies"
+        " such as result.model, it uses the untrained original; get the layer from `self`, or from"
+        " the arguments of the hook"
+    )
 
 
 @lru_cache(maxsize=1024)

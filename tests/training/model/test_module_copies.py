@@ -85,3 +85,27 @@ def test_a_statistic_that_is_not_persistent_is_averaged_with_a_warning(small):
     assert lost.metrics.loss.equals(kept.metrics.loss)
     assert "warnings" not in kept.summary
     assert "the buffer center" in lost.summary["warnings"][0]
+
+
+def test_a_method_whose_class_closes_over_a_layer_uses_the_copy(said):
+    layer = nn.Linear(1, 1, bias=False)
+
+    class Net(nn.Sequential):
+        def forward(self, x):
+            return layer(x)
+
+    first = copy_module(model := Net(layer))
+    models = model, first, copy_module(first)
+    for value, each in enumerate(models):
+        nn.init.constant_(each[0].weight, value)
+    assert [each(torch.ones(1)).item() for each in models] == [0, 1, 2]
+    assert said == []
+
+
+def test_a_reference_that_cannot_be_replaced_is_named(said):
+    script = {"model": (model := nn.Linear(1, 1))}
+    exec("def hook(*_):\n global norm\n norm = model.weight.norm()", script)
+    model.register_forward_hook(script["hook"])
+    copy_module(model)
+    (line,) = said
+    assert "hook uses a layer of the model through an outer variable" in line
