@@ -47,6 +47,7 @@ ALLOWED = {
     "training/recovery.py": "pytree",
     "training/model/module_copies.py": "the hooks of parameters",
     "training/model/module_gradient.py": "scales many tensors at once",
+    "training/model/shared_weights.py": "the documented saved tensors of a node, and a view's base",
     "training/shaped_optimizer.py": "pytree",
     "training/optim/lamb.py": "updates many tensors at once, as torch's optimizers do",
     "training/optim/without_compiler.py": "a trick for speed, with a fallback",

@@ -5,6 +5,7 @@ automatic checkpoint and a resume, and causes no warning. Every check of a user'
 """
 
 import inspect
+import os
 import warnings
 
 import pytest
@@ -129,6 +130,7 @@ def test_the_simulator_trains_a_program(name, tmp_path, monkeypatch, recwarn):
 @pytest.mark.nightly_except("gpt_with_lambda", "position_cache")
 def test_ray_trains_a_program(cluster, name, tmp_path, monkeypatch):
     config = config_of(name, engine="ray", workers=2, ray={"send_early": True, "ahead_s": 0})
+    config["task"]["driver"] = os.getpid()
     assert_right_after_a_resume(name, config, tmp_path, monkeypatch)
 
 

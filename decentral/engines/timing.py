@@ -19,12 +19,12 @@ MAX_S = 1.0  # a slow model gets fewer steps, but at least one to warm up and on
 def step_seconds(experiment: Experiment, model: FlatModel, gradient: ModuleGradient) -> float:
     """Measure the median seconds per local step. This modifies the module, but not `model.x`.
 
-    The passes and the optimizer are timed separately, so that a copy of x never exists beside the
-    optimizer's state.
+    The passes and the optimizer are timed separately. A built-in optimizer steps the gradient in
+    place of x, so that no copy of x exists beside its state.
     """
     evaluations = experiment.algorithm.rule.evaluations
-    x = gradient.parameters
-    x.grad = gradient.value.zero_()
+    is_custom = any(":" in each.name for each in experiment.config.optimizer.each.values())
+    gradient.value.zero_()
 
     def run_passes(step: int) -> None:
         for _ in range(evaluations):
@@ -36,9 +36,10 @@ def step_seconds(experiment: Experiment, model: FlatModel, gradient: ModuleGradi
         with forked_generators():
             with gradient.restoring_parameters():
                 passes_s = _median_seconds(run_passes, model)
-            with gradient.restoring_parameters(runs_passes=False):
-                optimizer = experiment.make_optimizer([x])
-                optimizer_s = _median_seconds(lambda step: optimizer.step(), model)
+            stepped = gradient.parameters.clone() if is_custom else gradient.value.detach()
+            stepped.grad = gradient.value
+            optimizer = experiment.make_optimizer([stepped])
+            optimizer_s = _median_seconds(lambda step: optimizer.step(), model)
         optimizer.state.clear()  # an optimizer with hooks is freed only by the garbage collector
     finally:
         gradient.free()

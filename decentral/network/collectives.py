@@ -5,7 +5,6 @@ encoded values. As in gossip.py, nothing is applied before all parts have arrive
 """
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -20,10 +19,8 @@ from decentral.network.comm import (
     summed_bytes,
 )
 from decentral.network.headers import Partners
+from decentral.network.interfaces import Peer
 from decentral.network.transport import Receive
-
-if TYPE_CHECKING:
-    from decentral.network.peer import PeerComm
 
 
 class MeanExchange:
@@ -46,7 +43,7 @@ class MeanExchange:
 
     def __init__(
         self,
-        comm: "PeerComm",
+        comm: Peer,
         x: Tensor,
         step: int,
         counted: bool = True,
@@ -75,7 +72,7 @@ class MeanExchange:
         if part is None or part.stop - part.start == x.numel():
             self._send_whole()
             return
-        if self._scratch is not None:
+        if self._scratch is not None and not comm.transport.copies_from_gpu:
             self._sum_of_parts = self._scratch[:-1]
         elif self._sum_of_parts is None:
             self._sum_of_parts = comm.transport.buffer(x.shape, self._dtype)
@@ -133,8 +130,8 @@ class MeanExchange:
         x = self._x
         received = self._wait()
         if received is not None and self._sum_of_parts is not None:
-            total = self._sum_of_parts.to(x.device, non_blocking=x.is_cuda)
-            if self._scratch is None and total is not self._sum_of_parts:
+            total = self._on_device(self._sum_of_parts)
+            if total is not self._sum_of_parts:
                 self._comm.transport.reuse(self._sum_of_parts)
             if all_finite(total):
                 return total, self._workers
@@ -152,9 +149,14 @@ class MeanExchange:
         received = received.to(x.device, non_blocking=x.is_cuda)
         return received[:-1].view(x.shape), received[-1].item()
 
+    def _on_device(self, total: Tensor) -> Tensor:
+        if self._scratch is None or total.device == self._x.device:
+            return total.to(self._x.device, non_blocking=self._x.is_cuda)
+        return self._scratch[:-1].copy_(total, non_blocking=True)
+
 
 def count_all_reduce(
-    comm: "PeerComm",
+    comm: Peer,
     x: Tensor,
     step: int,
     group: dist.ProcessGroup | None = None,
@@ -183,7 +185,7 @@ class DirectExchange:
 
     def __init__(
         self,
-        comm: "PeerComm",
+        comm: Peer,
         is_queued: bool = False,
         allocate: Callable[[Sequence[int]], Tensor] | None = None,
     ):

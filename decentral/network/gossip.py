@@ -8,16 +8,15 @@ import math
 from collections import deque
 from collections.abc import Sequence
 from itertools import pairwise
-from typing import TYPE_CHECKING
+from typing import NamedTuple
 
+import torch
 from torch import Tensor
 
-from decentral.network.comm import BLOCK_BYTES, Decode, Mix, accumulation_dtype, nbytes
-from decentral.network.transport import Receive
+from decentral.network.comm import BLOCK_BYTES, Decode, Mix, accumulation_dtype, is_finite, nbytes
+from decentral.network.interfaces import Peer
+from decentral.network.transport import Exchange, Receive
 from decentral.network.weighted_sum import WeightedSum
-
-if TYPE_CHECKING:
-    from decentral.network.peer import PeerComm
 
 # A large message travels in pieces, so that averaging overlaps with the transfer.
 GOSSIP_PIECE_BYTES = 2**20  # the minimum of the mean size of a piece
@@ -42,14 +41,15 @@ class NeighbourExchange:
 
     Attributes:
         weighted_sum: Averages with the received messages, which are in the order of its weights.
+        parts: The parts that have started.
     """
 
-    def __init__(self, comm: "PeerComm", step: int, is_queued: bool = False):
+    def __init__(self, comm: Peer, step: int, is_queued: bool = False):
         self._comm = comm
         self._step = step
         self._is_queued = is_queued
         self._links = links = comm.links(step)
-        self._parts = 0
+        self.parts: list[Exchange] = []
         self._bytes = 0
         self._has_arrived = True
         masks = comm.mixing.masks_non_finite
@@ -60,24 +60,33 @@ class NeighbourExchange:
         """The number of messages that this worker receives."""
         return len(self._links.sources)
 
-    def send(self, part: Tensor, into: Sequence[Tensor] = (), repeats: bool = True) -> Receive:
+    def send(
+        self,
+        part: Tensor,
+        into: Sequence[Tensor] = (),
+        repeats: bool = True,
+        staging: Tensor | None = None,
+    ) -> Receive:
         """Send the next `part` of the message. Return a function that waits for the neighbours'.
 
-        `Transport.start_exchange` describes `into` and `repeats`.
+        `Transport.start_exchange` describes the other arguments.
         """
-        wait = self._comm.start_part(
-            self._step,
-            "neighbours",
-            self._comm.transport.start_exchange,
-            part,
-            self._links.targets,
-            self._links.sources,
-            into=into,
-            label=self._parts,
-            repeats=repeats,
-            is_queued=self._is_queued,
-        )
-        self._parts += 1
+
+        def start() -> Exchange:
+            exchange = self._comm.transport.start_exchange(
+                part,
+                self._links.targets,
+                self._links.sources,
+                into=into,
+                label=len(self.parts),
+                repeats=repeats,
+                is_queued=self._is_queued,
+                staging=staging,
+            )
+            self.parts.append(exchange)
+            return exchange
+
+        wait = self._comm.start_part(self._step, "neighbours", start)
         self._bytes += nbytes(part)
 
         def receive() -> list[Tensor] | None:
@@ -103,17 +112,25 @@ class NeighbourExchange:
             local = local.to(accumulation_dtype(local.dtype))
             if received is None:
                 return local, local.clone()
-            weighted_sum = self.weighted_sum._replace(masks=masks and self.weighted_sum.masks)
-            return local, weighted_sum.of(local, [*map(decode, received)])
+            return local, self.weighted_sum.masking(masks).of(local, [*map(decode, received)])
 
         return mix
+
+
+class Piece(NamedTuple):
+    """A range of x in flight. `buffers` receive the neighbours' values, unless it is empty."""
+
+    place: slice
+    buffers: list[Tensor]
+    receive: Receive
 
 
 class InPlaceGossip:
     """Averages `x`, [D], with the neighbours. Call `send` for each part of `x`, then `finish`.
 
     Without `scratch`, each neighbour's message needs a buffer like `x`. With it, the first message
-    arrives in `scratch` and is replaced by the average, and the others share a few small buffers.
+    arrives in `scratch`, and the others share a few small buffers. A GPU's messages through gloo
+    arrive in host memory instead, and are averaged into `scratch`.
 
     Args:
         comm: The connection to the other workers.
@@ -126,7 +143,7 @@ class InPlaceGossip:
 
     def __init__(
         self,
-        comm: "PeerComm",
+        comm: Peer,
         x: Tensor,
         step: int,
         in_parts: bool = False,
@@ -136,7 +153,7 @@ class InPlaceGossip:
         self._x = x
         self._in_parts = in_parts
         self._exchange = NeighbourExchange(comm, step, is_queued=in_parts)
-        self._in_flight: deque[tuple[slice, Receive]] = deque()
+        self._in_flight: deque[Piece] = deque()
         self._averaged: list[tuple[slice, Tensor]] = []
         if transport.connections > 1:  # a window would limit the rate of distant workers
             scratch = None
@@ -144,25 +161,31 @@ class InPlaceGossip:
         self._small_piece_size = None
         if scratch is not None and comm.mixing.max_senders > 1:
             self._small_piece_size = _small_piece_size(x, comm.mixing.max_senders, in_parts)
-        # A GPU's messages through gloo arrive in host memory, and are averaged from there.
-        self._scratch = None if transport.copies_from_gpu else scratch
+        self._scratch = scratch
+        self._receives_in_scratch = scratch is not None and not transport.copies_from_gpu
         self._whole_buffers: list[Tensor] = []  # one for each neighbour
         self._window: deque[Tensor] = deque()  # each holds a piece of all neighbours but the first
+        self._staging: Tensor | None = None  # x in host memory; a global average reuses it
         senders = self._exchange.senders
-        if self._scratch is None and not transport.is_distant:
-            self._whole_buffers = [transport.buffer(x.shape, x.dtype) for _ in range(senders)]
-        elif self._scratch is not None and self._small_piece_size is not None and senders > 1:
+        if not self._receives_in_scratch and not transport.is_distant:
+            # With scratch, copies to the GPU overlap with the transfer, so they need no pinning.
+            pins = scratch is None
+            self._whole_buffers = [transport.buffer(x.shape, x.dtype, pins) for _ in range(senders)]
+            if transport.copies_from_gpu:
+                self._staging = transport.buffer(x.shape, x.dtype)
+        elif self._receives_in_scratch and self._small_piece_size is not None and senders > 1:
             shape = senders - 1, min(self._small_piece_size, len(x))
             self._window.extend(x.new_empty(shape) for _ in range(WINDOW))
 
     def send(self, part: slice) -> None:
         """Start exchanging `x[part]`. If the window is full, this waits for earlier pieces."""
-        for piece in self._pieces_of(part):
+        for place in self._pieces_of(part):
             if self._window and len(self._in_flight) == len(self._window):
                 self._average_oldest(self._x)
-            into = self._places_for(piece)
-            receive = self._exchange.send(self._x[piece], into, repeats=not into)
-            self._in_flight.append((piece, receive))
+            into = self._places_for(place)
+            staging = None if self._staging is None else self._staging[place]
+            receive = self._exchange.send(self._x[place], into, repeats=not into, staging=staging)
+            self._in_flight.append(Piece(place, into, receive))
 
     def finish(self, target: Tensor) -> None:
         """Wait for all parts, and write the average into `target` unless the exchange has failed.
@@ -170,19 +193,33 @@ class InPlaceGossip:
         `target` is `x`. Without `scratch`, it may be a copy that has changed since `x` was sent.
         The change is then added to the average.
         """
-        if target.is_cpu and self._exchange.senders:  # a GPU needs almost no time to average
-            while len(self._in_flight) > 1:
-                self._average_oldest(target)
-        last = [(piece, receive()) for piece, receive in self._in_flight]
+        while len(self._in_flight) > 1 and self._averages_on_arrival(target):
+            self._average_oldest(target)
+        last, checks = [], []
+        for piece in self._in_flight:
+            if (messages := piece.receive()) is not None:
+                last.append((piece.place, messages))
+                if self._exchange.weighted_sum.masks:
+                    checks += map(is_finite, [self._x[piece.place], *messages])
         if self._exchange.confirm():
-            for piece, messages in last:
-                assert messages is not None, "the exchange is confirmed"
-                self._average(piece, messages, target, out=target[piece])
-            for piece, average in self._averaged:
-                target[piece] = average
+            masks = not _all(checks)
+            for place, messages in last:
+                self._average(place, messages, target, target[place], masks)
+            for place, average in self._averaged:
+                target[place] = average
             self._transport.reuse(*self._whole_buffers)
+            if self._staging is not None:
+                self._transport.reuse(self._staging)
         for held in (self._in_flight, self._averaged, self._whole_buffers, self._window):
             held.clear()
+
+    def _averages_on_arrival(self, target: Tensor) -> bool:
+        """Return whether to average while later pieces travel, which costs a copy at the end."""
+        senders = self._exchange.senders
+        if not target.is_cpu:  # only the copies from the host take time
+            return self._scratch is not None and self._transport.copies_from_gpu
+        # The average with one neighbour in place takes hardly longer than that copy.
+        return senders > 1 or (senders == 1 and target is not self._x)
 
     def _pieces_of(self, part: slice) -> list[slice]:
         if self._small_piece_size is not None:
@@ -193,7 +230,7 @@ class InPlaceGossip:
 
     def _places_for(self, piece: slice) -> list[Tensor]:
         """Return the tensors that receive the neighbours' `piece`, or [] for pooled buffers."""
-        if self._scratch is None or not self._exchange.senders:
+        if self._scratch is None or not (self._receives_in_scratch and self._exchange.senders):
             return [buffer[piece] for buffer in self._whole_buffers]
         places = [self._scratch[piece]]
         if self._window:
@@ -203,17 +240,29 @@ class InPlaceGossip:
 
     def _average_oldest(self, target: Tensor) -> None:
         """Wait for the oldest piece in flight, and keep its average until all have arrived."""
-        piece, receive = self._in_flight.popleft()
+        place, _, receive = self._in_flight.popleft()
         if (messages := receive()) is not None:
-            self._average(piece, messages, target, out=messages[0])
-            self._averaged.append((piece, messages[0]))
+            out = messages[0] if self._scratch is None else self._scratch[place]
+            self._average(place, messages, target, out)
+            self._averaged.append((place, out))
 
-    def _average(self, piece: slice, messages: list[Tensor], target: Tensor, out: Tensor) -> None:
+    def _average(
+        self, piece: slice, messages: list[Tensor], target: Tensor, out: Tensor, masks: bool = True
+    ) -> None:
         x = self._x
         block_bytes = max(MIN_BLOCK_BYTES, int(BLOCK_SHARE * nbytes(x)))
         block_size = min(block_bytes, BLOCK_BYTES[x.device.type]) // x.itemsize
         changed = None if target is x else target[piece]
-        self._exchange.weighted_sum.write(out, x[piece], messages, block_size, changed)
+        weighted_sum = self._exchange.weighted_sum.masking(masks)
+        weighted_sum.write(out, x[piece], messages, block_size, changed)
+
+
+def _all(flags: list[Tensor]) -> bool:
+    """Return whether all bool scalars in `flags` are true, with at most one wait for the GPU."""
+    on_gpu = [flag for flag in flags if not flag.is_cpu]
+    if on_gpu and not torch.stack(on_gpu).all():
+        return False
+    return all(flag for flag in flags if flag.is_cpu)
 
 
 def tapered_pieces(x: Tensor) -> list[slice]:

@@ -13,7 +13,7 @@ from datetime import timedelta
 from functools import cache, partial
 from itertools import zip_longest
 from multiprocessing.util import Finalize
-from typing import NamedTuple, ParamSpec
+from typing import NamedTuple, ParamSpec, cast
 
 import torch
 import torch.distributed as dist
@@ -160,6 +160,7 @@ class Transport:
         label: int = 0,
         repeats: bool = False,
         is_queued: bool = False,
+        staging: Tensor | None = None,
     ) -> "Exchange":
         """Start sending `message` to some ranks, and receiving tensors like it from others.
 
@@ -174,12 +175,16 @@ class Transport:
             repeats: Whether the same ranks will send such messages again. The next receives may
                 then be posted in advance, and no other code may use the group afterwards.
             is_queued: Whether to return without waiting for the GPU.
+            staging: The pinned memory from which gloo sends a GPU's message. Defaults to a buffer.
         """
-        if (queue := self._open_queue() if is_queued else None) is not None:
-            queue.copy(sent := self.buffer(message.shape, message.dtype), message)
-        else:
+        queue = self._open_queue() if is_queued else None
+        if queue is None:
             self._flush_queue()
-            sent = self._copy(message, message.dtype) if self.copies_from_gpu else message
+        sent = message
+        if self.copies_from_gpu:
+            sent = self.buffer(message.shape, message.dtype) if staging is None else staging
+            copy = self._fill if queue is None else queue.copy
+            copy(sent, message)
         messages = [sent] * len(send_to) if rows is None else [sent[row] for row in rows]
         outgoing = [*zip(send_to, messages, strict=True)]
         kind = _Kind(sent.shape if rows is None else sent.shape[1:], sent.dtype, label)
@@ -200,7 +205,7 @@ class Transport:
             self._posted.pop((peer, kind), None) or self._receive(peer, kind, queue, wanted)
             for peer, wanted in sources
         ]
-        reusable = [sent] if self.copies_from_gpu else []
+        reusable = [sent] if self.copies_from_gpu and staging is None else []
         exchange = Exchange(self, [], reusable, timeout, queue=queue, into=into)
         _in_flight.add(exchange)
         for posted in receives:
@@ -307,15 +312,23 @@ class Transport:
         Args:
             peers: The ranks that were sent to and received from, or the group of a collective.
         """
-        if not isinstance(peers, tuple):
+        if isinstance(peers, tuple):
+            self.start_flags(True, *peers).wait()
+        else:
             self._barrier(peers)
-            return
-        exchange = Exchange(self, [], [], self.timeout.duration, is_header=True)
-        for peer in peers[0]:
-            exchange.add(0, peer, self.group.send, [torch.zeros(1)], peer, CONFIRMATION)
-        for peer in peers[1]:
-            exchange.add(0, peer, self.group.recv, [torch.zeros(1)], peer, CONFIRMATION)
-        exchange.wait()
+
+    def start_flags(
+        self, flag: bool, send_to: Sequence[int], receive_from: Sequence[int]
+    ) -> "Exchange":
+        """Start sending `flag` through gloo, and receiving a flag from each of `receive_from`."""
+        received = [torch.zeros(1) for _ in receive_from]
+        exchange = Exchange(self, received, [], self.timeout.duration, is_header=True)
+        sent = torch.tensor([float(flag)])
+        for peer in send_to:
+            exchange.add(0, peer, self.group.send, [sent], peer, CONFIRMATION)
+        for peer, place in zip(receive_from, received, strict=True):
+            exchange.add(0, peer, self.group.recv, [place], peer, CONFIRMATION)
+        return exchange
 
     def _barrier(self, group: dist.ProcessGroup) -> None:
         """Wait until all n processes of `group` have called this, in ceil(log2 n) rounds.
@@ -357,7 +370,7 @@ class Transport:
         if into is not None and into.is_cpu == self.in_host_memory:
             total = into
         else:
-            total = self._memory(size + 1, dtype)
+            total = self._memory(size + 1, dtype, self.copies_from_gpu)
         self._fill(total[:size], x.reshape(-1))
         total[size] = 1
         if not takes_part:
@@ -532,18 +545,24 @@ class Transport:
             # next exchange may overwrite.
             torch.cuda.current_stream(x.device).synchronize()
 
-    def buffer(self, shape: torch.Size, dtype: torch.dtype) -> Tensor:
-        """Return an uninitialized tensor to send from or receive into, reused if possible."""
-        # The spare element lets `start_sum`, which appends a count, reuse the same memory.
-        return self._memory(shape.numel() + 1, dtype)[:-1].view(shape)
+    def buffer(self, shape: torch.Size, dtype: torch.dtype, pins: bool = True) -> Tensor:
+        """Return an uninitialized tensor to send from or receive into, reused if possible.
 
-    def _memory(self, size: int, dtype: torch.dtype) -> Tensor:
+        If `pins` is True, the host memory of a worker with a GPU is pinned.
+        """
+        size, is_pinned = shape.numel(), pins and self.copies_from_gpu
+        # A spare element lets `start_sum`, which appends a count, reuse the same memory.
+        return self._memory(size if is_pinned else size + 1, dtype, is_pinned)[:size].view(shape)
+
+    def _memory(self, size: int, dtype: torch.dtype, is_pinned: bool) -> Tensor:
         """Return a flat tensor from the pool, or a new one, where the backend can access it."""
         if not self.in_host_memory:
             return torch.empty(size, dtype=dtype, device=self.device)
-        if unused := self._unused.get((size, dtype)):
-            return unused.pop()
-        return torch.empty(size, dtype=dtype, pin_memory=self.copies_from_gpu)
+        # torch pins a power of two anyway, which then serves messages of other sizes too.
+        capacity = 2 ** (size - 1).bit_length() if is_pinned else size
+        if unused := self._unused.get((capacity, dtype)):
+            return unused.pop()[:size]
+        return torch.empty(capacity, dtype=dtype, pin_memory=is_pinned)[:size]
 
 
 class Exchange:
@@ -586,6 +605,7 @@ class Exchange:
         self._timeout = timeout
         self._reusable = reusable
         self._is_header = is_header
+        self._deadline: futures.Future[str | None] | None = None  # see `block_stream`
 
     def add(
         self,
@@ -619,6 +639,16 @@ class Exchange:
         self.received += posted.received
         self._reusable += posted._reusable
         self.works[number] += posted.works.pop()
+
+    def block_stream(self) -> None:
+        """Make the current stream wait for an NCCL exchange. Only `wait` reports a failure."""
+        for _, work in self.works[0]:
+            cast(dist.Work, work).block_current_stream()
+        # If a peer hangs, any later call may block the host. So another thread keeps the deadline,
+        # at which torch aborts the communicator.
+        if (waiter := self.transport.waiter) is not None:
+            timeout = self.transport.timeout.duration
+            self._deadline = waiter.submit(partial(_wait_for, self.works[0], timeout))
 
     def wait(self) -> list[Tensor]:
         """Wait for the operations of the next round.
@@ -657,6 +687,8 @@ class Exchange:
         """Wait for the operations of the next round. Return the reason if one of them fails."""
         transport = self.transport
         wait = partial(_wait_for, self.works[0], self._timeout)
+        if self._deadline is not None:
+            wait = self._deadline.result
         try:
             reason = wait() if self._waiter is None else self._waiter.wait(wait)
         except Disconnected:

@@ -24,6 +24,10 @@ class WeightedSum(NamedTuple):
     masks: bool
     on_masked: Callable[[Tensor], None]
 
+    def masking(self, is_needed: bool) -> "WeightedSum":
+        """Return this sum, without `masks` if the caller knows that they are not needed."""
+        return self if is_needed else self._replace(masks=False)
+
     def of(self, local: Tensor, messages: Sequence[Tensor], buffer: Tensor | None = None) -> Tensor:
         """Return `self_weight * local + sum_j weights[j] * messages[j]`, possibly in `buffer`."""
         terms = [*zip(self.weights, messages, strict=True)]
@@ -62,6 +66,12 @@ class WeightedSum(NamedTuple):
                 added to the average.
         """
         dtype = accumulation_dtype(sent.dtype)
+        is_plain = not self.masks and changed is None and dtype == sent.dtype
+        if is_plain and out.data_ptr() == sent.data_ptr():
+            blocks = (tensor.split(block_size) for tensor in (sent, *messages))
+            for local, *received in zip(*blocks, strict=True):
+                self.of(local, received, buffer=local)
+            return
         buffer = sent.new_empty(min(block_size, len(sent)), dtype=dtype)
         for start in range(0, len(sent), block_size):
             block = slice(start, start + block_size)

@@ -1,7 +1,7 @@
-"""The interfaces of a replica's components: the gradient and the outer optimizer."""
+"""The interfaces of a replica's components: the gradient, an average and the outer optimizer."""
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol
 
 import torch
 from torch import Tensor, nn
@@ -54,6 +54,20 @@ class GradientOfSome(Gradient, Protocol):
         Worker `rows[i]` uses its batch of step `steps[i]`. The gradients are stored in `value`.
         """
         ...
+
+
+class PendingAverage(NamedTuple):
+    """An average whose parts leave one after the other. It is applied whole or not at all.
+
+    Attributes:
+        parts: The ranges of the flat tensor, from its end to its beginning.
+        send: Sends one of `parts`, which must then stay unchanged.
+        finish: Waits for all parts, and replaces the tensor by the average.
+    """
+
+    parts: Sequence[slice]
+    send: Callable[[slice], None]
+    finish: Callable[[], object]
 
 
 class Outer:

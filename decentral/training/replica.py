@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import torch
 from torch import Tensor
@@ -23,16 +23,13 @@ from decentral.network.averaging.overlap import Overlap
 from decentral.network.codecs.encoding import Compressor
 from decentral.network.comm import Comm, Finish, Pending, PendingMean
 from decentral.training.clipping import Clipping
-from decentral.training.interfaces import Outer
+from decentral.training.interfaces import Outer, PendingAverage
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.measurements import sketch, squared_distance
 from decentral.training.segment import Averaging
 from decentral.training.weighting import Weighting, scaled_step
 from decentral.utils.counter_random import hash64
-
-if TYPE_CHECKING:
-    from decentral.training.step_sender import PendingAverage, StepSender
 
 REBOUND = (
     "a step rule must change replica.x in place, and this one gives it another tensor; write"
@@ -42,6 +39,18 @@ NOT_PASSED = (
     "a step rule must pass the result of replica.local_step(sends=True) to replica.average, and"
     " this one does not; write replica.average(replica.local_step(sends=True)), or omit sends"
 )
+
+
+class Sender(Protocol):
+    """Computes a step's gradient, and starts its average. step_sender.py has the details."""
+
+    def step_and_send(
+        self, replica: "Replica", optimizer: torch.optim.Optimizer, encoded: ModelAverage | None
+    ) -> PendingAverage: ...
+
+    def send_gradient(
+        self, replica: "Replica", average_whole_: Callable[[Tensor], None]
+    ) -> Callable[[], object]: ...
 
 
 @dataclass(frozen=True)
@@ -79,7 +88,7 @@ class AveragingOptions:
     clips: Clipping | None = None
     weighting: Weighting | None = None
     loss_scale: Tensor | None = None
-    sender: "StepSender | None" = None
+    sender: Sender | None = None
 
 
 class Replica:
@@ -205,7 +214,7 @@ class Replica:
 
     def local_step(
         self, correction: Tensor | None = None, sends: bool = False
-    ) -> "PendingAverage | None":
+    ) -> PendingAverage | None:
         """Take a step of the local optimizer: x <- x - gamma (g(x) + correction).
 
         Args:
@@ -260,7 +269,7 @@ class Replica:
 
     # Averages.
 
-    def average(self, started: "PendingAverage | None" = None) -> None:
+    def average(self, started: PendingAverage | None = None) -> None:
         """Average the models and their buffers: x_i <- sum_j W(k)_ij x_j.
 
         The consensus distance is recorded first. The outer optimizer steps after a global average.
@@ -475,7 +484,7 @@ class Replica:
         return self.weighting.start_mean(self.comm, v, step, counted, of_group, include_idle)
 
     def _start_average(
-        self, x: Tensor, started: "PendingAverage | None" = None
+        self, x: Tensor, started: PendingAverage | None = None
     ) -> Callable[[], None]:
         """Start averaging `x` and the buffers, and return a function that updates the model.
 

@@ -5,9 +5,8 @@ as its gradient is final, and the average can then use that part of the gradient
 message is the case with one part. algorithms/early_sending.py decides which runs send in several.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -19,26 +18,12 @@ from decentral.network.collectives import MeanExchange
 from decentral.network.comm import Averaging
 from decentral.network.gossip import InPlaceGossip
 from decentral.network.peer import PeerComm
+from decentral.network.stream_gossip import StreamGossip
+from decentral.training.interfaces import PendingAverage
 from decentral.training.model.gradient_buckets import merge_buckets
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.range_step import RangeStep
-
-if TYPE_CHECKING:
-    from decentral.training.replica import Replica
-
-
-class PendingAverage(NamedTuple):
-    """An average whose parts leave one after the other. It is applied whole or not at all.
-
-    Attributes:
-        parts: The ranges of the flat tensor, from its end to its beginning.
-        send: Sends one of `parts`, which must then stay unchanged.
-        finish: Waits for all parts, and replaces the tensor by the average.
-    """
-
-    parts: Sequence[slice]
-    send: Callable[[slice], None]
-    finish: Callable[[], object]
+from decentral.training.replica import Replica
 
 
 class StepSender:
@@ -57,7 +42,7 @@ class StepSender:
         self._has_stepped = False
 
     def step_and_send(
-        self, replica: "Replica", optimizer: Optimizer, encoded: ModelAverage | None
+        self, replica: Replica, optimizer: Optimizer, encoded: ModelAverage | None
     ) -> PendingAverage:
         """Take a local step, and send the new x. The average overwrites the gradient.
 
@@ -84,7 +69,7 @@ class StepSender:
         return average._replace(finish=finish)
 
     def send_gradient(
-        self, replica: "Replica", average_whole_: Callable[[Tensor], None]
+        self, replica: Replica, average_whole_: Callable[[Tensor], None]
     ) -> Callable[[], object]:
         """Compute the gradient, and return a function that replaces it by the workers' mean.
 
@@ -106,7 +91,7 @@ class StepSender:
         self._compute_and_send(replica, average)
         return average.finish
 
-    def _average_of_model(self, replica: "Replica", encoded: ModelAverage | None) -> PendingAverage:
+    def _average_of_model(self, replica: Replica, encoded: ModelAverage | None) -> PendingAverage:
         """Return the average of x that the schedule prescribes. Nothing is sent yet."""
         comm, x, step = _comm_of(replica), replica.x, replica.step
         parts = self._parts(replica, is_quantized=encoded is not None)
@@ -114,14 +99,17 @@ class StepSender:
             return self._quantized_average(replica, encoded, parts)
         scratch = self._gradient.memory
         if replica.averaging is Averaging.NEIGHBOURS:
-            gossip = InPlaceGossip(comm, x, step, len(parts) > 1, scratch[:-1])
+            has_window = comm.mixing.max_senders > 1 and comm.transport.connections == 1
+            uses_nccl = not comm.transport.in_host_memory
+            kind = StreamGossip if uses_nccl and has_window else InPlaceGossip
+            gossip = kind(comm, x, step, len(parts) > 1, scratch[:-1])
             return PendingAverage(parts, gossip.send, partial(gossip.finish, x))
         group = comm.own_group if replica.averaging is Averaging.GROUP else None
         mean = MeanExchange(comm, x, step, group=group, scratch=scratch)
         return PendingAverage(parts, mean.send, partial(_finish_mean, replica, mean))
 
     def _quantized_average(
-        self, replica: "Replica", encoded: ModelAverage, parts: list[slice]
+        self, replica: Replica, encoded: ModelAverage, parts: list[slice]
     ) -> PendingAverage:
         """Return the pending form of the quantized average `encoded`."""
         comm = _comm_of(replica)
@@ -136,7 +124,7 @@ class StepSender:
             quantized = MeanInParts(encoded.bits, models, parts, comm, average_whole, scratch)
         return PendingAverage(parts, quantized.send, quantized.finish)
 
-    def _parts(self, replica: "Replica", is_quantized: bool) -> list[slice]:
+    def _parts(self, replica: Replica, is_quantized: bool) -> list[slice]:
         """Return the ranges in which this step's message leaves. All workers choose the same."""
         comm, ranges = _comm_of(replica), self._gradient.ranges
         is_whole = (
@@ -154,7 +142,7 @@ class StepSender:
         return ranges
 
     def _compute_and_send(
-        self, replica: "Replica", average: PendingAverage, step: RangeStep | None = None
+        self, replica: Replica, average: PendingAverage, step: RangeStep | None = None
     ) -> None:
         """Compute the gradient. Take `step` in each range once it is final, and send the parts."""
         by_start = {part.start: part for part in average.parts}
@@ -165,11 +153,12 @@ class StepSender:
             if place.start in by_start:
                 average.send(by_start[place.start])
 
-        with self._gradient.releasing(on_range, _comm_of(replica).transport.stopwatch):
+        waits = _comm_of(replica).transport.stopwatch
+        with self._gradient.releasing(on_range, waits, changes_parameters=step is not None):
             replica.gradient()
 
 
-def _finish_mean(replica: "Replica", exchange: MeanExchange) -> None:
+def _finish_mean(replica: Replica, exchange: MeanExchange) -> None:
     """Replace x by the workers' mean, which also gives the consensus distance for free."""
     if replica.averaging is Averaging.EVERYONE and replica.passes.measured.wants_distances:
         mean = exchange.finish()
@@ -179,6 +168,6 @@ def _finish_mean(replica: "Replica", exchange: MeanExchange) -> None:
         exchange.finish(replica.x)
 
 
-def _comm_of(replica: "Replica") -> PeerComm:
+def _comm_of(replica: Replica) -> PeerComm:
     assert isinstance(replica.comm, PeerComm), "only on a cluster"
     return replica.comm

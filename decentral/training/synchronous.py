@@ -13,13 +13,13 @@ from torch import Tensor
 from decentral.compat import data
 from decentral.errors import UserError
 from decentral.network.comm import Comm, accumulation_dtype, is_finite
+from decentral.training.interfaces import PendingAverage
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
 from decentral.training.measurements import CHECK_EVERY, per_worker
 from decentral.training.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
-from decentral.training.step_sender import PendingAverage
 
 
 class Periods(NamedTuple):

@@ -36,6 +36,7 @@ from torch.distributed import distributed_c10d
 from torch.distributed.fsdp._fully_shard import _fsdp_param
 
 from decentral.network import copy_queue
+from decentral.network.tcp import waiter
 from tests.helpers import processes
 
 SOURCE = Path(__file__).with_suffix(".cpp")
@@ -215,7 +216,8 @@ def _end_coalescing(group: dist.ProcessGroup, device: torch.device) -> "Work | N
 
 def _wait(*_: object) -> None:
     global _on_host
-    _on_host += threading.current_thread().name != copy_queue.THREAD_NAME  # it launches no kernels
+    without_kernels = copy_queue.THREAD_NAME, waiter.THREAD_NAME
+    _on_host += threading.current_thread().name not in without_kernels
 
 
 class Stream:
@@ -311,11 +313,22 @@ class Work:
         self._works = works
         self._blocks = group._get_backend(torch.device("cuda")) in BLOCKING
         self._aborted = _aborted(group)
+        self._error: str | None = None
+
+    def block_current_stream(self) -> None:
+        """Finish now, as a stream's work does. Only `wait` reports an error."""
+        try:
+            while self._works:
+                self._works.pop(0).wait()
+        except RuntimeError as error:
+            self._error = str(error)
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         if self._blocks or timeout is not None:
             _wait()
         try:
+            if self._error is not None:
+                raise RuntimeError(self._error)
             return all(work.wait(*([] if timeout is None else [timeout])) for work in self._works)
         except RuntimeError as error:
             is_quiet = self._blocks and "Timed out" not in str(error)

@@ -5,6 +5,7 @@ tests/test_programs.py requires the same of decentral. Add a program here for ea
 
 import argparse
 import copy
+import os
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -16,6 +17,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 import decentral
+from decentral.training.model import gradient_buckets
 
 TEXT = "workers average with their neighbours, and sometimes with everybody. " * 2
 
@@ -55,7 +57,9 @@ def arguments_of(name, **options):
     return arguments | {"train": data[:-8], "test": data[-8:]}
 
 
-def task(workers, seed, program, hidden=0, weights=None, args=None):
+def task(workers, seed, program, hidden=0, weights=None, args=None, driver=None):
+    if driver not in (None, os.getpid()):  # so that workers send these small models in parts
+        gradient_buckets.MIN_BUCKET_BYTES = 1
     given = {"hidden": hidden, "weights": weights, "args": args}
     options = {name: given[name] for name in PROGRAMS[program].options}
     return decentral.Task(**arguments_of(program, **options))

@@ -1,5 +1,7 @@
 """Gossip in parts, through a window of small buffers, equals gossip of whole messages."""
 
+import threading
+from datetime import timedelta
 from unittest import mock
 
 import pytest
@@ -8,9 +10,12 @@ import torch.distributed as dist
 
 from decentral import topology as topologies
 from decentral.network import gossip
+from decentral.network.collectives import MeanExchange
 from decentral.network.gossip import InPlaceGossip
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
+from decentral.network.stream_gossip import StreamGossip
+from decentral.network.tcp.groups import open_group
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from tests.helpers import pretended_gpu
@@ -26,14 +31,14 @@ def values(rank, size=SIZE):
     return torch.randn(size, generator=torch.Generator().manual_seed(rank))
 
 
-def in_parts(comm, x, parts=PARTS):
+def in_parts(comm, x, parts=PARTS, kind=InPlaceGossip):
     """Start averaging `x`, and check that each part overwrites only its range of the scratch."""
     scratch = torch.zeros_like(x)
     with mock.patch.object(gossip, "MIN_SMALL_PIECE_BYTES", 64):
-        exchange = InPlaceGossip(comm, x, 0, in_parts=True, scratch=scratch)
+        exchange = kind(comm, x, 0, in_parts=True, scratch=scratch)
     for part in parts:
         exchange.send(part)
-        assert not scratch[: part.start].any()
+        assert x.is_cuda or not scratch[: part.start].any()
     return exchange
 
 
@@ -83,3 +88,72 @@ def on_different_devices(rank):
 @pretended_gpu.needs_compiler
 def test_a_cpu_and_a_gpu_cut_a_large_message_alike():
     assert pretended_gpu.run_on_gpus(2, on_different_devices, backend="gloo") == [True, True]
+
+
+def through_nccl(rank, name, timeout_s=60):
+    store = dist.PrefixStore(name, dist.distributed_c10d._get_default_store())
+    group = open_group(store, rank, 4, timedelta(seconds=60), "nccl")
+    options = {"owns_group": True, "disconnected": threading.Event()}
+    transport = Transport(group, "cuda", FixedTimeout(timeout_s), "nccl", **options)
+    return PeerComm(Mixing(topologies.build(4, name)), transport, survives_failure=True)
+
+
+def in_stream_order(rank):
+    for name in ("ring", "star", "exponential"):
+        comm, on_cpu = through_nccl(rank, name), PeerComm(Mixing(topologies.build(4, name)))
+        for is_finite in (True, False, True):
+            expected = values(rank)
+            if rank == 1 and not is_finite:
+                expected[5], expected[900] = torch.nan, torch.inf
+            x = expected.to("cuda")
+            on_cpu.start_mix_(expected, 0)(expected)
+            pretended_gpu.waits()
+            exchange = in_parts(comm, x, kind=StreamGossip)  # a part is larger than the window
+            assert pretended_gpu.waits() == 0
+            exchange.finish(x)
+            waits = pretended_gpu.waits()
+            assert waits == 1 or not is_finite, (name, waits)
+            torch.testing.assert_close(x.cpu(), expected, rtol=0, atol=0 if is_finite else 1e-6)
+            assert (comm.bytes_sent, comm.masked is None) == (on_cpu.bytes_sent, not on_cpu.masked)
+        dist.barrier()
+
+
+@pretended_gpu.needs_compiler
+def test_with_nccl_the_host_waits_only_at_the_end_and_still_masks_values():
+    pretended_gpu.run_on_gpus(4, in_stream_order, backend="gloo")
+
+
+def with_a_gpu_that_stops(rank):
+    comm, x = through_nccl(rank, "complete", timeout_s=2), values(rank).to("cuda")
+    exchange = in_parts(comm, x, PARTS[:2] if rank == 3 else PARTS, StreamGossip)
+    if rank != 3:
+        exchange.finish(x)
+    dist.barrier()
+    comm.close()
+    return comm.failure is not None, comm.bytes_sent, torch.equal(x.cpu(), values(rank))
+
+
+@pretended_gpu.needs_compiler
+@pytest.mark.nightly
+def test_with_nccl_no_part_is_applied_unless_all_have_arrived():
+    seen = pretended_gpu.run_on_gpus(4, with_a_gpu_that_stops, backend="gloo")
+    assert seen[:3] == [(True, 0, True)] * 3
+
+
+def pinned_sizes(rank):
+    comm = PeerComm(Mixing(topologies.build(4, "ring")), Transport(device="cuda"))
+    x = values(rank).to("cuda")
+    with mock.patch.object(torch, "empty", wraps=torch.empty) as empty:
+        for parts in (PARTS, [slice(0, SIZE)]):
+            in_parts(comm, x, parts).finish(x)
+            mean = MeanExchange(comm, x, 0, scratch=x.new_empty(SIZE + 1))
+            for part in parts:
+                mean.send(part)
+            mean.finish(x)
+    torch.testing.assert_close(x.cpu(), sum(map(values, range(4))) / 4)
+    return [call.args[0] for call in empty.call_args_list if call.kwargs.get("pin_memory")]
+
+
+@pretended_gpu.needs_compiler
+def test_a_ring_of_gpus_over_gloo_pins_one_buffer():
+    assert pretended_gpu.run_on_gpus(4, pinned_sizes, backend="gloo") == [[1024]] * 4

@@ -113,6 +113,8 @@ class WorkerParts:
             sampler,
             **config.gradient.model_dump(),
             processes=self.local_rank[1],
+            # If x travels during the passes, neighbours must not see what a pass does to weights.
+            shares=not self.experiment.algorithm.rule.overlaps,
             compiled=config.ray.compile,
             readers=config.ray.readers if readers is None else readers,
             picklable=lambda: picklable_data(self.experiment),

@@ -17,6 +17,7 @@ from decentral.network.timeout import AdaptiveTimeout
 T = TypeVar("T")
 Jobs = SimpleQueue[tuple[Callable[[], Any], futures.Future[Any]] | None]
 
+THREAD_NAME = "decentral-waiter"
 CHECK_S = 0.1  # the interval at which a wait checks for closed connections
 
 
@@ -38,10 +39,16 @@ class Waiter:
         self._jobs: Jobs = SimpleQueue()
         # A ThreadPoolExecutor would delay the process's exit until an abandoned call has ended.
         thread = threading.Thread(
-            target=_run_jobs, args=(self._jobs,), name="decentral-waiter", daemon=True
+            target=_run_jobs, args=(self._jobs,), name=THREAD_NAME, daemon=True
         )
         thread.start()
         weakref.finalize(self, self._jobs.put, None)
+
+    def submit(self, call: Callable[[], T]) -> futures.Future[T]:
+        """Start `call` after all earlier calls, without waiting for it."""
+        result: futures.Future[T] = futures.Future()
+        self._jobs.put((call, result))
+        return result
 
     def wait(self, call: Callable[[], T], timeout: AdaptiveTimeout | None = None) -> T:
         """Return the result of `call`.
@@ -54,8 +61,7 @@ class Waiter:
             Disconnected: If `call` still blocks after the connections have been closed.
             TimeoutError: If `call` still blocks after `timeout`.
         """
-        result: futures.Future[T] = futures.Future()
-        self._jobs.put((call, result))
+        result = self.submit(call)
         while True:
             try:
                 result.exception(CHECK_S)  # waits, without raising the error of `call`

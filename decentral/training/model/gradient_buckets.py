@@ -2,13 +2,14 @@
 
 import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
 from typing import TypeVar
 
 import torch
 from torch import Tensor
+from torch.autograd.graph import Node
 
 from decentral.errors import UserError
 from decentral.training.model.gradients import autograd_nodes, parameters_of
@@ -90,8 +91,15 @@ class GradientBuckets:
         """Whether the next pass is expected to release buckets before it has ended."""
         return self._is_verified and not self._releases_at_end
 
-    def backward(self, loss: Tensor, release: Callable[[slice], None]) -> None:
+    def backward(
+        self,
+        loss: Tensor,
+        release: Callable[[slice], None],
+        allows_early: Callable[[Collection[Node]], bool] = lambda nodes: True,
+    ) -> None:
         """Call `loss.backward()`, and `release` once for each bucket, with autograd disabled.
+
+        If `allows_early` returns False for the autograd graph, this pass releases at its end.
 
         Raises:
             UserError: If a parameter gets another gradient after its bucket was released.
@@ -101,7 +109,7 @@ class GradientBuckets:
         if any(type(node).__name__ == "CheckpointFunctionBackward" for node in nodes):
             self._release_at_end("the model uses reentrant checkpointing; set use_reentrant=False")
         waiting = deque(self.buckets)
-        if self._releases_at_end:
+        if self._releases_at_end or (self._is_verified and not allows_early(nodes)):
             loss.backward()
         elif not self._is_verified:
             self._verify(loss, parameters_of(nodes))

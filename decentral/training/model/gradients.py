@@ -70,7 +70,9 @@ def clip_(
     length = local.unsqueeze(-1)
     if sum_shards is not None:
         length = sum_shards(length.square()).sqrt()
-    gradient.mul_((max_norm / (length + 1e-6)).clamp_(max=1.0))
+    factor = (max_norm / (length + 1e-6)).clamp_(max=1.0)
+    if not (factor.is_cpu and factor.numel() == 1 and factor == 1):  # a GPU would have to wait
+        gradient.mul_(factor)
     return local
 
 

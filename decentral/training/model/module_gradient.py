@@ -4,12 +4,13 @@ import contextlib
 import itertools
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
+from torch.autograd.graph import Node
 
 from decentral.network.comm import accumulation_dtype
 from decentral.network.stopwatch import Stopwatch
@@ -18,11 +19,12 @@ from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.tasks.weights import nonzero
 from decentral.training.measurements import squared_norm
 from decentral.training.model.background import Background
-from decentral.training.model.flat_model import FlatModel, copy_gradients, copy_tensors, local
+from decentral.training.model.flat_model import FlatModel, copy_gradients, local
 from decentral.training.model.gradient_buckets import GradientBuckets
 from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_pass import ModulePass
+from decentral.training.model.shared_weights import SharedWeights
 from decentral.training.segment import Batches
 
 
@@ -37,7 +39,6 @@ class _Memory(NamedTuple):
 class ModuleGradient:
     """The gradient of one worker at `parameters` [D], with the float buffers `buffers` [B].
 
-    The module keeps separate tensors: each call copies the parameters in, and collects gradients.
     interfaces.py describes the common attributes. `batches` and `sampler` may be replaced between
     steps. Set `slowdown` to simulate a slow worker: a call at step k then takes slowdown(k) times
     as long.
@@ -57,6 +58,7 @@ class ModuleGradient:
         clip_before_average: See `Reduction`.
         mean_over: See `Reduction`.
         processes: The number of processes whose gradients the worker averages.
+        shares: Whether the module may use the memory of `parameters`: see shared_weights.py.
 
     Attributes:
         ranges: The ranges of `parameters` that `releasing` reports, in that order.
@@ -78,6 +80,7 @@ class ModuleGradient:
         clip_before_average: bool = False,
         mean_over: str = "batches",
         processes: int = 1,
+        shares: bool = True,
     ):
         self._model = model
         self._task = task
@@ -111,6 +114,10 @@ class ModuleGradient:
         self.counters = model.counters()
         self._buckets = GradientBuckets(self._module.parameters, releases_early, bucket_bytes)
         self._all = slice(0, len(self.layout.shapes))  # a bucket of all parameters
+        self._weights = SharedWeights(self._module.parameters, model.x, self._views[self._all])
+        if shares and processes == 1:
+            self._weights.share()
+        self._changes_parameters = False
         self._starts = [0, *itertools.accumulate(view.numel() for view in self._views[self._all])]
         ranges = map(self._range_of, self._buckets.buckets)
         self.ranges = [place for place in ranges if place.start < place.stop]
@@ -155,21 +162,13 @@ class ModuleGradient:
             parameter.grad = None
 
     @contextlib.contextmanager
-    def restoring_parameters(self, runs_passes: bool = True) -> Iterator[None]:
-        """Restore `parameters` on exit.
-
-        If the context runs no forward pass, set `runs_passes` to False. The module then holds the
-        backup, so that no further copy of the model is needed.
-        """
-        if runs_passes:
-            restore = partial(self.parameters.copy_, self.parameters.clone())
-        else:
-            self._load()
-            restore = partial(self._store_parameters, self._all)
+    def restoring_parameters(self) -> Iterator[None]:
+        """Restore `parameters` on exit, because a forward pass may modify them."""
+        before = self.parameters.clone()
         try:
             yield
         finally:
-            restore()
+            self.parameters.copy_(before)
 
     def skip_to(self, batch: int) -> None:
         """Advance a stream, so that the micro-batch with the positive index `batch` is the next."""
@@ -182,7 +181,10 @@ class ModuleGradient:
 
     @contextlib.contextmanager
     def releasing(
-        self, on_range: Callable[[slice], None], waits: Stopwatch | None = None
+        self,
+        on_range: Callable[[slice], None],
+        waits: Stopwatch | None = None,
+        changes_parameters: bool = True,
     ) -> Iterator[None]:
         """Call `on_range` with each of `ranges` once it is final in `value` and in `parameters`.
 
@@ -192,7 +194,9 @@ class ModuleGradient:
             on_range: The callback. It may wait for other workers.
             waits: The stopwatch that measures those waits. If it is given, a single-threaded CPU
                 worker runs `on_range` in a background thread, so that the pass continues.
+            changes_parameters: Whether `on_range` modifies `parameters`, and not only `value`.
         """
+        self._changes_parameters = changes_parameters
         self._on_range, self._waits = on_range, waits
         try:
             yield
@@ -282,8 +286,9 @@ class ModuleGradient:
         return torch.stack(losses).prod(-1).sum() * self._processes / nonzero(targets)
 
     def _load(self) -> None:
-        """Copy `parameters` and `buffers` into the module, and clear its gradients."""
-        self._module.load(self._views)
+        """Give the module the values of `parameters` and `buffers`, and clear its gradients."""
+        self._weights.load()
+        self._module.load(self._views, first=self._all.stop)
 
     def _prepare_gradients(self) -> None:
         """Let autograd add to `value` in place, so that no second gradient exists."""
@@ -337,8 +342,15 @@ class ModuleGradient:
             in_flight.append(rest if in_thread is None else in_thread(rest))
             finish(keep=int(overlaps or in_thread is not None))
 
+        was_misplaced = self._weights.separate_misplaced()
+
+        def allows_early(nodes: Collection[Node]) -> bool:
+            if was_misplaced:  # the graph still refers to their former memory
+                return False
+            return not self._changes_parameters or self._weights.allow_early_change(nodes)
+
         with background as in_thread:
-            self._buckets.backward(loss, begin)
+            self._buckets.backward(loss, begin, allows_early)
             finish(keep=0)
 
     def _release(self, bucket: slice) -> None:
@@ -355,7 +367,7 @@ class ModuleGradient:
 
     def _store_parameters(self, bucket: slice) -> None:
         """Copy a bucket from the module to `parameters`, because a forward pass may modify it."""
-        copy_tensors(self._module.parameters[bucket], self._views[bucket])
+        self._weights.store(bucket)
 
     def _store_buffers(self) -> None:
         """Copy the module's float buffers to `buffers`."""
@@ -364,9 +376,10 @@ class ModuleGradient:
     def losses(self, step: int) -> Tensor:
         """Return the mean loss over the micro-batches of `step`, without computing a gradient."""
         with self.stopwatch, self._slowed(step), torch.no_grad():
-            self._module.load(self._views)
+            self._load()
             losses = [self._loss(micro) for micro in self.batches.of(step)]
-            self._module.store(self._views)
+            self._store_parameters(self._all)
+            self._store_buffers()
             if (targets := self.reduction.targets) is not None:
                 targets.copy_(self._model.sum_shards(torch.stack(losses)[:, 1].sum()))
             return self._mean_loss(losses)

@@ -42,9 +42,9 @@ def trained(rank, config, port):
 
     release = ModuleGradient.releasing
 
-    def releasing(*given):
+    def releasing(*given, **named):
         next(parts)
-        return release(*given)
+        return release(*given, **named)
 
     small_buckets = mock.patch.object(gradient_buckets, "MIN_BUCKET_BYTES", 1)
     pipeline = mock.patch.object(groups, "needs_pipeline", return_value=config.name == "pipelined")

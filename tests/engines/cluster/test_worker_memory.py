@@ -1,4 +1,4 @@
-"""A worker's device holds the module, x, the gradient and AdamW's two moments, and little else."""
+"""A worker's device holds the weights, the gradient and AdamW's two moments, and little else."""
 
 import gc
 
@@ -80,11 +80,11 @@ def peaks_by_phase(rank, config, port):
 @pytest.mark.parametrize(
     ("changes", "limit"),
     [
-        ({"ray.send_early": False}, 5.25),
-        ({}, 5.4),
-        ({"ray.backend": "gloo"}, 5.2),
-        ({"algorithm.bits": 4, "ray.send_early": False}, 6.3),
-        ({"algorithm.bits": 4}, 6.3),
+        ({"ray.send_early": False}, 4.25),
+        ({}, 4.4),
+        ({"ray.backend": "gloo"}, 4.2),
+        ({"algorithm.bits": 4, "ray.send_early": False}, 5.3),
+        ({"algorithm.bits": 4}, 5.3),
     ],
     ids=["whole", "in parts", "gloo", "bits", "bits in parts"],
 )
@@ -95,5 +95,5 @@ def test_no_phase_needs_another_copy_of_the_model(changes, limit):
         seen = pretended_gpu.run_on_gpus(WORKERS, peaks_by_phase, config, port, backend="gloo")
     for peaks in seen:
         print(peaks)
-        assert peaks["gossip"] >= 5
+        assert peaks["gossip"] >= 4
         assert max(peaks.values()) < limit, peaks
