@@ -1,13 +1,14 @@
 """What a new process inherits from the user's program, in `run`, `launch` and sweeps.
 
 That is what `multiprocessing` passes to a spawned process, and torch's settings. Any other global
-state is lost, because the process imports the user's modules afresh. trial_loss.py detects that.
+state is lost, because the process imports the user's modules afresh. lost_settings.py detects that.
 """
 
 import multiprocessing
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
@@ -98,3 +99,18 @@ class Inheritance:
                     name,
                     folder,
                 )
+
+
+@contextmanager
+def with_variable(name: str, value: str | None) -> Iterator[None]:
+    """Set an environment variable for the processes that start in the context, unless None."""
+    before = os.environ.get(name)
+    if value is not None:
+        os.environ[name] = value
+    try:
+        yield
+    finally:
+        if before is None:
+            os.environ.pop(name, None)
+        else:
+            os.environ[name] = before

@@ -8,6 +8,7 @@ import re
 import sys
 from collections.abc import MutableMapping, MutableSequence
 from pathlib import Path
+from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -18,9 +19,10 @@ from torch.utils.data import Dataset, default_collate
 import decentral
 from decentral import UserError, WorkerError
 from decentral.config.reading import load
-from decentral.engines.checks import trial_loss
+from decentral.engines.checks import lost_settings, trial_loss
 from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.cluster.processes import capacity
+from decentral.engines.cluster.worker_start import verify_settings
 from decentral.engines.experiment import build
 from decentral.engines.inheritance import Inheritance
 from decentral.engines.runner import result_rows
@@ -128,6 +130,7 @@ def project(write_module, monkeypatch, request):
     name = f"project_{re.sub(r'[^a-z]', '_', request.node.name)}"
     write_module(name, PROJECT)
     monkeypatch.setattr(sys, "argv", ["train.py", "--scale", "3"])
+    monkeypatch.setattr(lost_settings, "WITNESSES", 1)  # each takes seconds
     torch.set_default_dtype(torch.float64)
     yield __import__(name)
     torch.set_default_dtype(torch.float32)
@@ -210,12 +213,12 @@ def of_model(workers, seed, model: str):
     return decentral.Task(MODELS[model](), nn.functional.cross_entropy, (X, X.argmax(1)))
 
 
-def difference(model, change=lambda: None):
+def difference(model, change=lambda: None, witness=lambda observe, *_: observe()):
     config = load(with_task(of_model, model=model))
-    expected = trial_loss.trial_loss(build(config))
+    expected = lost_settings.expected_of(build(config), {})
     change()
-    with muted() as received:
-        trial_loss.verify_worker(expected, build(config))
+    with muted() as received, patch.object(lost_settings, "in_fresh_process", witness):
+        verify_settings(expected, build(config), is_first=True)
     return received.warnings
 
 
@@ -239,6 +242,18 @@ def test_a_worker_with_another_device_at_most_warns(monkeypatch, gradient, warni
         monkeypatch.setattr(trial_loss, "has_gpu", lambda: other)
 
     assert len(difference("configured", change)) == warnings
+
+
+def test_a_worker_only_warns_if_any_fresh_process_disagrees(monkeypatch):
+    def witness(observe, hash_seed, timeout_s):
+        if hash_seed == lost_settings.WITNESSES - 1:
+            SETTINGS["dropout"] = 0.1
+        return observe()
+
+    [warning] = difference(
+        "configured", lambda: monkeypatch.setitem(SETTINGS, "dropout", 0.5), witness
+    )
+    assert "sort sets" in warning
 
 
 def test_the_trial_gives_up_on_a_slow_model(monkeypatch):

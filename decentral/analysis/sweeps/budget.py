@@ -5,6 +5,7 @@ the exact number of steps that fit. Otherwise it gives a first estimate, and the
 repeated with a corrected number of steps until it ends within 2% of the budget.
 """
 
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 from typing import NamedTuple
@@ -49,11 +50,13 @@ class _OffBudgetError(Exception):
     """Aborts an attempt before its summary is written, so that it never counts as finished."""
 
 
-def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher) -> None:
+def run_within(
+    config: Config, budget: Budget, directory: Path, watcher: Watcher, warnings: Sequence[str] = ()
+) -> None:
     """Run `config` for as many steps as fit into a `budget` of simulated seconds or bytes.
 
     The learning-rate schedule is stretched to that number of steps. If the cost of the steps cannot
-    be predicted, the run is repeated with a corrected number.
+    be predicted, the run is repeated with a corrected number. Its summary lists `warnings`.
 
     Raises:
         UserError: If not even one step fits, or if the steps cost nothing.
@@ -83,7 +86,7 @@ def run_within(config: Config, budget: Budget, directory: Path, watcher: Watcher
     while steps not in costs and len(costs) < MAX_ATTEMPTS:
         remove(directory)
         try:
-            execute(with_steps(config, steps), directory, watcher, [check])
+            execute(with_steps(config, steps), directory, watcher, [check], warnings=warnings)
             return
         except _OffBudgetError:
             steps = _next_steps(costs, budget.amount)

@@ -73,16 +73,17 @@ def run(job: Job, threads: int) -> str | None:
     directory = job.directory
     started = time.perf_counter()
     try:
-        if job.driver_task is not None:
-            verify(job.driver_task)
+        warnings = [] if job.driver_task is None else verify(job.driver_task)
         if job.resumes:
-            execute(job.point.config, directory, job.watcher, auto_resume=True)
+            execute(job.point.config, directory, job.watcher, auto_resume=True, warnings=warnings)
         elif job.point.budget is not None:
             remove(directory)
-            run_within(job.point.config, job.point.budget, directory, job.watcher)
+            run_within(
+                job.point.config, job.point.budget, directory, job.watcher, warnings=warnings
+            )
         else:
             remove(directory)
-            execute(job.point.config, directory, job.watcher)
+            execute(job.point.config, directory, job.watcher, warnings=warnings)
         _clear_automatic_checkpoint(job)
     except Exception as error:
         message = " ".join(f"{type(error).__name__}: {error}".split())

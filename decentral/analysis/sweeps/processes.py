@@ -12,7 +12,7 @@ import pickle
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection
 from multiprocessing.reduction import ForkingPickler
 
@@ -20,7 +20,7 @@ import torch
 
 from decentral.analysis.sweeps.job import Job, Outcome, record_failure, run
 from decentral.config.given import ConfigObject
-from decentral.engines.inheritance import Inheritance
+from decentral.engines.inheritance import Inheritance, with_variable
 from decentral.records.signals import ignoring_interrupts
 from decentral.training.freed_memory import keep_freed_memory
 from decentral.utils.resources import allowed_cores
@@ -113,7 +113,8 @@ class _Process:
         self._process = context.Process(
             target=_serve, args=(child_connection, inheritance, threads), daemon=True
         )
-        with ignoring_interrupts(), _only_visible(gpu):
+        # The variable must be inherited, because importing the user's script may start CUDA.
+        with ignoring_interrupts(), with_variable(VISIBLE, gpu):
             self._process.start()
         child_connection.close()
 
@@ -132,24 +133,6 @@ class _Process:
         self._process.kill()
         self._process.join()
         self.connection.close()
-
-
-@contextlib.contextmanager
-def _only_visible(gpu: str | None) -> Iterator[None]:
-    """Let the processes that start within the context see only `gpu`, unless that is None.
-
-    They must inherit the variable, because importing the user's script may already start CUDA.
-    """
-    before = os.environ.get(VISIBLE)
-    if gpu is not None:
-        os.environ[VISIBLE] = gpu
-    try:
-        yield
-    finally:
-        if before is None:
-            os.environ.pop(VISIBLE, None)
-        else:
-            os.environ[VISIBLE] = before
 
 
 def _serve(connection: Connection, inheritance: Inheritance, threads: int) -> None:

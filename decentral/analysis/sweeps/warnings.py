@@ -7,6 +7,7 @@ from typing import Any
 
 from decentral.analysis.sweeps.comparison import Comparison
 from decentral.analysis.sweeps.places import has_old_clock
+from decentral.analysis.sweeps.same_task import SUBJECT
 from decentral.analysis.sweeps.spec import Sweep, unreached_keys
 from decentral.engines.experiment import MIN_LARGE_PARAMETERS
 from decentral.records.budget import read_budget
@@ -62,6 +63,8 @@ def validity_warnings(comparison: Comparison) -> Iterator[str]:
             " compare times, run the sweep in a new directory"
         )
     summaries = [read_summary(Path(directory)) for directory in done]
+    of_runs = {warning for each in summaries for warning in each.get("warnings", ())}
+    yield from sorted(warning for warning in of_runs if warning.startswith(SUBJECT))
     large = [each for each in summaries if each.get("parameters", 0) >= MIN_LARGE_PARAMETERS]
     # Summaries have had `time` since large models have been evaluated on fewer samples.
     if 0 < (old := sum("time" not in each for each in large)) < len(large):

@@ -1,7 +1,6 @@
-"""Verifies that another process computes what the driver does, by one seeded pass on the CPU.
+"""Compares a process with the driver by one seeded pass on the CPU, for lost_settings.py.
 
-Such a process imports the user's modules afresh, so it lacks the settings that the main program has
-made. The driver sends the batch with its result, so that only the model and the loss are compared.
+The driver sends the batch with its result, so that only the model and the loss are compared.
 The weights are seeded, because a model may be built at import. If a pass fails, exceeds its bounds
 or is not repeatable, nothing is compared.
 """
@@ -16,13 +15,11 @@ from torch import Tensor
 
 from decentral.engines.evaluation.single_process import checking_collectives, single_process
 from decentral.engines.experiment import Experiment
-from decentral.errors import NodeError
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks.data import fetch
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import seed_generators
-from decentral.utils.messages import warn
 
 MAX_PARAMETERS = 2**28  # a pass needs a copy of the model
 MAX_ACTIVATION_BYTES = 2**28  # if the run trains on GPUs, whose hosts may have little memory
@@ -34,13 +31,6 @@ SAFETY_FACTOR = 100  # the tolerance, as a multiple of the change in that pass
 MIN_TOLERANCE, MIN_TOLERANCE_IF_INEXACT = 1e-4, 2e-2  # relative; the latter with bfloat16 products
 OTHER_DEVICE_TOLERANCE = 2e-2  # relative; a task may choose its autocast by the machine's devices
 REPEATS = 8  # a differing pass is reported only if this many more give the same loss
-
-HOW_TO_PASS = (
-    "It imports your modules afresh, so it lacks the settings that the main program has made. Pass"
-    ' them as options of the task, as in task={"name": make_task, "dropout": 0.1}, or make them'
-    " inside the task's function"
-)
-
 
 Values = dict[str, float]  # the results of one pass, by name
 
@@ -92,7 +82,7 @@ def trial_loss(experiment: Experiment) -> TrialLoss | None:
         if len(batch) > MAX_BATCH_BYTES:
             return None
         model = _cpu_model(experiment)
-        with trials.bounded(MAX_ACTIVATION_BYTES if on_gpus else math.inf):
+        with trials.bounded(MAX_ACTIVATION_BYTES if on_gpus else math.inf, trials.MAX_FORWARD_S):
             values = _run_pass(experiment, model, batch)
         # The same copy is used again, so that the results also differ if it has its own generator.
         for weight in _weights(model):
@@ -117,19 +107,6 @@ def differing_values(expected: TrialLoss | None, experiment: Experiment) -> Valu
         if differs and all(run()["loss"] == values["loss"] for _ in range(REPEATS)):
             return values
     return {}
-
-
-def verify_worker(expected: TrialLoss | None, experiment: Experiment) -> None:
-    """Raise NodeError if this worker's pass differs. Only warn if its device may be the cause.
-
-    No second process is asked. If that agreed, a setting would be lost. If not, the processes of
-    one run would compute different functions.
-    """
-    if expected is not None and (values := differing_values(expected, experiment)):
-        message = f"differs from the driver in {expected.difference(values, expected.values)}"
-        if has_gpu() == expected.has_gpu:
-            raise NodeError(f"{message}. {HOW_TO_PASS}. Also sort sets, and seed random constants")
-        warn(f"a worker {message}, perhaps because only one of them has a GPU. {HOW_TO_PASS}")
 
 
 def _cpu_model(experiment: Experiment) -> FlatModel:

@@ -13,7 +13,7 @@ import ray
 
 from decentral.algorithms.early_sending import why_not_early
 from decentral.engines.checks.first_batches import warn_of_equal_batches
-from decentral.engines.checks.trial_loss import trial_loss
+from decentral.engines.checks.lost_settings import expected_of
 from decentral.engines.cluster import placement
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
@@ -70,7 +70,7 @@ class Startup:
         for worker in workers:
             group.start(worker)
         self._try_on_driver()
-        expected_loss = ray.put(trial_loss(self._experiment))
+        expected = ray.put(expected_of(self._experiment, {}))  # `Parts` has the fingerprints
         group.wait_for(workers)
 
         weights = self._weights_to_send(group)
@@ -80,7 +80,7 @@ class Startup:
         trial = self._experiment.trial or _try_on_first_worker(group)
         self._experiment = replace(self._experiment, trial=trial)
 
-        self._start = Start(trial, weights, len({*nodes}), expected_loss)
+        self._start = Start(trial, weights, len({*nodes}), expected)
         for handle in group.workers.values():
             self.send_first_call(handle, is_late=False)
         group.wait_for(workers)

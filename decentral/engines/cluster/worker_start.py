@@ -6,6 +6,7 @@ startup.py is the driver's side.
 import gc
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from socket import gethostname
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
@@ -19,7 +20,7 @@ from decentral.config.schema import Config
 from decentral.config.user_code import user_traceback
 from decentral.engines.build_lock import build_in_turn, lock_name
 from decentral.engines.checks.first_batches import FirstBatches, first_batches
-from decentral.engines.checks.trial_loss import verify_worker
+from decentral.engines.checks.lost_settings import Expected, find_lost_setting
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import missing_module
 from decentral.engines.cluster.reader_data import picklable_data
@@ -103,13 +104,13 @@ class Start(NamedTuple):
         trial: The result of trying the task.
         weights: The driver's `weights_of`, if any worker had other weights.
         nodes: The number of machines of the first workers.
-        trial_loss: Ray's reference to the driver's `trial_loss`.
+        expected: Ray's reference to the driver's `Expected`.
     """
 
     trial: Trial
     weights: StoredTensors | None
     nodes: int
-    trial_loss: Any
+    expected: Any
 
 
 def weights_of(experiment: Experiment) -> list[Tensor]:
@@ -203,7 +204,8 @@ def join(
         start.weights.copy_to(weights_of(experiment))
     batches = []
     if not is_late:
-        verify_worker(ray.get(start.trial_loss), experiment)
+        is_first = number == 0 and process.place.process == 0
+        verify_settings(ray.get(start.expected), experiment, is_first)
         if process.place.process == 0 and config.workers > 1:
             batches = first_batches(experiment, [number])
     local_rank = process.place.process, process.place.processes
@@ -221,6 +223,20 @@ def join(
                 f" (record.batch_size): {user_traceback(error)}"
             ) from None
     return batches
+
+
+def verify_settings(expected: Expected, experiment: Experiment, is_first: bool) -> None:
+    """Raise NodeError if a setting of the main program is lost, and warn of other differences."""
+    if not is_first:  # all processes lose the same settings, and each witness loads the data
+        expected = expected._replace(witnesses=0)
+    workers = experiment.initial_workers
+    again = partial(
+        build, experiment.config, experiment.topology, check=False, count_workers=lambda _: workers
+    )
+    if finding := find_lost_setting(expected, experiment, again, is_worker=True):
+        if finding.is_shown:
+            raise NodeError(finding.message)
+        warn(f"a worker {finding.message}")
 
 
 def join_rendezvous(process: ProcessActor) -> None:

@@ -98,6 +98,11 @@ def differences(expected: Mapping[str, Any], found: Mapping[str, Any]) -> str | 
     return ", ".join(names[:3]) + more or None
 
 
+def differing(expected: Fingerprint, found: Fingerprint) -> set[str]:
+    """Return the names of the entries in which two fingerprints differ."""
+    return {name for name, value in expected.items() if differences({name: value}, found)}
+
+
 def _data_entries(data: Data, name: str, size: int) -> Iterator[tuple[str, Any]]:
     """Yield the entries for `data`, the Task's argument `name`, read in batches of `size`."""
     yield f"the number of samples in {name}", length(data)

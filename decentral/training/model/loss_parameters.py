@@ -1,7 +1,6 @@
 """Trains the parameters of a loss module, such as ArcFace's class centers, with the model."""
 
 import copy
-from functools import partial
 
 import torch
 from torch import Tensor, nn
@@ -20,33 +19,37 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
     module is in training mode, and a batch of the samples in `shard` gives it a gradient.
     """
     loss = task.loss
-    if not isinstance(loss, nn.Module) or not any(p.requires_grad for p in loss.parameters()):
+    if not isinstance(loss, nn.Module):
         return task
-    both = WithLoss(task.model, loss)
     names = {
         name
         for name, parameter in loss.named_parameters()
         if parameter.requires_grad and loss.get_submodule(name.rpartition(".")[0]).training
     }
-
-    def without_gradient(samples: int) -> set[str] | None:
-        with trials.optional(task):
-            trial = trials.cpu_copy(both, torch.float32, config.gradient.autocast)
-            read = partial(trials.first_samples, task, shard, samples)
-            reached = trials.run_pass(trial, lambda: trials.seeded_loss(task, trial, read)).norms
-            return {n for n in names if trial.module.get_parameter(f"loss.{n}") not in reached}
-        return None
-
-    # The driver needs the answer to build the model, but a GPU's batch may not fit into its memory.
-    is_settled = config.has_gpu_actors and (not names or without_gradient(2) == set())
-    unused = set() if is_settled else without_gradient(config.task.batch_size) or set()
-    task = copy.copy(task)
+    if not names:
+        return task
+    both = WithLoss(task.model, loss)
+    unused: set[str] = set()
+    warning = None
+    if of_layers := [name for name in names if "." in name]:  # they may be those of a teacher
+        warning = f"{min(of_layers)} is trained without a trial; freeze it if it must not change"
+    with trials.optional(task):
+        trial = trials.cpu_copy(both, torch.float32, config.gradient.autocast)
+        left = names
+        for forward in trials.first_losses(task, trial, shard, config.task.batch_size, config):
+            if left:
+                reached = trials.run_pass(trial, forward).norms
+                left = {n for n in left if trial.module.get_parameter(f"loss.{n}") not in reached}
+        unused = left
+        warning = None
     if unused:
-        task.warnings = [
-            *task.warnings,
-            f"the loss's parameter {min(unused)} gets no gradient from the first batch, so it is"
-            " not trained; freeze it, or make it a part of the model",
-        ]
+        warning = (
+            f"{min(unused)} gets no gradient from the first batch, so it is not trained; freeze it,"
+            " or make it a part of the model"
+        )
+    task = copy.copy(task)
+    if warning:
+        task.warnings = [*task.warnings, f"the loss's parameter {warning}"]
     if names := names - unused:
         of_model = {*task.model.parameters()}
         task.model = copy_module(both, [*of_model, *task.model.buffers()])

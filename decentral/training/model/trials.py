@@ -4,16 +4,19 @@ Every trial runs `isolated`. A run is refused only if a plain pass fails too, or
 shown to be wrong. So all but the plain passes are `optional`, and their errors mean nothing.
 """
 
+import math
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.module import register_module_forward_hook
 
+from decentral.config.schema import Config
 from decentral.errors import is_device_fault
 from decentral.tasks import Task, fetch
 from decentral.tasks.batches.collation import Batch
@@ -27,6 +30,7 @@ from decentral.utils.messages import muted
 
 MIN_SAMPLES = 2  # BatchNorm needs two
 MAX_FORWARD_S = 3.0
+MAX_PART_BYTES = 2**30  # of the activations of `first_losses` on the host of a GPU
 
 
 class Pass(NamedTuple):
@@ -69,9 +73,9 @@ def optional(task: Task, data: DataSnapshot | None = None) -> Iterator[None]:
 
 
 @contextmanager
-def bounded(max_bytes: float) -> Iterator[None]:
-    """Abort an optional pass after `MAX_FORWARD_S`, or once layers have returned `max_bytes`."""
-    deadline = time.monotonic() + MAX_FORWARD_S
+def bounded(max_bytes: float, max_s: float = math.inf) -> Iterator[None]:
+    """Abort an optional pass after `max_s`, or once layers have returned `max_bytes`."""
+    deadline = time.monotonic() + max_s
     thread = threading.get_ident()
     total = 0
 
@@ -91,10 +95,24 @@ def cpu_copy(module: nn.Module, dtype: torch.dtype, autocast: str | None = None)
     return FlatModel(copy_module(module), dtype, autocast=autocast, with_x=False)
 
 
-def first_samples(task: Task, shard: Tensor, count: int = MIN_SAMPLES) -> Batch:
-    """Read the first `count` samples of `shard`, which is empty for a stream."""
+def first_losses(
+    task: Task, model: FlatModel, shard: Tensor, count: int, config: Config
+) -> list[Callable[[], Tensor]]:
+    """Return forward passes that cover the first `count` samples of `shard`, or of a stream.
+
+    A GPU's batch may not fit into its host, so it is split into parts with bounded memory. Time
+    is not bounded, because all processes must get the same result.
+    """
     indices = torch.arange(count)
-    return fetch(task.train, shard[indices % len(shard)] if len(shard) else indices)
+    if len(shard):
+        indices = shard[indices % len(shard)]
+
+    def forward(part: Tensor) -> Tensor:
+        with bounded(MAX_PART_BYTES if config.has_gpu_actors else math.inf):
+            return seeded_loss(task, model, partial(fetch, task.train, part))
+
+    parts = max(1, count // MIN_SAMPLES) if config.has_gpu_actors else 1
+    return [partial(forward, part) for part in indices.tensor_split(parts)]
 
 
 def seeded_loss(task: Task, model: FlatModel, read: Callable[[], Batch]) -> Tensor:

@@ -46,11 +46,16 @@ class OptimizerProbe:
         # AdamP, for example, changes its rule if the gradient is orthogonal to the weights.
         start[:, ::2] = gradients[0, :, 1::2] = 0
         parts = zip(shapes, start[0].split(sizes), gradients[:, 0].split(sizes, 1), strict=True)
-        self.plain = torch.cat([take_steps(self.make(x.reshape(s), True), g) for s, x, g in parts])
+        self.plain = torch.cat([self._train(x.reshape(s), g, True) for s, x, g in parts])
 
-    def make(self, x: Tensor, requires_grad: bool = False) -> Optimizer:
-        """Return an optimizer for a copy of `x`. A plain loop's parameters have `requires_grad`."""
-        optimizer = self._create([x.clone().requires_grad_(requires_grad)], **self._options)
+    def _train(self, start: Tensor, gradients: Tensor, requires_grad: bool = False) -> Tensor:
+        """Step a copy of `start`. A plain loop's parameters have `requires_grad`."""
+        x = start.clone().requires_grad_(requires_grad)
+        return take_steps(self.make(x), x, gradients)
+
+    def make(self, x: Tensor) -> Optimizer:
+        """Return an optimizer for `x`."""
+        optimizer = self._create([x], **self._options)
         if isinstance(decay := optimizer.defaults.get("weight_decay"), int | float):
             optimizer.param_groups[0]["weight_decay"] = max(decay, MIN_DECAY)  # as a group may
         return optimizer
@@ -69,13 +74,12 @@ class OptimizerProbe:
     def is_element_wise(self) -> bool:
         """Return whether the flat tensors of one worker and of stacked workers give `plain`."""
         forms = (self.start[0], self.gradients[:, 0]), (self.start, self.gradients)
-        return all(self.is_plain(take_steps(self.make(x), gradients)) for x, gradients in forms)
+        return all(self.is_plain(self._train(x, gradients)) for x, gradients in forms)
 
 
 @torch.no_grad()
-def take_steps(optimizer: Optimizer, gradients: Tensor) -> Tensor:
+def take_steps(optimizer: Optimizer, x: Tensor, gradients: Tensor) -> Tensor:
     """Step with each of `gradients`, and return a flat view of the first worker's parameters."""
-    x = optimizer.param_groups[0]["params"][0]
     for gradient in gradients:
         x.grad = gradient.reshape(x.shape).clone()
         optimizer.step()

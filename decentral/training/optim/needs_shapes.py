@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 
 from decentral.config.user_code import error_with_line
-from decentral.training.optim.element_wise import LR, STEPS
+from decentral.training.optim.element_wise import LR, STEPS, take_steps
 from decentral.training.shaped_optimizer import ShapedOptimizer, placeholder
 from decentral.utils.states import load_safely
 
@@ -56,38 +56,47 @@ def _try_steps(create: Callable[..., Optimizer], shapes: Sequence[tuple[int, ...
     named = {str(index): torch.Size(shape) for index, shape in enumerate(shapes)}
     size = sum(shape.numel() for shape in named.values())
     values = torch.randn(STEPS + 1, size, generator=torch.Generator().manual_seed(0))
-    start, early, late = values[0], values[1:3], values[3:]
+    start, gradients = values[0], values[1:]
 
-    def train(x: Tensor, gradients: Tensor, optimizer: Optimizer | None = None) -> Optimizer:
-        optimizer = optimizer or ShapedOptimizer(x, named, lambda p: create([*p.values()], lr=LR))
-        for gradient in gradients:
-            x.grad = gradient
-            optimizer.step()
-        return optimizer
+    def make(x: Tensor) -> Optimizer:
+        return ShapedOptimizer(x, named, lambda p: create([*p.values()], lr=LR))
 
-    train(plain := start.clone(), values[1:])
-    first = train(x := start.clone(), early)
-    resumed = train(resumed_x := x.clone(), early[:0])
+    def is_plain(x: Tensor) -> bool:
+        return bool(x.dist(plain) <= 1e-5 * plain.dist(start) + 3e-7 * plain.norm())
+
+    plain = start.clone()
+    take_steps(make(plain), plain, gradients)
+    return obstacle_between_steps(make, start, gradients, is_plain)
+
+
+def obstacle_between_steps(
+    make: Callable[[Tensor], Optimizer],
+    start: Tensor,
+    gradients: Tensor,
+    is_plain: Callable[[Tensor], bool],
+) -> str | None:
+    """Interrupt the steps of `make(x)` by a resume and by an average, and return what goes wrong.
+
+    `is_plain` returns whether parameters equal the result of uninterrupted steps from `start`.
+    """
+    x = start.clone()
+    first = make(x)
+    resumed_x = take_steps(first, x, gradients[:2]).clone()
+    resumed = make(resumed_x)
     try:
         torch.save(first.state_dict(), file := io.BytesIO())
         resumed.load_state_dict(load_safely(file))
     except (pickle.PickleError, AttributeError, TypeError):
         return "has other state than tensors, numbers and strings, which a checkpoint cannot hold"
-    train(resumed_x, late, resumed)
-    if not resumed_x.dist(plain) <= 1e-5 * plain.dist(start) + 3e-7 * plain.norm():
+    if not is_plain(take_steps(resumed, resumed_x, gradients[2:])):
         return (
             "has other state than `self.state` and `self.param_groups`, or draws random numbers,"
             " so a resumed run would take other steps"
         )
-    train(x.add_(SHIFT), late, first)
-    if keeps_copy(x, plain):
+    shifted = take_steps(first, x.add_(SHIFT), gradients[2:])
+    if (shifted - resumed_x).mean() < 0.6 * SHIFT:
         return "keeps its own copy of the parameters, which would undo the workers' averages"
     return None
-
-
-def keeps_copy(shifted: Tensor, plain: Tensor) -> bool:
-    """Return whether parameters that were moved by `SHIFT` have been pulled back to `plain`."""
-    return bool((shifted - plain).mean() < 0.6 * SHIFT)
 
 
 @contextmanager

@@ -26,8 +26,8 @@ def output_layer_warnings(task: Task, shard: Tensor, config: Config) -> list[str
     names: list[str] = []
     with trials.optional(task):
         trial = trials.cpu_copy(task.model, torch.float32, config.gradient.autocast)
-        loss = trials.seeded_loss(task, trial, lambda: trials.first_samples(task, shard))
-        last = _last_matrices(loss, trial.module) & chosen_matrices(chosen, trial.module)
+        [forward] = trials.first_losses(task, trial, shard, trials.MIN_SAMPLES, config)
+        last = _last_matrices(forward(), trial.module) & chosen_matrices(chosen, trial.module)
         names = [name for name, p in trained_by_name(trial.module).items() if id(p) in last]
     if not names:
         return []

@@ -5,7 +5,6 @@ tensor that holds a model, or the models of all simulated workers. In both cases
 the parameters between two steps.
 """
 
-import io
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -21,13 +20,11 @@ from decentral.config.user_code import import_function
 from decentral.errors import UserError
 from decentral.training.optim.element_wise import OptimizerProbe, take_steps
 from decentral.training.optim.needs_shapes import (
-    SHIFT,
     NeedsShapes,
-    keeps_copy,
+    obstacle_between_steps,
     obstacle_with_shapes,
 )
 from decentral.utils.generators import forked_generators, seed_generators
-from decentral.utils.states import load_safely
 
 MAX_NOISE = 3e-3  # as a fraction of a parameter's change in the trial steps
 
@@ -126,18 +123,15 @@ def _works_flat(
         )
         if not probe.is_element_wise():
             return False
-        first, gradients = probe.make(probe.start[0]), probe.gradients[:, 0]
-        x = take_steps(first, gradients[:2])
-        torch.save(first.state_dict(), file := io.BytesIO())
-        resumed = probe.make(x)
-        resumed.load_state_dict(load_safely(io.BytesIO(file.getvalue())))
-        is_usual = all(
+        start, gradients = probe.start[0], probe.gradients[:, 0]
+        if obstacle_between_steps(probe.make, start, gradients, probe.is_plain):
+            return False
+        optimizer = probe.make(start)
+        take_steps(optimizer, start, gradients[:2])
+        return all(
             isinstance(p, Tensor) and all(_is_usual(value, p) for value in state.values())
-            for p, state in first.state.items()
+            for p, state in optimizer.state.items()
         )
-        if is_usual and probe.is_plain(take_steps(resumed, gradients[2:])):
-            x += SHIFT
-            return not keeps_copy(take_steps(first, gradients[2:]), probe.plain)
     return False
 
 

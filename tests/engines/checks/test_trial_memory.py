@@ -11,6 +11,7 @@ from decentral.engines.checks.trial_loss import differing_values, trial_loss
 from decentral.engines.experiment import build
 from decentral.engines.preflight import with_trial
 from decentral.training.model import trials
+from decentral.training.model.loss_parameters import with_trained_loss
 from tests.helpers.peak_bytes import PeakBytes
 
 WIDTH, LAYERS = 384, 16
@@ -89,3 +90,29 @@ def test_the_host_of_a_gpu_run_computes_few_samples_within_a_bound(monkeypatch):
     assert memory.peak < 16 * sample_bytes
     monkeypatch.setattr(f"{trial_loss.__module__}.MAX_ACTIVATION_BYTES", sample_bytes)
     assert trial_loss(experiment) is None
+
+
+class Branches(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.rare = nn.Parameter(torch.ones(()))
+        self.unused = nn.Linear(1, 1)
+
+    def forward(self, output, target):
+        return output.square().mean() * (self.rare if target.any() else 1)
+
+
+def test_the_host_of_a_gpu_finds_the_parameters_of_a_loss_within_a_bound(monkeypatch):
+    model = nn.Sequential(nn.Embedding(8, 2), nn.Linear(2, 1024))
+    tokens = torch.zeros(33, 64, dtype=torch.int64)
+    tokens[-1] = 1
+    wide = decentral.Task(model, Branches(), (tokens, tokens))
+    config = load(CONFIG, {"task.batch_size": 33, "engine": "ray", "ray.gpus_per_worker": 1})
+    sample_bytes = 4 * 64 * 1024
+    monkeypatch.setattr(trials, "MAX_FORWARD_S", -1)  # a slow node must build the same model
+    with PeakBytes() as memory:
+        loss = with_trained_loss(wide, torch.arange(33), config).model.loss
+    assert memory.peak < 24 * sample_bytes
+    assert [name for name, p in loss.named_parameters() if p.requires_grad] == ["rare"]
+    monkeypatch.setattr(trials, "MAX_PART_BYTES", sample_bytes)
+    assert "without a trial" in with_trained_loss(wide, torch.arange(33), config).warnings[-1]

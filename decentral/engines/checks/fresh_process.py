@@ -7,13 +7,14 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
-from decentral.engines.inheritance import Inheritance
+from decentral.engines.inheritance import Inheritance, with_variable
+from decentral.utils.messages import muted
 
 T = TypeVar("T")
 
 
-def in_fresh_process(function: Callable[[], T], timeout_s: float) -> T | None:
-    """Return `function()` from a child of a sweep's process, or None if it fails or times out."""
+def in_fresh_process(function: Callable[[], T], hash_seed: int, timeout_s: float) -> T | None:
+    """Return `function()` from a child with `hash_seed`, or None if it fails or times out."""
     dumps = pickle.dumps
     if multiprocessing.parent_process() is None:  # a Ray task cannot import the user's script
         from ray import cloudpickle
@@ -24,10 +25,12 @@ def in_fresh_process(function: Callable[[], T], timeout_s: float) -> T | None:
     with reader, writer, suppress(Exception):
         arguments = writer, Inheritance.of_this_process(), dumps(function)
         process = context.Process(target=_answer, args=arguments)
-        process.start()
+        # Many programs set this variable, which fixes the order of sets only in their children.
+        with with_variable("PYTHONHASHSEED", str(hash_seed)):
+            process.start()
         try:
             writer.close()
-            return reader.recv() if reader.poll(timeout_s) else None
+            return reader.recv() if reader.poll(max(0, timeout_s)) else None
         finally:
             process.kill()
             process.join()
@@ -36,4 +39,5 @@ def in_fresh_process(function: Callable[[], T], timeout_s: float) -> T | None:
 
 def _answer(writer: Connection, inheritance: Inheritance, function: bytes) -> None:
     inheritance.use()
-    writer.send(pickle.loads(function)())
+    with muted():
+        writer.send(pickle.loads(function)())
