@@ -8,6 +8,7 @@ import copy
 import os
 import pickle
 import zipfile
+from collections.abc import Callable
 from typing import IO, Any, cast
 
 import numpy as np
@@ -72,27 +73,38 @@ def _bytes_of(tensor: Tensor) -> np.ndarray:
 
 def save_state(state: Any, file: IO[bytes]) -> None:
     """Write `state` with `torch.save`, re-raising the I/O error behind torch's RuntimeError."""
+
+    def write_block(block: memoryview) -> None:
+        file.write(block)
+        note_activity()  # so that a slow disk shows progress within a large tensor
+
     try:
-        torch.save(state, cast("IO[bytes]", _BlockWriter(file)))
+        torch.save(state, cast("IO[bytes]", BlockWriter(write_block, BLOCK_BYTES)))
+        file.flush()
     except RuntimeError as error:
         raise error.__context__ or error from None
 
 
-class _BlockWriter:
-    """Writes to a file in blocks, so that a slow disk shows progress within a large tensor."""
+class BlockWriter:
+    """A file object that passes its data to `write_block`, at most `block_bytes` at a time."""
 
-    def __init__(self, file: IO[bytes]):
-        self._file = file
+    def __init__(self, write_block: Callable[[memoryview], None], block_bytes: int):
+        self._write_block = write_block
+        self._block_bytes = block_bytes
+        self._position = 0
 
-    def write(self, data: Any) -> int:
+    def write(self, data: bytes | memoryview) -> int:
         view = memoryview(data)
-        for start in range(0, len(view), BLOCK_BYTES):
-            self._file.write(view[start : start + BLOCK_BYTES])
-            note_activity()
+        for start in range(0, len(view), self._block_bytes):
+            self._write_block(view[start : start + self._block_bytes])
+        self._position += len(view)
         return len(view)
 
+    def seek(self, position: int) -> None:
+        assert position == self._position, "a download continues where it has failed"
+
     def flush(self) -> None:
-        self._file.flush()
+        """Do nothing, because no data is buffered."""
 
 
 def load_safely(file: IO[bytes], shared: float = MAX_SHARING) -> Any:

@@ -27,6 +27,7 @@ from decentral.records.storage import (
     reason_of,
     temporary_file,
 )
+from decentral.utils.states import BlockWriter
 
 MAX_STREAMS = 4  # files that a relay passes at once; further connections wait in the backlog
 CONNECT_S = 60.0  # timeout for connecting and sending a request
@@ -227,7 +228,12 @@ class _Stream:
         on_block: Callable[[memoryview], None] = lambda block: None,
     ) -> None:
         """Send the file that `fill` writes, and pass each sent block to `on_block`."""
-        fill(cast("IO[bytes]", _BlockWriter(self, on_block)))
+
+        def write_block(block: memoryview) -> None:
+            self.send_block(block)
+            on_block(block)
+
+        fill(cast("IO[bytes]", BlockWriter(write_block, BLOCK)))
         self.end_file()
 
     def end_file(self) -> None:
@@ -257,30 +263,6 @@ class _Stream:
         if len(data) < size:
             raise Aborted("the connection was closed")
         return data
-
-
-class _BlockWriter:
-    """The file object of `_Stream.send_file`."""
-
-    def __init__(self, stream: _Stream, on_block: Callable[[memoryview], None]):
-        self._stream = stream
-        self._on_block = on_block
-        self._position = 0
-
-    def write(self, data: bytes | memoryview) -> int:
-        view = memoryview(data)
-        for start in range(0, len(view), BLOCK):
-            block = view[start : start + BLOCK]
-            self._stream.send_block(block)
-            self._on_block(block)
-        self._position += len(view)
-        return len(view)
-
-    def seek(self, position: int) -> None:
-        assert position == self._position, "a download continues where it has failed"
-
-    def flush(self) -> None:
-        pass
 
 
 def _shut_down(connection: socket.socket) -> None:
