@@ -31,7 +31,8 @@ class ShardedModel(FlatModel):
         device: str = "cpu",
         autocast: str | None = None,
     ):
-        cast_module(module, dtype, frozen_base(module, autocast)).to(device)
+        # The whole model may not fit on the device. `fully_shard` moves one block at a time.
+        cast_module(module, dtype, frozen_base(module, autocast))
         mesh = init_device_mesh(device, (dist.get_world_size(),))
         # Shard the blocks of a deep model separately, so that only one is gathered at a time.
         for part in reversed([*module.modules()]):
