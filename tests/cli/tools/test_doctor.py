@@ -126,6 +126,12 @@ WRONG = {
         "its GPUs cannot be used: CUDA driver version is insufficient",
         "torch.version.cuda",
     ),
+    "a build for other GPUs": (
+        with_cards(cuda_error="CUDA error: no kernel image is available"),
+        B,
+        "its GPUs cannot be used: CUDA error: no kernel image is available",
+        "cu126",
+    ),
     "no NCCL": (with_cards(nccl=None), B, "its torch build has no NCCL", "torch build"),
     "another NCCL": (
         with_cards(nccl="2.26.0"),

@@ -187,6 +187,19 @@ def test_only_errors_that_another_gpu_may_not_have_are_faults(text, is_fault):
     )
 
 
+@pytest.mark.parametrize(
+    ("has_begun", "is_new", "cause"),
+    [(False, True, Cause.OTHER), (True, False, Cause.OTHER), (True, True, Cause.WORKER)],
+    ids=["start", "step", "replacement"],
+)
+def test_a_build_for_other_gpus_stops_the_run_unless_others_can_train(has_begun, is_new, cause):
+    wrapped = StepError(0, 0, "the loss has failed")
+    wrapped.__context__ = device_error("no kernel image is available for execution on the device")
+    error = call_errors.in_run(call_errors.of_process(wrapped, 1), has_begun, is_new)
+    assert (error.cause, error.has_died) == (cause, False)
+    assert "cu126" in error.description
+
+
 def test_every_exception_of_ray_is_classified():
     kinds = [each for each in vars(exceptions).values() if isinstance(each, type)]
     kinds = [kind for kind in kinds if issubclass(kind, exceptions.RayError)]

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from ipaddress import ip_address
 
 from decentral.cli.tools.doctor.probes import PACKAGES, ProbeResults, ip_of
+from decentral.engines.cluster.processes.call_errors import GET_KERNELS, NO_KERNEL
 from decentral.network.codecs.compilation import GET_COMPILER
 from decentral.network.tcp.distance import LINK_RATE, PAYLOAD_SHARE
 from decentral.network.tcp.sockets import GIVE_ADDRESS, is_loopback, unreachable
@@ -205,6 +206,8 @@ def _check_gpus(observed: ProbeResults) -> Iterator[Finding]:
                 "compare the driver in `nvidia-smi` with torch's CUDA (torch.version.cuda); update"
                 f" the driver, or install a torch build for an older CUDA: {GET_TORCH}"
             )
+            if NO_KERNEL in node.cuda_error:
+                remedy = GET_KERNELS
             yield Finding(True, address, f"its GPUs cannot be used: {node.cuda_error}", remedy)
         elif len(node.gpus) < node.ray_gpus:
             remedy = (

@@ -28,6 +28,12 @@ ON_ALL_NODES = (
     "install it on all machines, start from a folder that they share, or let Ray send this folder:"
     " ray job submit --working-dir . -- decentral ..."
 )
+NO_KERNEL = "no kernel image is available"  # CUDA's error for code that was built for other GPUs
+GET_KERNELS = (
+    "install a build of torch, and of any CUDA extension, that supports this GPU. For an older GPU"
+    " such as a P100 or V100: pip install --force-reinstall torch --index-url"
+    " https://download.pytorch.org/whl/cu126. A recent GPU requires a build for a newer CUDA"
+)
 # Ray raises these if a process has exited, or if its answer was lost with its machine.
 PROCESS_IS_GONE = (
     exceptions.RayActorError,
@@ -73,7 +79,11 @@ class CallError(NamedTuple):
 def of_process(error: Exception, processes: int) -> CallError:
     """Classify an exception in one of the `processes` of a worker. Call this in that process."""
     if is_device_fault(error):
-        return CallError(f"has a fault of its GPU: {_root_line(error)}", Cause.WORKER, True)
+        line = _root_line(error)
+        if NO_KERNEL in line:  # a replacement would have the same build and the same GPU
+            description = f"cannot use its GPU: {line}; {GET_KERNELS}"
+            return CallError(description, Cause.OTHER, is_node_specific=True)
+        return CallError(f"has a fault of its GPU: {line}", Cause.WORKER, True)
     if isinstance(error, NodeError):
         return CallError(str(error), Cause.WORKER, is_node_specific=True)
     if isinstance(error, StepError):
