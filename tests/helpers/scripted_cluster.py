@@ -241,7 +241,9 @@ class Worker:
             self._average("state", without=assignment.new)
 
     def repeat_average(self, is_owed):
-        """Do nothing, because `change_workers` gives the mean to all workers."""
+        """Only count the average, because `change_workers` gives the mean to all workers."""
+        if is_owed and not self.has_failed():
+            self._elastic.comm.bytes_sent += 1
 
     def has_failed(self):
         return self._elastic.comm.failure is not None
@@ -282,6 +284,7 @@ class Comm:
     def __init__(self, worker, assignment):
         self._worker, self._assignment, self._exchanges = worker, assignment, count()
         self.failure = None
+        self.bytes_sent = 0
 
     def gather(self, value, moment):
         """The value of each member, or nothing if the exchange fails."""
@@ -304,6 +307,7 @@ class Comm:
                     self.failure = PeerError(0, worker.steps, None, event, timeout.remaining_s)
                     return {}
                 worker.sleep(0)
+        self.bytes_sent += 1
         return received
 
     def share(self, value, root, step):

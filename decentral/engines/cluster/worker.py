@@ -467,6 +467,7 @@ class ClusterWorker:
             create_comm=partial(
                 PeerComm, mixing, on_any_process=self.on_any_process, survives_failure=True
             ),
+            matrices=() if mixing is None else mixing.matrices,
         )
 
     def switch_to(self, assignment: Assignment, comm: PeerComm) -> None:

@@ -10,9 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
+import torch
 import torch.distributed as dist
+from scipy.sparse import csr_array
 
 from decentral.network.peer import PeerComm
+from decentral.network.rendezvous.neighbours import connect_neighbours
 from decentral.network.rendezvous.rendezvous import Assignment, RendezvousClient
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
@@ -32,6 +35,7 @@ class ConnectionPlan(NamedTuple):
         timeout: Provides the timeout of each exchange.
         create_comm: Returns the communicator, given the transport and the worker's subgroup.
         has_peers: False if other processes of the worker exchange on behalf of this process.
+        matrices: The mixing matrices, whose links NCCL connects in advance.
     """
 
     worker: int
@@ -41,6 +45,7 @@ class ConnectionPlan(NamedTuple):
     timeout: AdaptiveTimeout
     create_comm: Callable[[Transport, dist.ProcessGroup | None], PeerComm]
     has_peers: bool = True
+    matrices: Sequence[csr_array] = ()
 
 
 class Trainee(Protocol):
@@ -116,6 +121,18 @@ class ElasticGroup:
         self.comm: PeerComm | None = None
         self.alone_until: int | None = None
         self.owes_average = False
+        self._bytes_at_join = 0  # `comm.bytes_sent` before the first average through `comm`
+        self._has_repeated = False  # whether `comm` has completed a collective that had failed
+
+    @property
+    def _has_exchanged(self) -> bool:
+        """Whether an exchange of the method, or a repeated collective, has succeeded on `comm`.
+
+        Other traffic proves nothing: barriers may work although all gossip fails.
+        """
+        if self.comm is None:
+            return False
+        return self._has_repeated or self.comm.bytes_sent > self._bytes_at_join
 
     def rendezvous(self, may_join: bool) -> bool:
         """Wait for the remaining workers and reconnect with them.
@@ -132,6 +149,7 @@ class ElasticGroup:
                 step=self._trainee.steps,
                 averages=self.owes_average,
                 may_join=may_join,
+                has_exchanged=self._has_exchanged,
                 same=None if self.client.number else self._same,
             )
             self.alone_until = None if assignment.members else assignment.step
@@ -152,14 +170,18 @@ class ElasticGroup:
             The result of `exchange`, and whether it covers all workers. If the peers are at another
             point of the run, the flag is False and the result covers only this worker.
         """
+        has_failed_here = False
         while True:
             assert self.comm is not None, "a rendezvous comes first"
+            was_connected = self.comm.failure is None
             with self.comm.doing(purpose):
                 result = exchange()
             if self.alone_until is not None and self.alone_until > self._trainee.steps:
                 return result, False
             if not self._trainee.has_failed():
+                self._has_repeated |= has_failed_here
                 return result, True
+            has_failed_here |= was_connected
             if not self.rendezvous(may_join=False):
                 return result, False
 
@@ -175,21 +197,24 @@ class ElasticGroup:
         if trainee.on_any_process(comm is None) or comm is None:
             return False
         self.comm = comm
+        self._has_repeated = False
         self.client.begin(assignment)
         is_new = [worker in assignment.new for worker in assignment.members]
         root = is_new.index(False)
         with comm.doing("state"):
             if plan.backend == "nccl":
-                comm.start_nccl(assignment.step)
+                _start_nccl(comm, assignment, plan)
             trainee.switch_to(assignment, comm)
             has_begun = comm.share(trainee.has_begun, root, trainee.steps)
             if has_begun:
                 if assignment.new:
                     trainee.transfer_state(assignment, root)
                 trainee.change_workers(assignment, root)
+                self._bytes_at_join = comm.bytes_sent
                 trainee.repeat_average(assignment.averages)
             else:
                 trainee.begin_together(assignment, root)
+                self._bytes_at_join = comm.bytes_sent
         if trainee.has_failed():
             return False
         self.client.report_joined()
@@ -217,3 +242,11 @@ class ElasticGroup:
             disconnected=disconnected,
         )
         return plan.create_comm(transport, subgroup)
+
+
+def _start_nccl(comm: PeerComm, assignment: Assignment, plan: ConnectionPlan) -> None:
+    """Create NCCL's communicators, and connect the neighbours."""
+    torch.cuda.empty_cache()  # NCCL cannot use the memory that torch has cached in earlier steps
+    comm.start_nccl(assignment.step)
+    if not assignment.is_ending:  # a failure would prevent the checkpoint
+        connect_neighbours(comm, plan.matrices, assignment.step)

@@ -43,6 +43,7 @@ class Assignment(NamedTuple):
         new: The members that have no state yet.
         averages: Whether a global average is due.
         attempt: The number of consecutive earlier attempts in which not all members could connect.
+        is_ending: Whether recoveries have failed, so that the members connect only to save.
     """
 
     step: int
@@ -51,6 +52,7 @@ class Assignment(NamedTuple):
     new: tuple[int, ...] = ()
     averages: bool = False
     attempt: int = 0
+    is_ending: bool = False
 
 
 class RendezvousClient:
@@ -137,6 +139,7 @@ class RendezvousClient:
         step: int,
         averages: bool,
         may_join: bool,
+        has_exchanged: bool,
         same: Mapping[str, Any] | None = None,
     ) -> Assignment:
         """Disconnect from the current peers, and wait for the driver's next assignment.
@@ -146,6 +149,7 @@ class RendezvousClient:
             step: The number of finished steps.
             averages: Whether a global average has failed since the last rendezvous.
             may_join: Whether new workers may join now.
+            has_exchanged: Whether the last rendezvous has led to a successful exchange.
             same: Settings that must be equal on all workers.
         """
         failed = None
@@ -162,6 +166,7 @@ class RendezvousClient:
             step=step,
             averages=averages,
             may_join=may_join,
+            has_exchanged=has_exchanged,
             failure=failed,
             connect_error=self._connect_error,
             unreachable=[*self._unreachable.items()],

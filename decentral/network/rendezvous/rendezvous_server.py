@@ -1,5 +1,6 @@
 """The driver's side of the rendezvous (rendezvous.py): decides which workers train together."""
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Generic, NamedTuple, TypeVar
@@ -15,6 +16,9 @@ from decentral.utils.wall_clock import REAL_TIME, WallClock
 LEAVING_S = 5.0  # timeout for finished workers to stop using the store
 # Consecutive attempts of the same workers to connect: at the start of a run, and later.
 MAX_FIRST_ATTEMPTS, MAX_ATTEMPTS = 5, 20
+MAX_FAILED_RECOVERIES = 5  # consecutive ones of the same workers, without a successful exchange
+# The peers of the worker at fault see only a closed connection or an abort.
+SECONDARY_ERROR = re.compile("aborted|closed|reset by peer|broken pipe", re.IGNORECASE)
 
 
 @dataclass
@@ -97,6 +101,8 @@ class RendezvousServer(Generic[G]):
         step: The step of the last rendezvous.
         admits: Whether new workers may join a run that has begun.
         is_requested: Whether a rendezvous has been requested and has not begun yet.
+        stop_reason: Set if recoveries lead to no successful exchange. The workers still reconnect,
+            so that they can save.
     """
 
     def __init__(
@@ -121,6 +127,8 @@ class RendezvousServer(Generic[G]):
         self._generation = 0  # the number of the last rendezvous
         self.is_requested = True
         self.awaited: set[int] = set()
+        self.stop_reason: str | None = None
+        self._failed_recoveries = 0
         self._attempt = 0
         self._failed_attempts, self._max_attempts = 0, MAX_FIRST_ATTEMPTS
         # The first worker that reported its arguments of `wrap`, and those arguments.
@@ -167,7 +175,7 @@ class RendezvousServer(Generic[G]):
             it is not empty, the workers have not been answered yet.
 
         Raises:
-            WorkerError: If the same workers have failed to connect too often.
+            WorkerError: If the same workers have failed too often to connect, or at one step.
         """
         if any(not self.participants[worker].is_waiting for worker in self.awaited):
             return {}
@@ -221,14 +229,24 @@ class RendezvousServer(Generic[G]):
         has_failed = self._connecting and members == self._result.members
         self._failed_attempts = self._failed_attempts + 1 if has_failed else 0
         if self._failed_attempts >= self._max_attempts:
-            raise WorkerError(_cannot_connect(together, self._failed_attempts))
+            message = (
+                f"the workers could not connect to each other in {self._failed_attempts} attempts"
+            )
+            raise WorkerError(_with_error(message, together))
+        if members != self._result.members or not all(each.was_assigned for each in together):
+            self._failed_recoveries = 0  # the change of workers explains a failed exchange
+        else:
+            self._check_recoveries(together)
+        is_ending = self.stop_reason is not None
+        owes_average = any(request["averages"] for request in requests)
         assignment = Assignment(
             step,
             self._generation,
             members,
             tuple(participant.worker for participant in new),
-            any(request["averages"] for request in requests),
+            owes_average and not is_ending,  # its failure would prevent the checkpoint
             min(self._attempt, 5),
+            is_ending,
         )
         since = min(request["since"] for request in requests)
         self._arrived = (self._arrived | {*assignment.new}) & {*members}
@@ -239,6 +257,28 @@ class RendezvousServer(Generic[G]):
             participant.was_assigned = True
             self._answer(participant, assignment)
         return {}
+
+    def _check_recoveries(self, members: Sequence[G]) -> None:
+        """Set `stop_reason` if the waiting `members` keep reconnecting without any exchange.
+
+        Raises:
+            WorkerError: If the workers then keep repeating a collective, so that they cannot save.
+        """
+        requests = [request for member in members for request in member.requests.values()]
+        if any(request["connect_error"] for request in requests):
+            return  # no exchange was tried
+        if any(request["has_exchanged"] for request in requests):
+            self._failed_recoveries = 0
+        elif any(request["failure"] for request in requests):
+            self._failed_recoveries += 1
+        if self.stop_reason is None and self._failed_recoveries >= MAX_FAILED_RECOVERIES:
+            message = (
+                "no exchange between the workers has succeeded, although they have connected"
+                f" {self._failed_recoveries} times"
+            )
+            self.stop_reason = _with_error(message, members)
+        if self.stop_reason is not None and self._attempt > MAX_ATTEMPTS:
+            raise WorkerError(self.stop_reason)
 
     def _partitioned_workers(self, participants: Sequence[G]) -> dict[int, str]:
         """Return {worker: reason} for the workers to drop if two nodes cannot reach each other.
@@ -317,16 +357,15 @@ class RendezvousServer(Generic[G]):
         self.request_rendezvous()
 
 
-def _cannot_connect(participants: Sequence[Participant], attempts: int) -> str:
-    """Describe why the waiting `participants` could not connect, with the most telling error."""
+def _with_error(message: str, participants: Sequence[Participant]) -> str:
+    """Return `message` with the most telling error that the waiting `participants` report."""
     errors = [
         f"{participant} reports: {error}"
         for participant in participants
         for request in participant.requests.values()
         if (error := request["connect_error"] or (request["failure"] or {}).get("reason"))
     ]
-    message = f"the workers could not connect to each other in {attempts} attempts"
-    # The peers of the worker at fault see only a closed connection or an abort.
+    errors.sort(key=lambda error: bool(SECONDARY_ERROR.search(error)))
     for error in errors:
         if "nccl" in error.lower() and "aborted" not in error:
             return f"{message}; {error}\n{WITHOUT_NCCL}"

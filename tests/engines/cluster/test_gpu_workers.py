@@ -252,6 +252,61 @@ def test_if_nccl_cannot_start_the_run_shows_why_and_gloo_is_a_way_out(changes):
     assert_same_weights(result, decentral.run(ON_GPUS, engine="sim"))
 
 
+def without_links(workers, seed, after_death: bool, flag: str):
+    """Collectives work, but NCCL cannot allocate the buffers between neighbours."""
+    end = dist.ProcessGroup._end_coalescing
+
+    def launch(group, device):
+        work = end(group, device)
+        if not after_death or group.size() < workers:
+            raise dist.DistBackendError("NCCL Error 1: unhandled cuda error")
+        return work
+
+    if torch.cuda.is_available():  # only on workers
+        dist.ProcessGroup._end_coalescing = launch
+    return bucketed_task.task(workers, seed, at=3 if after_death else 0, flag=flag)
+
+
+@pytest.mark.parametrize(
+    ("after_death", "told"),
+    [
+        (False, "could not connect.*unhandled cuda"),
+        (True, "no exchange.*unhandled cuda.*checkpoint in"),
+    ],
+    ids=["start", "regrouping"],
+)
+@pytest.mark.nightly
+def test_a_run_stops_if_nccl_cannot_connect_neighbours(tmp_path, after_death, told):
+    changes = {
+        "workers": 3,
+        "steps": 40,
+        "algorithm": {"name": "gossip_pga", "period": 4},
+        "on_worker_failure": "shrink",
+        "task.name": f"{__name__}:without_links",
+        "task.after_death": after_death,
+        "task.flag": f"{tmp_path}/killed",
+    }
+    with pytest.raises(WorkerError, match=f"(?s){told}"):
+        decentral.run(load(ON_GPUS, changes), out=tmp_path / "run")
+
+
+def without_kernels(workers, seed):
+    def fail(module, inputs):
+        if torch.cuda.is_available():  # only on workers
+            raise RuntimeError("CUDA error: no kernel image is available for execution")
+
+    task = bucketed_task.task(workers, seed)
+    task.model.register_forward_pre_hook(fail)
+    return task
+
+
+@pytest.mark.nightly
+def test_a_build_for_other_gpus_is_not_tried_again():
+    with pytest.raises(WorkerError, match=r"no kernel image.*cu126") as raised:
+        decentral.run(load(ON_GPUS, {"task.name": f"{__name__}:without_kernels"}))
+    assert str(raised.value).count("no kernel image") == 1
+
+
 KILL = "a killed worker, then a resume"
 
 

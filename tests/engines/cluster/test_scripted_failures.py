@@ -8,6 +8,7 @@ import re
 from functools import partial
 from itertools import pairwise
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -18,7 +19,7 @@ from decentral.engines.cluster.processes.worker_group import MAX_RETRIES
 from decentral.errors import PeerError, WorkerError
 from decentral.utils.activity import activity
 from decentral.utils.states import save_state
-from tests.helpers.scripted_cluster import STALLS_S, Worker, scripted
+from tests.helpers.scripted_cluster import STALLS_S, Group, Worker, scripted
 
 pytestmark = pytest.mark.slow
 
@@ -366,3 +367,13 @@ def test_the_time_in_which_the_driver_is_suspended_counts_for_no_timeout():
         cluster.train(1)
         began = cluster.clock.now()
         assert [*cluster.train(4, suspend)] == [0, 1, 2]
+
+
+def test_deaths_in_successive_recoveries_do_not_count_as_failed_recoveries():
+    deaths = [("die", worker, "step", 4 * worker - 6) for worker in range(2, 9)]
+    with (
+        mock.patch.object(Group, "_has_exchanged", False),
+        scripted(*deaths, workers=9, on_failure="shrink") as cluster,
+    ):
+        assert [*cluster.train(32)] == [0, 1]
+    assert len(failures(cluster)) == len(deaths)

@@ -418,6 +418,8 @@ class WorkerGroup:
                 )
         for worker, description in self.server.complete_rendezvous().items():
             self.drop(self.workers[worker], description)
+        if self.server.stop_reason is not None and self.stop_reason is None:
+            self.end_run(self.server.stop_reason)
         self._drop_hanging()
         if not self._is_ending:
             for worker in [*self._restart_at]:
