@@ -101,6 +101,7 @@ def through_nccl(rank, name, timeout_s=60):
 def in_stream_order(rank):
     for name in ("ring", "star", "exponential"):
         comm, on_cpu = through_nccl(rank, name), PeerComm(Mixing(topologies.build(4, name)))
+        comm.mixing.masks_non_finite = on_cpu.mixing.masks_non_finite = True
         for is_finite in (True, False, True):
             expected = values(rank)
             if rank == 1 and not is_finite:
@@ -111,6 +112,7 @@ def in_stream_order(rank):
             exchange = in_parts(comm, x, kind=StreamGossip)  # a part is larger than the window
             assert pretended_gpu.waits() == 0
             exchange.finish(x)
+            assert comm.failure is None, comm.failure
             waits = pretended_gpu.waits()
             assert waits == 1 or not is_finite, (name, waits)
             torch.testing.assert_close(x.cpu(), expected, rtol=0, atol=0 if is_finite else 1e-6)
