@@ -8,6 +8,7 @@ import copy
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import is_dataclass
 from typing import Any
 
 import numpy as np
@@ -18,6 +19,7 @@ from decentral.config.types import Choice, Keys
 from decentral.utils.messages import warn
 
 FUNCTION_SECTIONS = ("task", "algorithm", "topology", "lr_schedule")  # may name a user's function
+DATACLASS = "a dataclass"  # its `form_of`
 
 
 class TextKey(str):
@@ -28,6 +30,10 @@ class TextKey(str):
 
 class PassedAsFloat(int):
     """An integer that the function gets as a float, because its run has begun that way."""
+
+
+class StoredFields(dict[str, Any]):
+    """The stored fields of a dataclass. A None among them is a value, and removes no key."""
 
 
 class ConfigObject(dict[str, Any]):
@@ -106,6 +112,9 @@ def as_plain(value: Any, keeps_keys: bool = False, keeps_nulls: bool = False) ->
 
 def form_of(option: Any) -> str:
     """Describe what distinguishes a config's `option` from plain data. Return "" if nothing."""
+    original = option.original if isinstance(option, ConfigObject) else option
+    if isinstance(original, StoredFields) or is_dataclass(type(original)):
+        return DATACLASS
     return ", ".join(sorted(set(_features(option))))
 
 

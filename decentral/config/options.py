@@ -14,7 +14,7 @@ from typing import Any, Literal, ParamSpec, TypeVar, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
-from decentral.config.given import as_given, as_plain
+from decentral.config.given import DATACLASS, as_given, as_plain, form_of
 from decentral.config.wording import REQUIRED, broken_rules
 from decentral.errors import UserError
 
@@ -124,7 +124,7 @@ def _validated(
 
 def _accepted_form(name: str, kind: Any, option: Any) -> Any:
     """Return `option` in a form that has the type `kind`, or as plain data if there is none."""
-    plain = as_plain(option)
+    plain = as_plain(option, keeps_nulls=form_of(option) == DATACLASS)
     for value in plain, as_given(option):
         with suppress(ValidationError):
             _schema(((name, kind),))(**{name: value})

@@ -17,8 +17,11 @@ from pydantic import BaseModel
 from pydantic_core import to_jsonable_python
 
 from decentral.config.given import (
+    DATACLASS,
     FUNCTION_SECTIONS,
     PassedAsFloat,
+    StoredFields,
+    as_config,
     as_plain,
     form_of,
     is_user_defined,
@@ -75,8 +78,10 @@ def with_forms(config: Config, forms: Mapping[str, str]) -> Config:
 
     def convert(key: str, option: Any) -> Any:
         form = form_of(option)
-        if forms.get(key, form) == form:
+        if forms.get(key, form) == form or form == DATACLASS:
             return option
+        if forms[key] == DATACLASS and isinstance(option, dict):
+            return as_config(StoredFields(option))
         earlier = PassedAsFloat(option) if type(option) is int else as_plain(option)
         if form_of(earlier) == forms[key]:
             if form:

@@ -3,6 +3,7 @@
 import json
 import pickle
 from collections import UserDict, defaultdict
+from dataclasses import dataclass
 from typing import Any
 
 import pytest
@@ -154,3 +155,20 @@ def test_the_runs_of_a_sweep_get_unchanged_options(tmp_path):
     assert stored["compare"]["grid"] == compare["grid"]
     winners = [received(file)["hidden"] for file in tmp_path.glob("winner-*.yaml")]
     assert {2: None} in winners
+
+
+@dataclass
+class Limits:
+    cap: float | None = 1.0
+
+
+def without_cap(workers, seed, limits: Limits):
+    assert limits == Limits(None)
+    return task(workers, seed)
+
+
+def test_a_field_that_is_none_stays_none_in_every_resume(tmp_path):
+    config = config_with(name=without_cap, limits=Limits(None)) | {"checkpoint": {"every": 2}}
+    decentral.run(config, out=tmp_path)
+    for steps in (4, 6):
+        assert decentral.resume(tmp_path, steps=steps).summary["status"] == "done"
