@@ -353,14 +353,15 @@ def test_sparse_gradients_are_those_of_a_dense_table(monkeypatch):
     assert_close(values[0], values[1])
 
 
-def test_a_module_keeps_its_own_tensors():
+def test_a_module_uses_the_memory_of_the_flat_parameters():
     alone, model = gradient_of("normed", 0)
     places = [p.data_ptr() for p in model.module.parameters()]
     alone.parameters.fill_(0.25)
     alone(0)
     assert all((p == 0.25).all() for p in model.module.parameters())
     assert [p.data_ptr() for p in model.module.parameters()] == places
-    assert len({p.untyped_storage().data_ptr() for p in model.module.parameters()}) == len(places)
+    storages = {p.untyped_storage().data_ptr() for p in model.module.parameters()}
+    assert storages == {alone.parameters.data_ptr()}
     gradients = [p.grad for p in model.module.parameters()]
     assert torch.equal(torch.cat([g.flatten() for g in gradients if g is not None]), alone.value)
     assert model.module.get_buffer("1.running_mean").abs().max() > 0
