@@ -33,7 +33,7 @@ from decentral.engines.cluster.worker import ClusterWorker
 from tests.helpers import pretended_gpu
 
 TASK = "benchmarks.networks.memory:task"
-LAYERS, TINY_WIDTH = 4, 32
+LAYERS, DEEP_LAYERS, TINY_WIDTH = 4, 24, 32
 STEPS, PERIOD = 4, 3  # so that the evaluation at the end must average different models
 PHASES = ["start", "timing", "step", "evaluation", "checkpoint", "end", "resume", "replacement"]
 # The methods whose calls begin a phase.
@@ -54,11 +54,20 @@ class Case(NamedTuple):
     workers: int = 3
     on_gpu: bool = False
     recovers: bool = False
+    bucket_views: bool = False  # DDP's `gradient_as_bucket_view`
+    is_deep: bool = False  # whether the model has DEEP_LAYERS, and is sent early
+
+    def shape(self, width: int) -> tuple[int, int]:
+        """Return the layers and the width of a model with the size of LAYERS of `width`."""
+        layers = DEEP_LAYERS if self.is_deep else LAYERS
+        return layers, round(width * (LAYERS / layers) ** 0.5)
 
 
 PGA = {"name": "gossip_pga", "period": PERIOD}
 CASES = {
     "DDP": Case(None),
+    "DDP, bucket views": Case(None, bucket_views=True),
+    "complete, deep": Case(PGA, "complete", 4, is_deep=True),
     "Local SGD": Case({"name": "local_sgd", "period": PERIOD}),
     "ring": Case(PGA, "ring", recovers=True),
     "exponential": Case(PGA, "exponential", 8, recovers=True),
@@ -106,15 +115,15 @@ class PeakLog:
         return logged
 
 
-def mlp(width: int) -> nn.Module:
-    return nn.Sequential(*(nn.Linear(width, width) for _ in range(LAYERS)))
+def mlp(layers: int, width: int) -> nn.Module:
+    return nn.Sequential(*(nn.Linear(width, width) for _ in range(layers)))
 
 
 def squared_error(output: Tensor, target: Tensor) -> Tensor:
     return (output - target).square().mean()
 
 
-def task(workers: int, seed: int, width: int, folder: str) -> decentral.Task:
+def task(workers: int, seed: int, layers: int, width: int, folder: str) -> decentral.Task:
     """Build the task. In a worker, also start logging, and end the process if the driver asks."""
     if not Path(folder, f"driver-{os.getpid()}").exists():
         PeakLog(folder, "worker").watch(ClusterWorker, WORKER_PHASES)
@@ -129,7 +138,7 @@ def task(workers: int, seed: int, width: int, folder: str) -> decentral.Task:
 
         ClusterWorker.run = wraps(run)(run_or_die)
     x = torch.randn(4 * workers, width)
-    return decentral.Task(mlp(width), squared_error, (x, x), (x, x))
+    return decentral.Task(mlp(layers, width), squared_error, (x, x), (x, x))
 
 
 def drive(case: Case, width: int, folder: str, resumes: bool) -> None:
@@ -146,17 +155,18 @@ def drive(case: Case, width: int, folder: str, resumes: bool) -> None:
         elif progress.metrics["workers_lost"]:
             progress.stop()
 
+    layers, width = case.shape(width)
     config = {
         "engine": "ray",
         "workers": case.workers,
         "steps": 1000 if resumes else STEPS,
-        "task": {"name": TASK, "width": width, "folder": folder, "batch_size": 2},
+        "task": {"name": TASK, "layers": layers, "width": width, "folder": folder, "batch_size": 2},
         "optimizer": {"name": "adamw", "lr": 1e-5},
         "algorithm": case.algorithm,
         "topology": case.topology,
         "record": {"every": 1},
         "checkpoint": {"every": 1000},
-        "ray": {"gpus_per_worker": int(case.on_gpu)},
+        "ray": {"gpus_per_worker": int(case.on_gpu), "send_early": case.is_deep or "auto"},
     }
     callbacks = [replace_a_worker] if resumes else []
     with pretended_gpu.gpu_cluster(case.workers) if case.on_gpu else nullcontext():
@@ -169,8 +179,8 @@ def train_with_ddp(case: Case, width: int, folder: str, rank: int) -> None:
     log = PeakLog(folder, "worker")
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{folder}/store", rank=rank, world_size=case.workers)
-    module, x = mlp(width), torch.randn(2, width)
-    model = nn.parallel.DistributedDataParallel(module)
+    module, x = mlp(LAYERS, width), torch.randn(2, width)
+    model = nn.parallel.DistributedDataParallel(module, gradient_as_bucket_view=case.bucket_views)
     optimizer = torch.optim.AdamW(model.parameters(), 1e-5, fused=True)
     log.begin("step")
     for _ in range(STEPS):

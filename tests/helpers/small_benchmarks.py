@@ -63,6 +63,7 @@ SMALL = {
     "slow_link": ["--race", "mlp", "--budget", "20"],
     "vocabulary": ["--steps", "2", "--seeds", "1"],
     "memory": ["--width", "64", "--case", "Local SGD"],
+    "step": ["--model", "deep", "--pairs", "1"],
     "transients": [
         *("--trials", "3", "--steps", "40", "--stage", "20", "--samples", "20", "--law", "own"),
         *("--workers", "4", "--workers", "6"),
@@ -98,6 +99,7 @@ AS_A_USER = (
     "race_on_hosts",
     "sample_order",
     "sites_lora",
+    "step",
 )
 # Of the same scripts.
 MORE_RESULTS = {
