@@ -66,6 +66,7 @@ class ReplicatedGradient(ModuleGradient):
 
     def _prepare_gradients(self) -> None:
         """Let autograd allocate the gradients, so that each is freed once it has been sent."""
+        self.value.zero_()
 
     def _last_backward(self, loss: Tensor) -> None:
         if not self._has_compared:

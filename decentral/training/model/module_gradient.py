@@ -27,6 +27,8 @@ from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.shared_weights import SharedWeights
 from decentral.training.segment import Batches
 
+LARGE_BYTES = 2**19  # to zero a gradient of this size takes a CPU longer than to call a hook
+
 
 class _Memory(NamedTuple):
     """The memory of a gradient: all of it, the gradient in it, and a view for each parameter."""
@@ -118,6 +120,7 @@ class ModuleGradient:
         if shares and processes == 1:
             self._weights.share()
         self._changes_parameters = False
+        self._copied: list[tuple[Tensor, Tensor]] = []  # see `_prepare_gradients`
         self._starts = [0, *itertools.accumulate(view.numel() for view in self._views[self._all])]
         ranges = map(self._range_of, self._buckets.buckets)
         self.ranges = [place for place in ranges if place.start < place.stop]
@@ -158,6 +161,7 @@ class ModuleGradient:
     def free(self) -> None:
         """Release the gradient's memory until the next call, to make room for something else."""
         self._allocated = self.parameters.grad = None
+        self._copied = []
         for parameter in self._module.parameters:
             parameter.grad = None
 
@@ -206,7 +210,6 @@ class ModuleGradient:
     def _gradient(self, step: int) -> Tensor:
         """Store the mean gradient of `step`'s micro-batches in `value`, and return the loss."""
         self.parameters.grad = self.value
-        self.value.zero_()
         losses = []
         square = 0.0
         self._load()
@@ -291,10 +294,26 @@ class ModuleGradient:
         self._module.load(self._views, first=self._all.stop)
 
     def _prepare_gradients(self) -> None:
-        """Let autograd add to `value` in place, so that no second gradient exists."""
-        for parameter, view in zip(self._module.parameters, self._memory.views, strict=True):
-            if type(parameter) is nn.Parameter and parameter.is_contiguous():
+        """Let autograd add to a zeroed `value` in place, so that no second gradient exists.
+
+        If a CPU's step has one whole backward pass, each large gradient is instead copied as soon
+        as it is final. That saves a pass over memory.
+        """
+        is_one_pass = self.batches.count == 1 and self._on_range is None and not self.measures
+        copies = is_one_pass and self.value.is_cpu
+        self._copied = []
+        start = 0  # of the range that is not yet zeroed
+        for k, view in enumerate(self._memory.views):
+            parameter = self._module.parameters[k]
+            if type(parameter) is not nn.Parameter or not parameter.is_contiguous():
+                continue
+            if copies and view.nbytes >= LARGE_BYTES:
+                self._copied.append((parameter, view))
+                self.value[start : self._starts[k]].zero_()
+                start = self._starts[k + 1]
+            else:
                 parameter.grad = view
+        self.value[start:].zero_()
 
     def _last_backward(self, loss: Tensor) -> None:
         """Run a backward pass, after which `value` has the gradients of all passes so far."""
@@ -304,7 +323,8 @@ class ModuleGradient:
             return lambda: None
 
         if self._on_range is None:
-            loss.backward()
+            with _moving_gradients(self._copied):
+                loss.backward()
             collect(self._all)
         else:
             self._backward_in_buckets(loss, collect, overlaps=False)
@@ -404,6 +424,25 @@ class ModuleGradient:
         with self.data_stopwatch:
             batch = self._model.cast(self._read(micro))
         return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))
+
+
+@contextlib.contextmanager
+def _moving_gradients(pairs: Sequence[tuple[Tensor, Tensor]]) -> Iterator[None]:
+    """Move each parameter's gradient to its view during a backward pass, or else zero the view."""
+    with contextlib.ExitStack() as hooks:
+        for parameter, view in pairs:
+            if parameter.requires_grad:
+                move = partial(_move_gradient, view)
+                hooks.enter_context(parameter.register_post_accumulate_grad_hook(move))
+        yield
+    for parameter, view in pairs:
+        if parameter.grad is None:
+            parameter.grad = view.zero_()
+
+
+def _move_gradient(view: Tensor, parameter: Tensor) -> None:
+    copy_gradients([parameter], [view])
+    parameter.grad = view
 
 
 @torch.no_grad()

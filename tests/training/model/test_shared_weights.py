@@ -95,15 +95,19 @@ class Net(nn.Module):
         return self.last(USES[self.use][0](self, self.first(x)).tanh())
 
 
+def sampler_of(task):
+    config = {"workers": 1, "steps": 6, "task": {"name": task, "batch_size": 7}}
+    config |= {"algorithm": "parallel_sgd", "optimizer": {"name": "sgd", "lr": LR}}
+    return build(load(config)).data.sampler([0])
+
+
 @pytest.mark.parametrize("mean_over", ["batches", "targets"])
 @pytest.mark.parametrize("use", USES)
 def test_steps_during_the_backward_pass_equal_a_plain_loop(use, mean_over, said):
     net, plain = Net(use), Net(use)
     data = torch.randn(7, 5, dtype=torch.float64), torch.arange(7) % 3
     task = decentral.Task(net, nn.functional.cross_entropy, data)
-    config = {"workers": 1, "steps": 6, "task": {"name": task, "batch_size": 7}}
-    config |= {"algorithm": "parallel_sgd", "optimizer": {"name": "sgd", "lr": LR}}
-    sampler = build(load(config)).data.sampler([0])
+    sampler = sampler_of(task)
     model = FlatModel(net, torch.float64)
     gradient = ModuleGradient(model, task, sampler, bucket_bytes=1, mean_over=mean_over)
     optimizer = torch.optim.SGD(plain.parameters(), LR)
@@ -128,3 +132,38 @@ def test_steps_during_the_backward_pass_equal_a_plain_loop(use, mean_over, said)
     sharing = [each.untyped_storage().data_ptr() == model.x.data_ptr() for each in net.parameters()]
     assert sum(sharing) == USES[use][1]
     assert sum("second copy" in line for line in said) == (not any(sharing))
+
+
+class Sometimes(nn.Module):
+    """Has small and large layers, of which a pass may skip, freeze or recompute a large one."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.first, self.middle = nn.Linear(5, 257), nn.Linear(257, 257)
+        self.table = nn.Embedding(300, 257, sparse=True)
+        self.use = "plain"
+
+    def forward(self, x):
+        x = self.first(x) + self.table(torch.arange(len(x)))
+        self.middle.requires_grad_(self.use != "frozen")
+        if self.use == "twice":
+            x = checkpoint(self.middle, x, use_reentrant=True)
+        return x if self.use == "skipped" else self.middle(x)
+
+
+def test_a_large_gradient_keeps_nothing_of_the_previous_step():
+    net, plain = Sometimes().double(), Sometimes().double()
+    data = torch.randn(7, 5, dtype=torch.float64), torch.arange(7) % 3
+    task = decentral.Task(net, nn.functional.cross_entropy, data)
+    sampler = sampler_of(task)
+    gradient = ModuleGradient(FlatModel(net, torch.float64), task, sampler)
+    for step, use in enumerate(["plain", "skipped", "twice", "frozen", "plain"]):
+        net.use = plain.use = use
+        gradient(step)
+        for parameter in plain.parameters():
+            parameter.grad = torch.zeros_like(parameter)
+        rows = sampler.indices(step)[0]
+        task.loss(plain(data[0][rows]), data[1][rows]).backward()
+        expected = torch.cat([each.grad.flatten() for each in plain.parameters()])
+        torch.testing.assert_close(gradient.value, expected, rtol=1e-12, atol=1e-14)
