@@ -161,7 +161,6 @@ def describe() -> list[dict[str, str]]:
 
 
 def _equation(algorithm: Algorithm) -> str:
-    """Return the update equation of a method, as text."""
     rule = algorithm.rule
     if not (rule.plain_average and algorithm.schedule.averages):
         return rule.equation

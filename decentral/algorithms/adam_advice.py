@@ -20,11 +20,8 @@ def short_second_moment(
 ) -> str | None:
     """Return a warning if workers train a large embedding locally with a low beta2, or None.
 
-    Args:
-        algorithm: The method. Methods with an outer optimizer are unmeasured, and get no warning.
-        workers: The number of workers.
-        model: The model.
-        beta2_of: Returns beta2 for a parameter that Adam or AdamW trains, and otherwise None.
+    Methods with an outer optimizer are unmeasured, and get no warning. `beta2_of` returns beta2 for
+    a parameter that Adam or AdamW trains, and otherwise None.
     """
     if workers < 2 or not algorithm.rule.plain_average or algorithm.outer is not None:
         return None

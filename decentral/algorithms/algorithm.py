@@ -120,15 +120,9 @@ class Algorithm:
         faults: Faults | None = None,
         members: Sequence[int] | None = None,
     ) -> Mixing | None:
-        """Build the mixing matrices that this method uses at each step.
+        """Build the mixing matrices of each step, or return None if there is no topology.
 
-        Args:
-            topology: The topology of `members`, or None.
-            faults: The faults that lose or delay messages.
-            members: Sorted ids of the workers that are present. Defaults to all workers.
-
-        Returns:
-            The mixing matrices, or None if there is no topology.
+        `topology` connects the `members`: the sorted ids of the present workers, by default all.
         """
         if topology is None:
             return None

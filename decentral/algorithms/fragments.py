@@ -30,11 +30,8 @@ def cut_evenly(size: int, count: int) -> list[slice]:
 def cut_shard(sizes: Tensor, process: int, count: int) -> list[slice]:
     """Return the slices of a process's flat shard that lie in each of `cut_evenly`'s fragments.
 
-    Args:
-        sizes: The number of elements of each tensor in each process, [tensors, processes]. Each
-            tensor is the concatenation of its shards.
-        process: The index of the process.
-        count: The number of fragments.
+    `sizes` holds the number of elements of each tensor in each process, [tensors, processes]. Each
+    tensor is the concatenation of its shards. `count` is the number of fragments.
     """
     own = sizes[:, process]
     starts = sizes.flatten().cumsum(0).view_as(sizes)[:, process] - own  # in the whole flat model
@@ -75,11 +72,8 @@ def add_error_(d: Tensor, error: Tensor, decay: float = 1.0) -> None:
 def outer_step(outer: Outer, state: dict[str, Tensor], mean: Tensor, lr: float) -> Tensor:
     """Take an outer step on one fragment, and return its new outer model phi.
 
-    Args:
-        outer: The outer optimizer.
-        state: The outer optimizer's state for this fragment. It is updated in place.
-        mean: The mean pseudo-gradient.
-        lr: The local learning rate.
+    `mean` is the mean pseudo-gradient, and `lr` the local learning rate. The fragment's optimizer
+    `state` is updated in place.
     """
     return outer.apply(state["outer_model"] - mean, state, lr)
 

@@ -71,5 +71,4 @@ def refuse_other_name(name: str, key: str) -> None:
 
 
 def _normalize(name: str) -> str:
-    """Return `name` in lower case, without hyphens, underscores and spaces."""
     return re.sub(r"[-_ ]", "", name.lower())

@@ -44,10 +44,7 @@ class SlowMo(Outer):
         self.beta, self.alpha = beta, alpha
 
     def step(self, x: Tensor, state: dict[str, Tensor], lr: float) -> None:
-        """Replace the global average `x` by the next model, with SlowMo's momentum step.
-
-        `state` holds the previous model and the momentum. `lr` is the local learning rate.
-        """
+        """Replace the global average `x` by the next model, with SlowMo's momentum step."""
         old, momentum = state["outer_model"], state["outer_momentum"]
         if lr > 0:
             momentum.mul_(self.beta).add_((old - x) / lr)
@@ -156,11 +153,9 @@ class IsoLoCo(Outer):
         self._places: list[tuple[slice, torch.Size]] = []
 
     def for_model(self, model: nn.Module) -> "IsoLoCo":
-        """Return a copy of this optimizer that knows where the hidden matrices of `model` are."""
         return self.for_matrices(places_of_matrices(model))
 
     def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "IsoLoCo":
-        """Return a copy for matrices with these (slice in the flat model, shape) pairs."""
         configured = copy(self)
         configured._places = [*places]
         return configured

@@ -58,15 +58,10 @@ class Objection(NamedTuple):
 
 
 def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> Objection | None:
-    """Check whether a DiLoCo run uses default outer settings that do not suit its length.
+    """Return an objection if a DiLoCo run uses default outer settings that do not suit its length.
 
-    Args:
-        method: The method's `name`, and the options that the user has set.
-        steps: Steps per worker. Zero, negative or infinite if unknown.
-        workers: Number of workers.
-
-    Returns:
-        The reason and the recommended settings, or None if there is nothing to warn about.
+    `method` holds the `name` and the options that the user has set. `steps` is per worker, and is
+    zero, negative or infinite if unknown.
     """
     if method["name"] != "diloco" or any(method.get(name) is not None for name in OUTER_OPTIONS):
         return None

@@ -160,12 +160,10 @@ class ConsensusControl(Schedule):
         self.state = {"gradient_norm": math.nan, "average_at": -1}
 
     def next_average(self, step: int) -> int | None:
-        """Return the step of the planned global average, or None if none is due from `step` on."""
         planned = int(self.state["average_at"])
         return planned if planned >= step else None
 
     def next_watch(self, step: int) -> int:
-        """Return the first step >= `step` at which to measure the consensus distance."""
         return step + (-(step + 1)) % self._every
 
     def watch(self, step: int, consensus_distance: float, gradient_norm: float, lr: float) -> None:

@@ -42,13 +42,8 @@ def adapt_to_consensus(
 ) -> None:
     """Estimate the consensus distance at `step`, and pass it to the method's schedule.
 
-    Args:
-        algorithm: The method.
-        topology: The topology of the present workers.
-        step: The step that was measured.
-        moved: Squared distance that gossip moved a model, averaged over the workers.
-        gradient_square: Squared gradient norm, averaged over the workers.
-        lr: The learning rate of the step.
+    `moved` is the squared distance that gossip moved a model, and `gradient_square` the squared
+    gradient norm. Both are averaged over the present workers, which `topology` connects.
     """
     turn = step // algorithm.gossip_period
     distance = math.sqrt(moved) * topology.disagreement(turn)

@@ -164,12 +164,8 @@ def _check_unset(
 ) -> None:
     """Raise UnknownOption if an option is set to None and no known factory accepts it.
 
-    Args:
-        options: The user's options for one component, such as the method.
-        key: The component's config key, for errors.
-        name: The name of the selected factory.
-        table: All built-in factories for this component, by name.
-        common_keys: Options that are valid for every factory.
+    `table` holds the built-in factories for the config `key`, and `name` is the selected factory.
+    `common_keys` are valid for every factory.
     """
     for option in [option for option, value in options.items() if value is None]:
         known = [*common_keys, *_options(name, table, key)]
@@ -231,7 +227,6 @@ def _preset(name: str, options: dict[str, Any]) -> Algorithm:
 
 
 def _method_of(rule: StepRule | AsynchronousRule) -> Algorithm:
-    """Wrap a bare step rule in an `Algorithm` without global averages."""
     has_neighbours = getattr(rule, "requires", "not set") is not None
     between = Averaging.NEIGHBOURS if has_neighbours else Averaging.NOBODY
     return Algorithm(rule, between, Never())

@@ -19,7 +19,6 @@ class Alone(AsynchronousRule):
         self.method = method
 
     def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
-        """Take a local optimizer step on the worker's model `own`. `time` is ignored."""
         own.descend(gradient)
 
 

@@ -72,10 +72,7 @@ def method_errors(
 ) -> Iterator[str]:
     """Yield an error for each option, optimizer or missing topology that the method rejects.
 
-    Args:
-        config: The run's config, or the arguments of `decentral.wrap`.
-        algorithm: The selected method.
-        in_wrap: Whether the messages should name arguments of `decentral.wrap`, not config keys.
+    With `in_wrap`, the messages name arguments of `decentral.wrap` instead of config keys.
     """
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
     gossips, options = algorithm.needs_topology, config.algorithm.options
@@ -148,7 +145,6 @@ def method_errors(
 
 
 def _how_to_compress(algorithm: Algorithm) -> str:
-    """Return advice on the option or method that compresses the messages of `algorithm`."""
     rule = algorithm.rule
     if rule.averages_gradients or (rule.plain_average and algorithm.schedule.averages):
         return "set bits to 8, 4, 2 or 1 instead"
@@ -168,7 +164,6 @@ def _sending_keys(algorithm: Algorithm) -> list[str]:
 
 
 def _sending_errors(algorithm: Algorithm) -> Iterator[str]:
-    """Yield an error if the method or its other options conflict with `bits` or `overlap`."""
     name, rule, schedule = algorithm.name, algorithm.rule, algorithm.schedule
     if algorithm.bits is not None:
         if not (rule.plain_average and schedule.averages):
@@ -421,7 +416,6 @@ def _fsdp_errors(config: Config) -> Iterator[str]:
 
 
 def _fault_errors(config: Config, algorithm: Algorithm, topology: Topology | None) -> Iterator[str]:
-    """Yield an error for each entry of `config.faults` that this run cannot simulate."""
     name, rule = algorithm.name, algorithm.rule
     existing = f"must be one of the workers 0 to {config.workers - 1}"
     changes: dict[tuple[int, int], str] = {}
@@ -571,12 +565,7 @@ def wrap_errors(
 ) -> Iterator[str]:
     """Yield an error for each conflict between the method and arguments of `decentral.wrap`.
 
-    Args:
-        config: The validated arguments.
-        algorithm: The selected method.
-        processes: The number of processes that share the model of a worker.
-        outer_device: The device requested for the outer optimizer's model, or None.
-        is_schedule_free: Whether the user's optimizer is a schedule-free optimizer.
+    `processes` is the number of processes that share the model of a worker.
     """
     name, rule, outer = algorithm.name, algorithm.rule, algorithm.outer
     if rule.asynchronous:
@@ -725,10 +714,7 @@ def check_optimizers(
 def _check_may_skip(make_optimizer: MakeOptimizer, who: str, from_first_step: bool) -> None:
     """Verify that the optimizer supports workers that skip steps.
 
-    Args:
-        make_optimizer: Builds the optimizer from parameter groups.
-        who: Describes these workers in the error.
-        from_first_step: Whether workers may also skip the first step.
+    `who` describes these workers in the error. With `from_first_step`, they may skip step 0 too.
 
     Raises:
         UserError: If the optimizer's state has a scalar other than the step count, which a worker

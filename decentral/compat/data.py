@@ -60,9 +60,7 @@ def kept_rounds(stored: Mapping[str, Any]) -> dict[str, int]:
 def kept_reading(task: Any, stored_format: int) -> dict[str, int]:
     """Return config overrides that keep the table parsing of the release that began a run.
 
-    Args:
-        task: The `task` section of the run's config.
-        stored_format: The format number of the checkpoint.
+    `task` is the config's section, and `stored_format` the format number of the checkpoint.
     """
     has_file = task.name == "table" and task.options.get("file") is not None
     if not (has_file and is_before_0_6(stored_format)):
@@ -98,12 +96,7 @@ def is_same_object_name(stored: str, given: str) -> bool:
 
 
 def kept_extras(experiment: Any, stored_format: int) -> dict[str, int]:
-    """Return config overrides that keep a large model's evaluation as it was up to 0.5.0.
-
-    Args:
-        experiment: The experiment that is resumed.
-        stored_format: The format number of the checkpoint.
-    """
+    """Return config overrides that keep a large model's evaluation as it was up to 0.5.0."""
     if not (experiment.is_large and is_before_0_6(stored_format)):
         return {}
     train, own = experiment.evaluation_data.extra_samples(is_large=False)
@@ -115,12 +108,7 @@ def kept_extras(experiment: Any, stored_format: int) -> dict[str, int]:
 
 
 def kept_consensus(experiment: Any, stored_format: int) -> dict[str, bool]:
-    """Return config overrides that keep the consensus distance exact where it was up to 0.6.0.
-
-    Args:
-        experiment: The experiment that is resumed.
-        stored_format: The format number of the checkpoint.
-    """
+    """Return config overrides that keep the consensus distance exact where it was up to 0.6.0."""
     algorithm = experiment.algorithm
     was_exact = is_before_0_7(stored_format) and algorithm.bits is None and not algorithm.overlap
     changes = experiment.config.record.exact_consensus is None and experiment.estimates_consensus
@@ -128,12 +116,7 @@ def kept_consensus(experiment: Any, stored_format: int) -> dict[str, bool]:
 
 
 def kept_fragments(experiment: Any, stored_format: int) -> dict[str, bool]:
-    """Return config overrides that keep the fragments of a worker's processes as up to 0.7.0.
-
-    Args:
-        experiment: The experiment that is resumed.
-        stored_format: The format number of the checkpoint.
-    """
+    """Return config overrides that keep the fragments of a worker's processes as up to 0.7.0."""
     config, fragments = experiment.config, getattr(experiment.algorithm.rule, "fragments", 1)
     has_shards = config.engine == "ray" and config.ray.processes_per_worker > 1
     differs = stored_format < 9 and has_shards and fragments != 1
@@ -263,10 +246,8 @@ def under_way(state: State, replica: Any) -> State:
 def method_state(saved: Mapping[str, Tensor], x: Tensor, replica: Any) -> dict[str, Tensor]:
     """Convert an algorithm's state tensors from an older checkpoint to their current form.
 
-    Args:
-        saved: The state tensors by name, such as the outer momentum.
-        x: The flat parameters that were saved with the state.
-        replica: The replica that will load the state. It determines the expected names.
+    `x` holds the flat parameters that were saved with the state. The `replica` that will load the
+    state determines the expected names.
     """
     state = dict(saved)
     rule = replica.rule
@@ -297,11 +278,8 @@ def replaced(path: Path) -> Path:
 def optimizer_state(state: State, groups: Sequence[State], model: Any, replica: Any) -> State:
     """Convert an old state_dict of a wrapped optimizer to the current per-parameter layout.
 
-    Args:
-        state: The state_dict. Without the old key "decentral" it is returned unchanged.
-        groups: The parameter groups of the optimizer.
-        model: The `UserModel`, which must already have loaded its weights.
-        replica: The replica that will load the method state.
+    A state without the old key "decentral" is returned unchanged. `model` is the `UserModel`, which
+    must already have loaded its weights.
     """
     if "decentral" not in state:
         return state

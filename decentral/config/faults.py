@@ -37,7 +37,6 @@ class _Window(Keys):
 
     @model_validator(mode="after")
     def _check_not_empty(self) -> "_Window":
-        """Raise ValueError unless the fault's `stop` step comes after its `start` step."""
         if self.stop is not None and self.stop <= self.start:
             raise ValueError(
                 f"steps are start .. stop-1, so stop must be above start; stop is {self.stop} and"
@@ -46,7 +45,6 @@ class _Window(Keys):
         return self
 
     def covers(self, step: int) -> bool:
-        """Return whether the fault is active at `step`."""
         return self.start <= step and (self.stop is None or step < self.stop)
 
 

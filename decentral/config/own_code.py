@@ -124,9 +124,7 @@ def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, 
     (transitively), and the statements with side effects in those files. If a file is not valid
     Python, the result is (path, source) of every file instead.
 
-    Args:
-        functions: names of the form `module:function`.
-        texts: the source of each file, by path.
+    `functions` are names of the form `module:function`, and `texts` is the result of `read`.
     """
     try:
         files = {_module(path): (path, _statements(text)) for path, text in texts.items()}
@@ -201,7 +199,6 @@ def _imports(node: ast.AST, path: str) -> Iterator[tuple[str, str]]:
 
 
 def _module(path: str) -> str:
-    """Convert a relative file path to a module name."""
     return path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
 
 

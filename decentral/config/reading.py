@@ -238,9 +238,7 @@ def check_cluster(stored: str | None, overrides: Mapping[str, Any]) -> None:
     A Ray cluster can run code in every process that joins it, so an untrusted run directory must
     not be able to choose the cluster.
 
-    Args:
-        stored: the `ray.address` of the stored config.
-        overrides: the user's overrides. These or RAY_ADDRESS must name the same address.
+    `stored` is that config's `ray.address`. `overrides` or RAY_ADDRESS must name the same address.
     """
     named = [overridden_address(overrides)]
     if environment := os.environ.get("RAY_ADDRESS"):
@@ -341,7 +339,6 @@ class _Loader(yaml.SafeLoader):
         return number
 
     def compose_mapping_node(self, anchor: Any) -> yaml.MappingNode:
-        """Compose a YAML mapping, and raise YAMLError if it has a duplicate key."""
         node = super().compose_mapping_node(anchor)
         lines: dict[str, int] = {}
         for key, _ in node.value:
@@ -404,10 +401,7 @@ def _parse(text: str) -> Any:
 
 
 def _check_size(value: Any, key: str | None = None) -> None:
-    """Raise UserError if a config `value` exceeds the limits on size or nesting depth.
-
-    `key` is the config key of `value`, for the error message.
-    """
+    """Raise UserError if a config `value` exceeds the limits on size or nesting depth."""
     pending: list[tuple[Any, str | None, int]] = [(value, key, (key or "").count("."))]
     seen = 0
     while pending:

@@ -119,7 +119,6 @@ class OptimizerConfig(Choice):
 
     @model_validator(mode="after")
     def _one_or_two(self) -> "OptimizerConfig":
-        """Raise ValueError unless either `name`, or both `matrices` and `others`, are set."""
         places = self.matrices, self.others
         one = self.name is not None and places == (None, None)
         two = self.name is None and None not in places and not self.options
@@ -660,7 +659,6 @@ class Config(Keys):
 
 
 def _check_workers(config: Config) -> None:
-    """Raise UserError if the keys for workers and their resources contradict each other."""
     ray = config.ray
     if config.min_workers is not None and config.min_workers > config.workers:
         raise UserError(

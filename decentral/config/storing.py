@@ -277,7 +277,6 @@ def _leaves(option: Any) -> list[Any]:
 
 
 def _map_leaves(value: Any, convert: Callable[[Any], Any]) -> Any:
-    """Apply `convert` to the values in nested dictionaries, lists and tuples."""
     if isinstance(value, dict) and _is_serializable(dict.fromkeys(value)):
         return {key: _map_leaves(item, convert) for key, item in value.items()}
     if isinstance(value, list | tuple):

@@ -20,12 +20,8 @@ def lock_name() -> str:
 def build_in_turn(lock: str, build: Callable[[], T], is_collective: bool = False) -> T:
     """Return `build()`. The first process builds alone, and the others then build together.
 
-    A build that fails beside others is repeated alone.
-
-    Args:
-        lock: The driver's `lock_name`.
-        build: Builds the task.
-        is_collective: Whether `build` may wait for other processes, so that none can go first.
+    A build that fails beside others is repeated alone. `lock` is the driver's `lock_name`.
+    `is_collective` means that `build` may wait for other processes, so that none can go first.
     """
     path = Path(tempfile.gettempdir(), f"decentral-{lock}-{gethostname()}.lock")
     with ExitStack() as stack:

@@ -17,14 +17,8 @@ def load_run(
     """Load the config of a run. Without `engine`, the override `ray.address` selects Ray.
 
     An address in a file does not, because a stranger's config must not choose a cluster unasked.
-
-    Args:
-        source: See `load`.
-        overrides: See `load`.
-        resumed: The directory of a run that may be continued. It keeps its engine.
-
-    Returns:
-        The config, and the warnings to give when the run starts.
+    The result includes the warnings to give at the start. `resumed` is the directory of a run that
+    may be continued, which keeps its engine.
     """
     config = load(source, overrides)
     if "engine" in config.model_fields_set:
@@ -61,7 +55,6 @@ def describe_place(config: Config) -> str:
 
 
 def _is_simulated(directory: Path | None) -> bool:
-    """Return whether `directory` holds a simulated run."""
     if directory is None:
         return False
     from decentral.records import run_directory  # slow to import

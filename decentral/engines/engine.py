@@ -197,6 +197,8 @@ class Engine(Protocol):
     ) -> None:
         """Restore each worker w from the files that `save` wrote for the worker `sources[w]`.
 
+        `files` holds the expected size and hash of each file.
+
         Raises:
             StorageError: If a file is `Damaged`, cannot be read, or is from another run. The engine
                 is then unusable until another `load` succeeds.

@@ -222,14 +222,9 @@ class Experiment:
     ) -> SynchronousReplica:
         """Build the replica that holds the optimizer of `workers` and runs a synchronous method.
 
-        Args:
-            gradient: Computes the gradients of the workers.
-            comm: The connection to the other workers.
-            workers: The indices of the n workers that the simulator runs as one batch, int64 [n],
-                or the index of a single worker, int64 [].
-            members: The workers that are currently present. Defaults to all.
-            scaling: The loss scaling of `gradient`, if it has one.
-            sender: Starts the average of each step, on a cluster.
+        `workers` is int64 [n] for the simulator's batch of workers, or int64 [] for a single
+        worker. `members` are the present workers, by default all. On a cluster, `sender` starts the
+        average of each step.
         """
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
@@ -298,9 +293,7 @@ class Experiment:
     ) -> Mixing | None:
         """Return the mixing weights for each step, or None if there is no topology.
 
-        Args:
-            topology: The topology of the members. Defaults to the run's topology.
-            members: The workers that are currently present. Defaults to all.
+        `topology` connects the present `members`. They default to the run's topology and workers.
         """
         return self.algorithm.mixing(topology or self.topology, self.faults, members)
 
@@ -325,7 +318,6 @@ def _task_to_train(task: Task, shard: Tensor, config: Config) -> Task:
 
 
 def _scheduler_of(config: Config) -> MakeScheduler | None:
-    """Return the function that creates the run's learning-rate schedule, or None without one."""
     if (schedule := config.lr_schedule) is None:
         return None
     return lr_schedule(

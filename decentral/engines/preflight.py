@@ -59,10 +59,8 @@ def with_trial(
 ) -> Experiment:
     """Run one batch of the training and of the evaluation, and return the experiment with `trial`.
 
-    Args:
-        experiment: The experiment to try.
-        model: A copy of the task's model on the device to try. Defaults to one on the CPU.
-        processes: The number of processes that share a batch.
+    `model` is a copy of the task's model on the device to try, by default the CPU. `processes` is
+    the number of processes that share a batch.
 
     Raises:
         UserError: If the task fails.

@@ -433,7 +433,6 @@ def _result(
 
 
 def _count_initial_workers(config: Config) -> int:
-    """Return the number of workers with which a new run begins."""
     if config.engine == "sim" or config.min_workers in (None, config.workers):
         return config.workers
     with without_garbage_collection():
@@ -460,7 +459,6 @@ def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> En
 def _summary(
     experiment: Experiment, coordinator: Coordinator, output: Output, status: str
 ) -> dict[str, Any]:
-    """Build the content of summary.json."""
     topology = experiment.topology
     summary = summary_of(
         experiment.config,

@@ -41,7 +41,6 @@ class Budget(Keys):
 
     @model_validator(mode="after")
     def _check_one_unit(self) -> "Budget":
-        """Raise ValueError unless exactly one of `seconds` and `bytes` is set."""
         if (self.seconds is None) == (self.bytes is None):
             raise ValueError("must have one of seconds and bytes, such as {seconds: 3600}")
         return self

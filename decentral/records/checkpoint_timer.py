@@ -15,10 +15,6 @@ class CheckpointTimer:
     """Measures the time since the last checkpoint began, or since the timer was created.
 
     The timer is never due if `checkpoint.every` is a number of steps or `never`.
-
-    Args:
-        config: The run's settings for checkpoints.
-        clock: The source of time.
     """
 
     def __init__(self, config: CheckpointConfig, clock: WallClock = REAL_TIME):

@@ -23,11 +23,8 @@ MAX_READ = 2**32  # above this many bytes, hash only names and sizes; reading wo
 def replace(value: Any, by: Callable[[str], str], is_custom: bool = False) -> Any:
     """Return a copy of `value` with each file path replaced by `by(path)`.
 
-    Args:
-        value: A dumped config, or a part of it. Every string that is an absolute path is replaced.
-        by: Returns the replacement for a path.
-        is_custom: Whether `value` belongs to the options of a user-defined function. There, the
-            relative paths of existing files and folders are replaced too.
+    `value` is a dumped config or a part of it, and every absolute path in it is replaced. In the
+    options of a user's function (`is_custom`), so are relative paths of existing files and folders.
     """
     if isinstance(value, Mapping):
         is_custom = is_custom or ":" in str(value.get("name"))
@@ -66,9 +63,7 @@ def of_own_code(config: Config) -> list[str]:
 def check_unchanged(before: Mapping[str, str], config: Config) -> dict[str, str]:
     """Verify that the files of a resumed run still have the content that they had at its start.
 
-    Args:
-        before: The content hash of each path, as recorded at the start of the run.
-        config: The config of the resumed run, which may use different paths.
+    `before` holds the content hash of each path at the start. `config` may use different paths.
 
     Returns:
         A mapping from each old or new path to the first recorded path with the same content.

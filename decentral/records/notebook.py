@@ -57,25 +57,20 @@ class Notebook(Watcher):
         self._records: list[Record] = []
 
     def say(self, line: str) -> None:
-        """Print a message about the run."""
         print(line)
 
     def showing_wait(self, activity: str) -> AbstractContextManager[None]:
-        """Print what the run waits for."""
         self.say(activity)
         return nullcontext()
 
     def begin(self, steps: int, step: int) -> None:
-        """Show the progress bar for a run of `steps` steps, of which `step` are finished."""
         self._steps, self._step = steps, step
         self._draw()
 
     def resize(self, steps: int) -> None:
-        """Set the length of the progress bar."""
         self._steps = steps
 
     def evaluate(self) -> None:
-        """Show "evaluating" next to the progress bar."""
         self._status = "evaluating"
         self._draw()
 

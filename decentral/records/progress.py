@@ -123,7 +123,6 @@ class Bars(Progress):
         )
 
     def stop(self) -> None:
-        """Stop the live display of the bars, if they are enabled."""
         if not self.disable:  # otherwise rich prints an empty line
             super().stop()
 
@@ -141,7 +140,6 @@ class _PeriodicLine:
         self.restart()
 
     def restart(self) -> None:
-        """Begin a new interval."""
         self._due_s = self._clock.now() + LINE_INTERVAL_S
         self._metrics: Record = {}
 
@@ -168,7 +166,6 @@ class RunDisplay(Watcher):
         self._long_evaluation = Timer(0, lambda: None)
 
     def say(self, line: str) -> None:
-        """Print a message, prefixed with the name of the run."""
         print_message(self._bars.console, self._name + line)
 
     @contextmanager
@@ -187,7 +184,6 @@ class RunDisplay(Watcher):
             yield
 
     def begin(self, steps: int, step: int) -> None:
-        """Add a progress bar for a run of `steps` steps, of which `step` are finished."""
         self._steps = steps
         self._next_line = step
         self._periodic = _PeriodicLine(REAL_TIME)
@@ -195,7 +191,6 @@ class RunDisplay(Watcher):
         self._bar = self._bars.add_task("", total=steps, completed=step, name=escape(self._name))
 
     def resize(self, steps: int) -> None:
-        """Set the length of the progress bar."""
         self._steps = steps
         self._update(total=steps)
 

@@ -19,12 +19,8 @@ def remove_superseded(
     """Delete checkpoints of a run, if the storage confirms that a newer one is complete.
 
     A state that is not finite is never completed. The caller's own write is no confirmation: an
-    earlier process of the run may still be alive, and may have replaced the checkpoint since.
-
-    Args:
-        older: The checkpoints that the newer one makes needless.
-        remove: Deletes the files of one checkpoint.
-        has_successor: Reads from the storage whether the newer checkpoint is complete.
+    earlier process of the run may still be alive, and may have replaced the checkpoint since. So
+    `has_successor` must read from the storage.
     """
     for checkpoint in older:
         if not has_successor():
@@ -38,12 +34,8 @@ def check_room(
     """Raise StorageError if an automatic checkpoint would take room that the run needs later.
 
     The next checkpoint, which may be that of a stop, is written before this one is deleted.
-
-    Args:
-        storage: The place of the checkpoint.
-        checkpoint_bytes: The size of one checkpoint.
-        model_bytes: The size of the models that the run saves beside its checkpoints.
-        replaces_another: Whether completing this checkpoint frees the room of an older one.
+    `model_bytes` is the size of the models that the run saves beside its checkpoints.
+    `replaces_another` means that completing this checkpoint frees the room of an older one.
     """
     free = storage.free_bytes()
     checkpoints = 1 if replaces_another else 2

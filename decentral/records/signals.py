@@ -193,7 +193,6 @@ class _NeverFailing:
         self._stream = stream
 
     def __getattr__(self, name: str) -> Any:
-        """Delegate to the wrapped stream, and suppress OSError in `write` and `flush`."""
         method = getattr(self._stream, name)
         return partial(self._call, method) if name in ("write", "flush") else method
 

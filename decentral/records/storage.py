@@ -234,10 +234,7 @@ class Storage:
     def load(self, folder: str, name: str, files: Mapping[str, Written]) -> Any:
         """Verify a state file, and load it onto the CPU. Only data is loaded, never code.
 
-        Args:
-            folder: The folder of the file.
-            name: The name of the file within `folder`.
-            files: The expected hashes by file name.
+        `files` holds the expected hashes, by file name within `folder`.
 
         Raises:
             Damaged: If the file is missing, or does not match its hash.
@@ -488,7 +485,6 @@ class _HashingWriter:
         self.digest = hashlib.sha256()
 
     def write(self, data: Any) -> int:
-        """Write `data` to the file, update the hash and the size, and return `len(data)`."""
         if self._file is not None:
             self._file.write(data)
         self._storage.transferred_bytes += len(data)

@@ -41,14 +41,8 @@ def summary_of(
 ) -> dict[str, Any]:
     """Build the content of summary.json.
 
-    Args:
-        config: The run's config.
-        status: `done`, `stopped` or `failed`.
-        time: The seconds of each part of the run, which add up to its duration.
-        parameters: Number of parameters that the model learns.
-        topology: Name of the topology, if any.
-        final: The last record, if any.
-        failures: The worker failures, as recorded by `WorkerGroup`.
+    `status` is `done`, `stopped` or `failed`. `time` holds the seconds of each part of the run,
+    which add up to its duration. `parameters` is the number of trained parameters.
     """
     return {
         "name": config.name,

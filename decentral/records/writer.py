@@ -167,9 +167,7 @@ def bytes_of_absent(recorded: int, of_present: int) -> int:
     """Return the bytes that were sent by workers that a resumed run no longer has.
 
     The resumed run adds this offset to `bytes_sent`, so that the total does not decrease.
-
-    Args:
-        recorded: Bytes that all workers had sent when the run stopped.
-        of_present: Bytes sent by the workers that continue.
+    `recorded` is what all workers had sent at the stop, and `of_present` the remaining workers'
+    part.
     """
     return max(0, recorded - of_present)

@@ -27,11 +27,8 @@ from decentral.utils.generators import forked_generators, seed_generators
 def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
     """Build the task that a config names: a built-in task, a user's function, or a Task object.
 
-    Args:
-        chosen: the config's `task` section.
-        workers: the number of workers.
-        seed: passed to the task function. The generators of torch, Python and NumPy are also seeded
-            with it during the call.
+    `seed` is passed to the task function. During the call, it also seeds the generators of torch,
+    Python and NumPy.
 
     Raises:
         UserError: if the function fails, or does not return a trainable task.
@@ -162,7 +159,6 @@ def split_data(
 
 
 def _refuse_split(chosen: TaskConfig, reason: str) -> None:
-    """Raise UserError, with `reason`, if the config sets `validation` or `partition`."""
     for option in ("validation", "partition"):
         if getattr(chosen, option) is not None:
             raise UserError(f"{reason}; remove task.{option}", f"task.{option}")

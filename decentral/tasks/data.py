@@ -238,7 +238,6 @@ def tensors_of(data: Data) -> tuple[Tensor, ...] | None:
 
 
 def _validated_sample(sample: Any) -> Sequence[Any]:
-    """Return `sample`. Raise UserError unless it is a non-empty tuple or list."""
     if not isinstance(sample, tuple | list) or not sample:
         raise UserError(
             "a sample must be a tuple (input, ..., target) of tensors or numbers, or a dict;"

@@ -12,15 +12,9 @@ def load_columns(
 ) -> list[list[Any]]:
     """Load columns of a Hugging Face data set into memory.
 
-    Args:
-        path: the name or folder of the data set.
-        subset: the configuration of the data set, if it has several.
-        split: the split to load.
-        wanted: maps a column type, such as ClassLabel, to the column's name, or to None to select
-            the only column of that type.
-
-    Returns:
-        The values of each column, in the order of `wanted`.
+    `subset` is the configuration of the data set, if it has several. `wanted` maps a column type,
+    such as ClassLabel, to the column's name, or to None to select the only column of that type. The
+    result has the values of each column, in the order of `wanted`.
 
     Raises:
         UserError: if the package or the data are missing, or a column is missing or ambiguous.

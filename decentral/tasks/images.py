@@ -130,7 +130,6 @@ def _moments(x: Tensor) -> tuple[float, float]:
 def _read(
     data: str | Mapping[str, Any] | None, file: str | None, channels: Channels | None
 ) -> Images:
-    """Load the images from either the named data set `data` or the user's `file`."""
     if (data is None) == (file is None):
         known = ", ".join(IMAGES)
         raise UserError(

@@ -200,12 +200,7 @@ def build_model(
 ) -> nn.Module:
     """Build the model that a config describes.
 
-    Args:
-        model: the model's `name`, which is a key of `table`, and its options.
-        shape: the shape of one sample.
-        classes: the number of outputs.
-        seed: determines the initial parameters.
-        table: the available models, by name.
+    `model` holds a `name` from `table`, and its options. `shape` is the shape of one sample.
 
     Raises:
         UserError: if the name or an option is invalid.

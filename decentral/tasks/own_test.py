@@ -39,12 +39,8 @@ def select_worker_test_samples(
 ) -> list[Tensor] | None:
     """Select test samples for each worker with the class proportions of its training data.
 
-    Args:
-        labels: the class of each test sample.
-        counts: each worker's number of training samples per class, [workers, classes].
-        classes: the classes that the columns of `counts` refer to.
-        seed: the seed of the selection.
-        max_samples: the maximum number of test samples per worker.
+    `labels` holds the class of each test sample. `counts` holds each worker's number of training
+    samples of each of `classes`, [workers, classes]. `max_samples` is per worker.
 
     Returns:
         The same number m of test indices for each worker, int64 [m]. None if the test set lacks a

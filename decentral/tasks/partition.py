@@ -218,11 +218,7 @@ def hold_out_of_each(
 ) -> tuple[Tensor, list[Tensor]]:
     """Hold out a random `fraction` of each group of samples, but never its last sample.
 
-    Args:
-        groups: disjoint sample indices, such as the workers' shards.
-        fraction: the fraction of each group to hold out.
-        seed: the seed of the selection.
-        key: the config key that an error names.
+    `groups` are disjoint indices, such as the workers' shards. Errors name the config `key`.
 
     Returns:
         The sorted indices that are held out, and the remaining indices of each group.

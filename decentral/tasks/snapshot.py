@@ -170,7 +170,6 @@ def _content(obj: Any) -> Any:
 
 
 def _differs(obj: Any, old: Any) -> bool:
-    """Return whether `obj` has changed since `_content` saved its state as `old`."""
     if isinstance(obj, Tensor):
         version, values = old
         if not obj.is_inference() and obj._version != version:
@@ -189,7 +188,6 @@ def _equal(a: Tensor, b: Tensor) -> bool:
 
 
 def _restore_content(obj: Any, old: Any) -> None:
-    """Restore `obj` in place to the state `old`, which `_content` has saved."""
     if isinstance(obj, Tensor):
         if old[1] is not None and old[1].shape == obj.shape:
             obj.detach().copy_(old[1])

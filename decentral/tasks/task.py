@@ -265,16 +265,9 @@ class Task:
     ) -> list[Tensor]:
         """Compute the loss or other metrics on a batch.
 
-        The metrics that take the model's output share one forward pass.
-
-        Args:
-            model: the model to evaluate.
-            batch: a batch, as `fetch` returns it.
-            names: the metrics to compute: "loss", or keys of `all_metrics`.
-            overrides: functions that replace some of `all_metrics`, by name.
-
-        Returns:
-            One scalar for each name.
+        The metrics that take the model's output share one forward pass. Return one scalar for each
+        of `names`: "loss", or keys of `all_metrics`. `overrides` replaces some of `all_metrics`.
+        `batch` is a result of `fetch`.
         """
         results = self._compute(model, batch, names, overrides or {})[0]
         return [

@@ -126,7 +126,6 @@ TEXTS: dict[str, Callable[..., str]] = {"huggingface": huggingface}
 
 
 def _read(file: str) -> str:
-    """Return the content of a text file. Raise UserError if it cannot be read as text."""
     try:
         with open(file, "rb") as source:
             content = source.read(MAX_BYTES + 1)

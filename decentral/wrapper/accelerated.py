@@ -31,9 +31,7 @@ from decentral.wrapper.saving.state import check_states
 def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None:
     """Make `save_state` and `load_state` of each existing Accelerator cover all workers.
 
-    Args:
-        optimizer: The optimizer that `wrap` returns.
-        given: The user's optimizers, as passed to `wrap`.
+    `given` holds the user's optimizers, as passed to `wrap`.
     """
     accelerator_class = getattr(sys.modules.get("accelerate"), "Accelerator", None)
     peers = optimizer.peers

@@ -40,11 +40,8 @@ def warn_of_outer_defaults(
     Trainer integrations call this on every rank after `wrap`. Sites are skipped, because a site's
     own step count does not determine the length of the run (see `warn_of_short_job`).
 
-    Args:
-        optimizer: The optimizer that `wrap` returned.
-        algorithm: The method, as passed to `wrap`.
-        options: The method's options as passed to `wrap`. Other arguments of `wrap` are allowed.
-        steps: This worker's total number of optimizer steps. Infinite or at most 0 if unknown.
+    `algorithm` and `options` are as passed to `wrap`, and may include its other arguments. `steps`
+    is this worker's total number of optimizer steps: infinite or at most 0 if unknown.
     """
     if optimizer.site is None:
         named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}

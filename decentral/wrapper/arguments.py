@@ -327,7 +327,6 @@ def _check_gpus(device: torch.device, timeout_s: float) -> None:
 
 
 def _check_optimizer(given: torch.optim.Optimizer) -> None:
-    """Raise UserError if `wrap` does not support this optimizer, or has already wrapped it."""
     optimizer = innermost(given)
     if isinstance(optimizer, AveragingOptimizer):
         raise UserError("the optimizer is wrapped already; wrap it once")

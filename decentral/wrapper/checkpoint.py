@@ -434,7 +434,6 @@ class _TensorReader:
 
 
 def _log_failure(saving: Future[None]) -> None:
-    """Log the error of the finished checkpoint write `saving`, if it has failed."""
     error = saving.exception()
     if error is not None:
         log.error("A checkpoint was not written: %s", error)

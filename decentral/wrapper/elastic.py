@@ -129,10 +129,7 @@ class ElasticPeers(Peers):
         return not self.is_new
 
     def run_step(self, segment: Segment, skips: bool = False) -> None:
-        """Run the one step in `segment`. Schedule a rendezvous after a failure or on request.
-
-        If `skips` is True, the worker takes part in the exchange but takes no local step.
-        """
+        """Run the one step in `segment`. Schedule a rendezvous after a failure or on request."""
         if not self._rendezvous.number:
             raise UserError(
                 "the worker has not joined the others; loop over worker.steps(...), which waits for"
@@ -232,7 +229,6 @@ class ElasticPeers(Peers):
         return self.on_any_process(self.comm.failure is not None)
 
     def _as_tensor(self, value: float) -> Tensor:
-        """Convert `value` to a tensor that can be exchanged with the other workers."""
         return torch.tensor([value], dtype=torch.float64, device=self.replica.x.device)
 
     def on_any_process(self, value: bool) -> bool:
@@ -266,7 +262,6 @@ class ElasticPeers(Peers):
         )
 
     def _replica_groups_of(self, assignment: Assignment) -> ReplicaGroups:
-        """Return this process's `ReplicaGroups` for the workers that a rendezvous has assigned."""
         members, every = [*assignment.members], self._launched.processes
         sizes = tuple(every[member] for member in members) if self.replica_groups.sizes else ()
         number = members.index(self._launched.worker)

@@ -134,7 +134,6 @@ class Average(TrainerCallback):
             args.average_tokens_across_devices = before
 
     def _with_mean(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
-        """Run `call` with the given arguments while the model holds the mean of all workers."""
         with self._training.averaged(is_over=False, copies=()):
             return call(*more, **named)
 
@@ -253,7 +252,6 @@ class _AfterOthers(TrainerCallback):
     def on_step_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **others: Any
     ) -> None:
-        """Call `Average.after_step`, now that all other callbacks have handled the step."""
         self._average.after_step(args, state, control)
 
     def on_log(

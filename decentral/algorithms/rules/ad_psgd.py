@@ -29,7 +29,6 @@ class ADPSGD(AsynchronousRule):
         self.exchanges = exchanges
 
     def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
-        """Take an optimizer step on the worker's model `own` with `gradient`. `time` is unused."""
         own.descend(gradient)
 
     def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:

@@ -25,6 +25,5 @@ class AdaptThenCombine(StepRule):
     early_message = "model"
 
     def step(self, replica: Replica) -> None:
-        """Take a local optimizer step, then average the models as the schedule prescribes."""
         exchange = replica.local_step(sends=True)  # each part of x may leave once it has stepped
         replica.average(exchange)

@@ -24,7 +24,6 @@ class CombineThenAdapt(StepRule):
     overlaps = True
 
     def step(self, replica: Replica) -> None:
-        """Average the models while computing the gradient, then take the local step."""
         finish_average = replica.start_average()
         local_step = replica.start_local_step()
         finish_average()

@@ -130,7 +130,6 @@ class OuterSteps(StepRule):
         )
 
     def is_local(self, step: int) -> bool:
-        """Return whether no fragment of the model is due to be sent or processed at `step`."""
         return not any(self._fragment(step, lag) is not None for lag, _ in self._actions)
 
     def start(self, replica: Replica) -> None:
@@ -169,7 +168,6 @@ class OuterSteps(StepRule):
         return ..., (self.slices or cut_evenly(replica.x.shape[-1], self.fragments))[fragment]
 
     def _outer_state(self, replica: Replica, fragment: int) -> dict[str, Tensor]:
-        """Return views of the outer optimizer's state for `fragment`."""
         places, state = self._places(replica, fragment), replica.state
         tensors = {name: state[name][places] for name in self.outer.remembers}
         return tensors | {

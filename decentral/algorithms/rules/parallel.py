@@ -33,7 +33,6 @@ class Parallel(StepRule):
     early_message = "gradient"
 
     def step(self, replica: Replica) -> None:
-        """Take an optimizer step with the mean gradient of all workers, and average the buffers."""
         replica.descend(replica.mean_gradient(with_buffers=True))
         replica.average()
 

@@ -252,7 +252,6 @@ class CheckpointFolders:
         self._storage.remove(folder)
 
     def _remove_unused_models(self) -> None:
-        """Remove the files beside the checkpoints that none of them needs."""
         unused = set(filter(run_archive.STORED_MODEL.fullmatch, self._storage.files()))
         for folder in self._checkpoints.folders() if unused else ():
             if unused and self._checkpoints.is_complete(folder):

@@ -215,7 +215,6 @@ class CheckpointWriter:
             raise StorageError(error.message) from None
 
     def _check_room(self, engine: Engine) -> None:
-        """Raise StorageError if an automatic checkpoint would take room that the run needs."""
         if self._storage.free_bytes() is None:
             return
         experiment = engine.experiment

@@ -249,7 +249,6 @@ def step_of(folder: str) -> int:
 
 
 def _json(content: bytes) -> Any:
-    """Parse JSON, and return None if it is invalid."""
     try:
         return json.loads(content)
     except (ValueError, RecursionError):

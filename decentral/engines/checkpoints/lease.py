@@ -71,9 +71,7 @@ class Lease:
         Without the file, which a bucket's lifecycle rule may delete, the checkpoints show whether
         another process has been here. If there are none, take the lease again.
 
-        Args:
-            has_foreign_checkpoints: Returns whether another process has left checkpoints.
-            is_automatic: Whether a weak lease is enough.
+        With `is_automatic`, a weak lease is enough.
 
         Raises:
             TakenOver: If this run needs a strong lease, and another process has taken it.

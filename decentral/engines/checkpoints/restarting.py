@@ -43,13 +43,8 @@ def resumed_or_cleared(directory: Path, config: Config) -> Resumed | None:
 def cleared(directory: Path, config: Config, refusal: NotResumable | None = None) -> Resumed | None:
     """Let the run in `directory` start from step 0, unless it has finished without a checkpoint.
 
-    Args:
-        directory: The run directory.
-        config: The config of the new start.
-        refusal: Why the run cannot use its automatic checkpoints, if it has any.
-
-    Returns:
-        The finished run, or None if the run starts again.
+    Return the finished run, or None if it starts again with `config`. `refusal` says why the run
+    cannot use its automatic checkpoints, if it has any.
 
     Raises:
         UserError: If `directory` holds a different run, or a model.

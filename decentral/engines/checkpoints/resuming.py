@@ -332,7 +332,6 @@ def _initial_workers(checkpoint: Checkpoint, config: Config) -> int:
 
 
 def _stored_progress(checkpoint: Checkpoint, config: Config) -> RunProgress:
-    """Return the progress of a run with `config` at `checkpoint`."""
     state = checkpoint.state
     if all(type(state.get(key)) is int for key in ("step", "drawn")):  # else loading refuses it
         state = in_batches_of(config, state)

@@ -166,5 +166,4 @@ class PeerReplica(AsynchronousReplica):
 
 
 def _counter_key(segment: Segment) -> str:
-    """Return the store key of the shared counter of gradients started during `segment`."""
     return f"begun/{segment.start}"

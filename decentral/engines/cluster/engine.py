@@ -143,7 +143,6 @@ class RayEngine(Engine):
 
     @property
     def failures(self) -> list[Failure]:
-        """One entry per recovery from a failure, with its step, cause and duration."""
         return self._worker_group.failures
 
     @property
@@ -166,7 +165,6 @@ class RayEngine(Engine):
 
     @property
     def stop_reason(self) -> str | None:
-        """The failure because of which the run must end, if healthy workers can still save."""
         return None if self._error is not None else self._worker_group.stop_reason
 
     @property
@@ -177,12 +175,10 @@ class RayEngine(Engine):
 
     @property
     def is_ahead(self) -> bool:
-        """Whether `run` has reports or an error of later segments to deliver."""
         return bool(self._reports) or self._error is not None
 
     @property
     def draining_nodes(self) -> frozenset[str]:
-        """The ids of the run's nodes whose shutdown Ray has announced so far."""
         return self._drains.nodes
 
     @property
@@ -191,21 +187,17 @@ class RayEngine(Engine):
         return self._drains.ends_run
 
     def can_save_at(self, step: int) -> bool:
-        """Return whether the members hold an intact state of `step`, after a WorkerError."""
         is_at_step = self._step == step and not self.is_ahead
         return is_at_step and self._worker_group.can_save
 
     def defer_stops(self) -> None:
-        """Let healthy workers finish a call despite a fatal failure, so that they can save."""
         if not self.experiment.algorithm.rule.asynchronous:
             self._worker_group.defer_stops()
 
     def stop_when(self, wants_stop: Callable[[], bool]) -> None:
-        """Poll `wants_stop` during long calls, and tell the workers once it returns True."""
         self._wants_stop = wants_stop
 
     def pause_when(self, wants_pause: Callable[[], bool]) -> None:
-        """Poll `wants_pause` during long calls for steps, and end the call if it returns True."""
         self._wants_pause = wants_pause
 
     def bytes_sent(self) -> int:
@@ -333,10 +325,6 @@ class RayEngine(Engine):
                 self._poison_samples.note_death(worker, step, segments, orders)
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        """Continue the run with the workers in `members`: start missing ones, then reconnect.
-
-        The members listed in `new` are initialized with the mean state of the other members.
-        """
         self._evaluation.forget_mean()
         workers = self._worker_group.workers
         for worker in members:
@@ -348,7 +336,6 @@ class RayEngine(Engine):
         self._worker_group.rendezvous([w for w in members if w in workers], join_rendezvous)
 
     def renumber(self, members: Sequence[int]) -> None:
-        """Give the started workers the ids in `members`, before the first step of a resume."""
         spare = [worker for worker in self._worker_group.workers if worker not in members]
         missing = [worker for worker in members if worker not in self._worker_group.workers]
         names = dict(zip(spare, missing, strict=False))
@@ -370,11 +357,9 @@ class RayEngine(Engine):
     def evaluate(
         self, grace_s: float = math.inf
     ) -> tuple[dict[str, float], dict[str, list[float]]]:
-        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
         return self._evaluation.evaluate(grace_s)
 
     def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
-        """Return per-worker lists of local model metrics, without averaging the models."""
         return self._evaluation.evaluate_workers(grace_s)
 
     def _last_positions(self, worker: int, machine: str) -> list[Position]:
@@ -386,7 +371,6 @@ class RayEngine(Engine):
         return [Position.decode(note) for note in notes if note]
 
     def diagnose(self, step: int) -> dict[str, float]:
-        """Return the configured diagnostics of the averaged model after `step` steps."""
         return self._evaluation.diagnose(step)
 
     def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
@@ -396,21 +380,17 @@ class RayEngine(Engine):
         return self._evaluation.average_model(into, nearby)
 
     def check_storage(self, storage: Storage) -> None:
-        """Find the workers that cannot use `storage`, whose files then pass through the driver."""
         self._transfers.check_storage(storage)
 
     def checkpoint_bytes(self) -> int:
-        """Estimate the size of the files that `save` would write now."""
         return self._transfers.checkpoint_bytes()
 
     def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
-        """Make each worker start writing its state to `folder` in the background."""
         files = self._transfers.save(storage, folder)
         self._saved_drains = self._drains.nodes
         return files
 
     def watch_saves(self) -> None:
-        """Fail the futures of `save` whose workers have died or stalled."""
         try:
             self._transfers.watch_saves(self._error)
         except WorkerError as error:
@@ -423,10 +403,6 @@ class RayEngine(Engine):
         files: Mapping[str, Written],
         sources: Mapping[int, int],
     ) -> None:
-        """Make each worker w load the state of the worker `sources[w]` from `folder`.
-
-        `files` holds the expected size and hash of each file. Raise StorageError if reading fails.
-        """
         self._evaluation.forget_mean()
         self._transfers.load(storage, folder, files, sources)
 
@@ -458,17 +434,9 @@ class RayEngine(Engine):
         earliest_stop: int | None = None,
         only: int | None = None,
     ) -> dict[int, list[T]]:
-        """Call a method of `ClusterWorker` on all training workers, and wait for them.
+        """Call `method` on all training workers, or on the member `only`. See `WorkerGroup.ask`.
 
-        Args:
-            method: The method to call.
-            *arguments: Its arguments.
-            phase: Names the work in the message about a long wait.
-            earliest_stop: If the call takes steps, the first step count at which it may end.
-            only: The single member to call, if the others have nothing to do.
-
-        Returns:
-            The return values of the processes of each surviving worker.
+        If the call takes steps, `earliest_stop` is the first step count at which it may end.
         """
         has_all_members = 0 < len(self.members) == len(self.machines)
         if self._error is not None and not has_all_members:
@@ -547,6 +515,5 @@ def _is_alive(machine: str) -> bool:
 
 
 def _first_error(answers: Answers) -> StepError | None:
-    """Return the first error that the code of any worker has raised, or None."""
     errors = (error for results in answers.values() for _, error in results if error is not None)
     return next(errors, None)

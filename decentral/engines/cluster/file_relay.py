@@ -39,9 +39,7 @@ READY = "ready"  # asks the worker for its file, again if the driver repeats a f
 class FileRelay:
     """Writes and reads files of `storage` for workers, in background threads, until `close`.
 
-    Args:
-        storage: The driver's storage.
-        host: The driver's address in the cluster.
+    `host` is the driver's address in the cluster.
 
     Attributes:
         client: The workers' end of the relay, which can be pickled.

@@ -34,11 +34,9 @@ Checksums: TypeAlias = Mapping[TensorSpec, Sequence[int]]  # one for each block
 
 
 def model_pieces(entries: Iterable[tuple[list[str], Any]], known: Checksums) -> Iterator[Piece]:
-    """Yield the pieces for a `ReceivedModel`.
+    """Yield the result of `FlatModel.state_entries` in pieces, for a `ReceivedModel`.
 
-    Args:
-        entries: The result of `FlatModel.state_entries`.
-        known: The receiver's `checksums`. Blocks that match them are sent without values.
+    Blocks that match `known`, the receiver's `checksums`, are sent without values.
     """
 
     def blocks() -> Iterator[Block]:

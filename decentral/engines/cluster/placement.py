@@ -82,12 +82,7 @@ def place(traffic: csr_array, slots: Mapping[Node, int]) -> list[Node]:
     Kernighan and Lin (Bell Systems Technical Journal 49, 1970). The search starts from several
     orders of the workers. The result is never worse than filling the nodes in worker order.
 
-    Args:
-        traffic: The traffic between each pair of workers, [n, n].
-        slots: The number of workers that fit on each node.
-
-    Returns:
-        The node of each worker, [n].
+    `traffic` has shape [n, n], and `slots` is the number of workers that fit on each node.
     """
     nodes = list(slots)
     in_order = [node for node in nodes for _ in range(slots[node])]

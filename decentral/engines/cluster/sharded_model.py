@@ -50,7 +50,6 @@ class ShardedModel(FlatModel):
         buffers: dict[str, Tensor],
         function: Callable[[nn.Module], T],
     ) -> T:
-        """Load `parameters` and `buffers` into the FSDP module, and return `function(module)`."""
         self._fill(parameters, buffers)
         try:
             with self._forgetting_caches():
@@ -83,7 +82,6 @@ class ShardedModel(FlatModel):
         return values
 
     def _fill(self, parameters: dict[str, Tensor], buffers: dict[str, Tensor]) -> None:
-        """Copy `parameters` and `buffers` into the module."""
         module = self.module
         self._root.reshard()  # a direct call of the module leaves its parameters gathered
         buffers = {name: value for name, value in buffers.items() if name not in self.caches}
@@ -105,7 +103,6 @@ def _can_shard_separately(block: nn.Module, root: nn.Module) -> bool:
 
 
 def _parameters_outside(block: nn.Module, root: nn.Module) -> set[nn.Parameter]:
-    """Return the parameters that `root` uses outside of `block`."""
     if root is block:
         return set()
     return {*root.parameters(recurse=False)}.union(

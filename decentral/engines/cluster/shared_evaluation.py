@@ -290,7 +290,6 @@ class SharedEvaluation:
 
 
 def _own_metrics(answers: Answers) -> dict[str, list[float]]:
-    """Join the metrics of the workers' local models to one list per metric."""
     own = [results[0].own for results in answers.values()]
     return {name: [metrics[name][0] for metrics in own] for name in next(iter(own), ())}
 

@@ -146,7 +146,6 @@ class Startup:
 
 
 def _nodes_of(group: WorkerGroup, workers: Sequence[int]) -> list[str]:
-    """Return the address of each worker's node."""
     return [group.workers[worker].node for worker in workers]
 
 

@@ -20,11 +20,8 @@ def catch_up(
     If reading limits the speed of the run, the distance never shrinks. This then returns only if
     the rest takes at most MAX_PAUSE_S.
 
-    Args:
-        worker: The worker's number, for the warning.
-        skip_to: Advances the stream to the given batch.
-        next_batch: Returns the first batch at which the worker could join.
-        clock: The source of time.
+    `skip_to` advances the stream to a batch. `next_batch` returns the first batch at which the
+    worker could join.
     """
     position = 0
     target = next_batch()

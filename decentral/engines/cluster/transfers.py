@@ -76,11 +76,8 @@ class _Transfer:
 class Transfers:
     """Makes the workers write and read checkpoints, and watches their progress.
 
-    Args:
-        group: The workers.
-        call: Calls a method on all members, and returns the results of each worker's processes.
-        timeout_s: `ray.timeout_s`. A transfer without progress fails after a multiple of it.
-        clock: Measures that time.
+    `call` calls a method on all members, and returns the results of each worker's processes. A
+    transfer without progress fails after a multiple of `timeout_s`, which is `ray.timeout_s`.
     """
 
     def __init__(self, group: WorkerGroup, call: Call, timeout_s: float, clock: WallClock):

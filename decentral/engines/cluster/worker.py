@@ -169,7 +169,6 @@ class ClusterWorker:
             self._gradient.sampler = self._parts.sampler(self._members, order)
 
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
-        """Create the gradient function and the replica."""
         self._gradient = self._parts.gradient(sampler)
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
         self._built_replica = self._parts.replica(self._gradient, comm, store)
@@ -346,7 +345,6 @@ class ClusterWorker:
         return result if is_complete else None
 
     def _barrier(self) -> None:
-        """Wait until all workers have reached this point."""
         zero = torch.zeros(1, device=self._model.device)
         self._comm.start_mean(zero, self.steps, counted=False)()
 

@@ -69,12 +69,8 @@ class Share(NamedTuple):
 class WorkerEvaluation:
     """Holds the averaged model while training pauses, and evaluates it.
 
-    Args:
-        experiment: The experiment to run.
-        number: The worker's number.
-        model: The worker's model.
-        initial: The state of the model and the loss before training.
-        process: The index of this process within the worker.
+    `number` is the worker's number, and `process` the index of this process within the worker.
+    `initial` is the state of the model and the loss before training.
     """
 
     def __init__(
@@ -146,10 +142,7 @@ class WorkerEvaluation:
     ) -> Share:
         """Evaluate the local model, and then the averaged model on as many batches as are left.
 
-        Args:
-            request: What to evaluate.
-            model: The local parameters, [D], and buffers, [B], if this process evaluates them.
-            driver: The connection to the driver's store.
+        `model` holds the local parameters, [D], and buffers, [B], if this process evaluates them.
 
         Raises:
             EvaluationInterrupted: If the run stops.

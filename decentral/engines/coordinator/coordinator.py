@@ -41,12 +41,8 @@ from decentral.utils.wall_clock import REAL_TIME
 class Coordinator:
     """Runs an experiment on an engine.
 
-    Args:
-        experiment: The experiment to run.
-        engine: The engine that holds the workers.
-        on_evaluation: Called before each evaluation.
-        times: The run's wall-clock time, by phase.
-        observers: Called with the number of steps and the report of each segment.
+    `on_evaluation` is called before each evaluation. `observers` are called with the number of
+    steps and the report of each segment.
 
     Attributes:
         step: Number of finished steps.
@@ -173,7 +169,6 @@ class Coordinator:
         return segment, report
 
     def _count_steps(self, segment: Segment, report: Report) -> None:
-        """Advance the step count and the progress to the end of `report`."""
         self.step = report.stop
         self._membership.order = report.order or self._membership.order
         self.progress.advance(self.step, len(self._engine.members))
@@ -183,7 +178,6 @@ class Coordinator:
         self._planner.count(steps, mean_of_finite(report.loss))
 
     def _advance_clock(self, report: Report) -> None:
-        """Advance the simulated clock by the computations and exchanges in `report`."""
         if self._queue is not None:
             self._clock.now = np.full_like(self._clock.now, self._queue.time_s)
         for event in report.events:

@@ -27,13 +27,7 @@ from decentral.utils.messages import warn
 class Evaluator:
     """Evaluates the models of a run. The coordinator decides when.
 
-    Args:
-        experiment: The experiment that runs.
-        engine: The engine that holds the workers.
-        progress: Knows the last step.
-        before_average: Keeps the metrics of the workers' own models before an average.
-        time: The training time, which excludes evaluations.
-        on_evaluation: Called before each evaluation.
+    `on_evaluation` is called before each evaluation.
 
     Attributes:
         worker_metrics: The per-worker metrics of the last evaluation, or None.
@@ -105,7 +99,6 @@ class Evaluator:
     def _add_columns(
         self, record: Record, columns: dict[str, float], per_worker: dict[str, list[float]]
     ) -> None:
-        """Add the averaged model's `columns`, a summary of `per_worker`, and the training loss."""
         of_training = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
         record.update(columns)
         directions = directions_of(self._experiment)

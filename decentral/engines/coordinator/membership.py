@@ -106,10 +106,7 @@ class Membership:
             self._regroup(sorted({*stay, *new}), new)
 
     def _regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        """Continue the run with the workers in `members`, and update the simulated clock.
-
-        The members listed in `new` are initialized with the mean state of the other members.
-        """
+        """Continue the run with the workers in `members`, and update the simulated clock."""
         try:
             self._experiment.topology_of(members)
         except UserError as error:
@@ -133,9 +130,7 @@ class Membership:
         If the run now has more workers, new workers join. If it has fewer, the workers with the
         highest ids take the places of absent workers, or leave.
 
-        Args:
-            state: The result of the method `state`.
-            load: Loads the workers' states, given the id under which each was saved.
+        `load` loads the workers' states, given the id under which each was saved.
         """
         config = self._experiment.config
         workers = config.workers

@@ -156,11 +156,7 @@ class Planner:
     def learn(self, segment: Segment, report: Report, workers: int, graph: Topology | None) -> None:
         """Update the adaptive averaging schedule and batch size from the latest measurements.
 
-        Args:
-            segment: The range of steps that has just finished.
-            report: The workers' measurements during these steps.
-            workers: The number of workers that ran these steps.
-            graph: Their topology, if any.
+        `workers` and `graph` are the number and the topology of the workers that ran `segment`.
         """
         square = report.gradient_square
         if segment.informs_schedule and report.moved is not None:

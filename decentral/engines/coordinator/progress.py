@@ -46,12 +46,9 @@ class Epoch(NamedTuple):
 class RunProgress:
     """The progress of a run. Each `step` argument is a number of finished steps.
 
-    Future steps assume that the present workers stay. A failure can only postpone them.
-
-    Args:
-        config: The config of the run.
-        data_size: The number of training samples, or 0 for a stream.
-        order: Returns the changes of the workers so far, or None if the run does not track them.
+    Future steps assume that the present workers stay. A failure can only postpone them. `data_size`
+    is the number of training samples, or 0 for a stream. `order` returns the changes of the workers
+    so far, or None if the run does not track them.
     """
 
     def __init__(self, config: Config, data_size: int, order: Callable[[], DataOrder | None]):

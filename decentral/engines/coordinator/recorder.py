@@ -25,14 +25,7 @@ UNKNOWN_ROUNDS = -1
 class Recorder:
     """Accumulates the loss, traffic and rounds of segments, and turns them into records.
 
-    Args:
-        experiment: The experiment that runs.
-        engine: Provides the members, and the numbers of absent workers.
-        planner: Provides the current period and batch size.
-        before_average: Provides the consensus distance before the last average.
-        time: The training time.
-        clock: The simulated clock.
-        queue: The queue of asynchronous events, or None for a synchronous run.
+    `clock` is the simulated clock. `queue` is None for a synchronous run.
     """
 
     def __init__(

@@ -11,12 +11,7 @@ from decentral.training.segment import Report
 
 
 class TrainingTime:
-    """The seconds that a run has trained, without evaluations and across resumes.
-
-    Args:
-        times: The run's wall-clock time, by phase.
-        engine: Reports the failures, whose recoveries take time.
-    """
+    """The seconds that a run has trained, without evaluations and across resumes."""
 
     def __init__(self, times: TimeSplit, engine: Engine):
         self._times = times

@@ -16,12 +16,7 @@ _TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # separates this random str
 
 
 class EvaluationData:
-    """Selects the samples of evaluations.
-
-    Args:
-        training: The workers' shards.
-        is_large: Whether the model is so large that the default subsets are smaller.
-    """
+    """Selects the samples of evaluations. Default subsets are smaller if the model `is_large`."""
 
     def __init__(self, training: TrainingData, is_large: bool):
         self._training = training

@@ -21,12 +21,8 @@ def are_class_scores(
 ) -> bool:
     """Return whether the loss trains the largest score of `output` to be that of the target.
 
-    Args:
-        task: Provides the loss.
-        module: The model.
-        batch: A batch with integer targets, [...].
-        output: The model's output for `batch`, with scores [..., classes].
-        calls: The cross entropies that the loss has computed for `batch`.
+    `batch` has integer targets, [...], and its `output` has scores, [..., classes]. `calls` are the
+    cross entropies that the loss has computed for it.
     """
     scores = scores_of(output)
     target = require_target(task.unpacked(batch))

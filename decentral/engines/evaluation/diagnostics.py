@@ -163,10 +163,7 @@ def top_eigenvalue(product: Product, start: Tensor, tolerance: float) -> float:
     curvature does not limit the step size. ARPACK's restarted Lanczos iteration computes it on the
     CPU with 20 vectors.
 
-    Args:
-        product: Computes H v for a vector v [D].
-        start: The initial vector, [D].
-        tolerance: The relative error of the result.
+    `product` computes H v, and `start` is the first v, [D]. `tolerance` is the relative error.
     """
     if len(start) == 1:
         return (product(start) / start).item()

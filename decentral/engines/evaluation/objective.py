@@ -87,7 +87,6 @@ class Objective:
                 yield tuple(leaves.values()), weight * self.model(leaves, buffers, loss)[0]
 
     def _add(self, total: Tensor, parts: Sequence[Tensor | None]) -> None:
-        """Add per-parameter gradients to the flat vector `total`, skipping those that are None."""
         for view, part in zip(self.model.parameters.views(total).values(), parts, strict=True):
             if part is not None:
                 view += part
@@ -115,11 +114,8 @@ def weighted_parts(
 ) -> list[WeightedSamples]:
     """Group the workers' samples into batches, each with a weight for its mean loss.
 
-    The weighted sum of the batch losses equals the weighted mean of the workers' losses.
-
-    Args:
-        samples: The sample indices of each worker, [m_i].
-        weights: The weight of each worker, or None for equal weights.
+    The weighted sum of the batch losses equals the weighted mean of the workers' losses. `samples`
+    holds each worker's indices, [m_i]. Without `weights`, workers count equally.
     """
     weights = weights or [1] * len(samples)
     # Workers with the same number of samples and the same weight can share forward passes.

@@ -38,10 +38,8 @@ class Optimality:
     def columns(self, state: Mapping[str, Tensor], known: Mapping[str, float]) -> dict[str, float]:
         """Return the optimality gap and the distance to the optimum, by metric name.
 
-        Args:
-            state: The `state_dict` of the averaged model.
-            known: The metrics already computed for this model. A float64 run takes the training
-                loss from here instead of computing it again.
+        `state` is the averaged model's `state_dict`. A float64 run takes the training loss from the
+        `known` metrics of this model instead of computing it again.
         """
         x = torch.cat([state[name].flatten() for name in self._names]).double()
         gap = (known[TRAIN_LOSS] if self._is_float64 else self._loss(x)) - self._optimal_loss

@@ -44,7 +44,6 @@ class Driver:
 
     @converting_ray_errors()
     def __enter__(self) -> "Driver":
-        """Start or join the Ray cluster, and create the group that will manage the workers."""
         config = self._request.config
         with ExitStack() as stack:
             stays_connected = ray.is_initialized()
@@ -67,7 +66,6 @@ class Driver:
         return self
 
     def __exit__(self, *error: Any) -> None:
-        """Stop the workers, and leave or shut down the cluster that `__enter__` connected to."""
         self._stack.__exit__(*error)
 
     def run(self) -> list[Any]:
@@ -116,7 +114,6 @@ class Driver:
             raise KeyboardInterrupt(f"stopped after step {self._stopped_at}")
 
     def _receive(self, incarnation: str, message: dict[str, Any]) -> None:
-        """Handle a message from `Worker`."""
         kind = message.pop("kind")
         if kind == "begin":
             if not self._records.has_begun:

@@ -105,11 +105,8 @@ class Records:
     ) -> None:
         """Write the remaining records, including incomplete ones, and the run's summary.
 
-        Args:
-            status: "done", "stopped" or "failed".
-            failures: The worker failures, for the summary.
-            absent: The counts of lost and waiting workers, which are added to each record.
-            **error: Additional summary entries, such as the error message.
+        `status` is "done", "stopped" or "failed". `absent` holds the counts of lost and waiting
+        workers, which are added to each record. `error` adds entries to the summary.
         """
         if not self.has_begun:
             return
@@ -139,10 +136,7 @@ class Records:
         return {"start": self._start_s, "loop": rest_s - recovery_s, "recovery": recovery_s}
 
     def _write(self, newest: int, absent: Mapping[str, int]) -> None:
-        """Write the records up to step `newest`, averaging each logged value over the workers.
-
-        `absent` holds the counts of lost and waiting workers, which are added to each record.
-        """
+        """Write the records up to step `newest`, averaging each logged value over the workers."""
         of_present = sum(
             now if self._resumes_at_record else at_record
             for at_record, now in self._sent_at_start.values()

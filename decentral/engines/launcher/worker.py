@@ -137,14 +137,8 @@ class Worker:
     ) -> Iterator[tuple[int, Any]]:
         """Yield `(step, batch)` until step `steps`, and write records and checkpoints when due.
 
-        Args:
-            peers: The state of the wrapped optimizer, which communicates with the other workers.
-            source: The data to draw batches from.
-            steps: The step at which training ends.
-            stride: The number of different batches that all processes together draw per iteration.
-            offset: The index of this process's batch among those batches.
-            frozen: Whether checkpoints include frozen layers.
-            others: Further objects whose state is checkpointed and copied to new workers.
+        All processes together draw `stride` different batches per iteration, and `offset` is the
+        index of this process's batch among them. The method `steps` describes the other arguments.
         """
         request = self._request
         others = {**others, "position": self}

@@ -43,7 +43,6 @@ def announce_evaluation(experiment: Experiment) -> None:
 
 
 def _about_training(experiment: Experiment, resumes: bool) -> None:
-    """Describe the task, the optimizer and the length of the run."""
     config = experiment.config
     if experiment.task.description is not None:
         say(experiment.task.description)

@@ -67,12 +67,8 @@ class Callbacks:
     def call(self, record: Record, average_model: Callable[[], nn.Module]) -> bool:
         """Call each function with a `Progress`, and add the metrics that it returns to `record`.
 
-        Args:
-            record: The metrics of the current step.
-            average_model: Computes the mean of the workers' models, if a callback reads it.
-
-        Returns:
-            Whether a callback has asked to stop the run.
+        Return whether a callback has asked to stop the run. `average_model` is only called if a
+        callback reads the model.
 
         Raises:
             TypeError: If a callback returns anything but None or a mapping of names to numbers.

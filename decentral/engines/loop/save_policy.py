@@ -32,11 +32,7 @@ class Reason(Enum):
 class SavePolicy:
     """Decides whether the coordinator's current step needs a checkpoint.
 
-    Args:
-        coordinator: The progress of the run.
-        engine: The run's workers.
-        writer: The results of earlier checkpoints.
-        is_resumable: Whether the user relies on checkpoints, so that a finished run saves one too.
+    `is_resumable` means that the user relies on checkpoints, so that a finished run saves one too.
 
     Attributes:
         timer: Decides when a checkpoint is due by the clock.

@@ -90,7 +90,6 @@ class TrainingLoop:
         return self._lifecycle.state.name.lower(), model
 
     def _train(self) -> None:
-        """Take steps until the run leaves the state TRAINING."""
         lifecycle = self._lifecycle
         self._times.switch("waiting")  # the coordinator reassigns the time that workers compute
         try:
@@ -123,7 +122,6 @@ class TrainingLoop:
             self._lifecycle.end(State.DONE)
 
     def _after_segment(self, record: Record | None) -> None:
-        """Write the `record`, if there is one, update the run's state, and save if that is due."""
         coordinator = self._coordinator
         lifecycle = self._lifecycle
         if record is not None:
@@ -172,7 +170,6 @@ class TrainingLoop:
             raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
 
     def _check_early_stopping(self) -> None:
-        """Finish the run if `record.early_stopping_patience` says so."""
         patience = self._config.record.early_stopping_patience
         records = self._output.writer.records
         if patience is None or self._coordinator.is_last_step:
@@ -265,7 +262,6 @@ class TrainingLoop:
                 self._output.best.consider(record, self._coordinator.average_model)
 
     def _evaluation_error(self) -> RunError:
-        """Return the error of a run whose last evaluation has failed."""
         message = "the model is in model.pt"
         if self._has_checkpoint:
             message += ", and --resume repeats the evaluation"

@@ -135,7 +135,6 @@ class Simulator(Engine):
 
     @contextmanager
     def _using_threads(self, threads: int | None = None) -> Iterator[None]:
-        """Set torch's number of threads within the context (default: `self._threads`)."""
         before = torch.get_num_threads()
         torch.set_num_threads(threads or self._threads)
         try:
@@ -156,7 +155,6 @@ class Simulator(Engine):
             return np.full(experiment.config.workers, step_seconds(experiment, model, gradient))
 
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
-        """Run the step range `segment` on all workers and return its report; ignore `ahead`."""
         if (order := segment.order) is not None and order.has_changed and order != self._order:
             self._order, members = order, self.members
             self._gradient.sampler = self.experiment.data.sampler([*members], members, order=order)
@@ -174,10 +172,6 @@ class Simulator(Engine):
             return self.replica.run(segment)
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
-        """Continue the run with the workers in `members`, rebuilding the stacked state for them.
-
-        The members listed in `new` are initialized with the mean state of the other members.
-        """
         assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
         before = self.members
         state = self.replica.state_dict()
@@ -207,7 +201,6 @@ class Simulator(Engine):
     def evaluate(
         self, grace_s: float = math.inf
     ) -> tuple[dict[str, float], dict[str, list[float]]]:
-        """Return the averaged model's metrics, and per-worker lists of local model metrics."""
         check_stop = self._stop_check(grace_s)
         with self._using_threads():
             mean = self._mean()
@@ -217,7 +210,6 @@ class Simulator(Engine):
         return values, self._own_metrics(check_stop)
 
     def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
-        """Evaluate each worker's local model, and return one list of values per metric."""
         return self._own_metrics(self._stop_check(grace_s))
 
     def _stop_check(self, grace_s: float) -> BeforeBatch:
@@ -245,18 +237,15 @@ class Simulator(Engine):
         return dict(metrics)
 
     def diagnose(self, step: int) -> dict[str, float]:
-        """Return the configured diagnostics of the averaged model after `step` steps."""
         assert self._diagnostics is not None, "the config enables diagnostics"
         with self._using_threads():
             return self._diagnostics.measure(step, *self._mean(), self.members)
 
     def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
-        """Return the state_dict of the averaged model, always with new tensors on the CPU."""
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
         return self._gradient.model_of(0).state_dict(*self._mean(), first)
 
     def checkpoint_bytes(self) -> int:
-        """Return the size of the tensors that `save` would write now."""
         with failing_only_the_checkpoint():
             return state_bytes(self._state())
 
@@ -267,7 +256,6 @@ class Simulator(Engine):
             return start_writing(storage, folder, state, {FILE: state})
 
     def _state(self) -> dict[str, Any]:
-        """Return the state of all workers, for a checkpoint."""
         state = self.replica.state_dict() | {"members": list(self.members)}
         if (modules := self._gradient.modules) is not None:
             state[CHANGED] = {worker: modules.changed_tensors(worker) for worker in self.members}
@@ -280,7 +268,6 @@ class Simulator(Engine):
         files: Mapping[str, Written],
         sources: Mapping[int, int],
     ) -> None:
-        """Load the workers' state from `folder`, verified against the checksums in `files`."""
         apply_state(FILE, storage.load(folder, FILE, files), partial(self._load, sources))
 
     def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:

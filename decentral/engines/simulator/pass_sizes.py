@@ -38,10 +38,7 @@ def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
     and at least 1. It is lower for convolutions and for recorded passes. The workers are then
     divided evenly among the passes.
 
-    Args:
-        model: The model, with the measured memory of one worker's pass.
-        n: The total number of workers.
-        records: Whether the operations of a pass are recorded once and then replayed.
+    `model` holds the measured memory of one worker's pass, and `n` is the total number of workers.
     """
     device = model.device
     limit = min(

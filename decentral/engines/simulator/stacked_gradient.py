@@ -58,18 +58,13 @@ class StackedGradient:
     If stacked passes do not match plain modules (see stacking_check.py), each worker gets a
     separate module, and a message gives the reason. interfaces.py describes the attributes.
 
-    Args:
-        model: The model that all workers start from.
-        task: The task that provides the data and the loss.
-        sampler: Draws the workers' batches.
-        n: The number of workers.
-        clip_norm: The maximum norm of each worker's gradient, or None.
-        accumulate: The number of micro-batches per step.
-        autocast: The autocast dtype, or None.
-        cuda_graph: Whether to launch all passes of a micro-batch as one CUDA graph, if possible.
-        modules: The per-worker modules of an earlier gradient of the same model, if it had any.
-        clip_before_average: See `Reduction`.
-        mean_over: See `Reduction`.
+    `accumulate` is the number of micro-batches per step. With `cuda_graph`, all passes of a
+    micro-batch are launched as one CUDA graph, if possible. `modules` are the per-worker modules of
+    an earlier gradient of the same model. `Reduction` describes the clipping and `mean_over`.
+
+    In the methods, `rows` selects the workers to compute (None: all). `micro` is the number of the
+    micro-batch, or one number per worker in `rows`, and determines the random seeds. `mode` says
+    whether to "set" or "add" the gradients to `value`; "none" skips them.
     """
 
     def __init__(
@@ -254,7 +249,6 @@ class StackedGradient:
         return 1
 
     def _max_parallel_passes(self, threads: int) -> int:
-        """Return the number of passes that can run in parallel on `threads` threads."""
         if self._model.device != "cpu" or not self._convolves or self.modules is not None:
             return 1
         return min(threads, math.ceil(len(self.parameters) / self.chunk))
@@ -302,23 +296,14 @@ class StackedGradient:
         return self.reduction.mean_loss(losses)
 
     def _micros(self, step: int) -> list[tuple[int, Mode]]:
-        """List `(micro-batch number, mode)` for `step`: "set" for the first, then "add".
-
-        The mode says whether the micro-batch's gradient overwrites or adds to the stored gradient.
-        """
+        """List `(micro-batch number, mode)` for `step`: "set" for the first, then "add"."""
         micros = self.batches.of(step)
         return [(micro, "set" if micro == micros.start else "add") for micro in micros]
 
     def _pass(
         self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None = None
     ) -> Tensor:
-        """Run the forward and backward pass of one micro-batch, and return each worker's loss.
-
-        Args:
-            micro: The micro-batch number, or one number per worker in `rows`.
-            mode: Whether to "set" or "add" the gradients to `self.value`. "none" skips them.
-            rows: The indices of the workers to compute, or None for all workers.
-        """
+        """Run the forward and backward pass of one micro-batch, and return each worker's loss."""
         if self._sizes is None and not self._is_collated:
             return self._pass_of_one_size(micro, mode, rows)
         # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
@@ -340,11 +325,7 @@ class StackedGradient:
     def _pass_of_one_size(
         self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
     ) -> Tensor:
-        """Load and compute micro-batch `micro` for workers with equal batch sizes; return losses.
-
-        `rows` selects the workers (None: all). `mode` says whether to set, add or skip the
-        gradients.
-        """
+        """Load and compute a micro-batch for workers with equal batch sizes; return losses."""
         batch = self._batch(micro, rows)
         if (
             self._check_next_pass
@@ -361,7 +342,7 @@ class StackedGradient:
         """Compute `batch` with vmap, and verify that vmap is still valid for the model.
 
         Return the losses if it is. If the pass raises an error or has Python side effects, undo it,
-        switch to per-worker modules, and return None. The arguments are those of `_stacked_passes`.
+        switch to per-worker modules, and return None.
         """
         changing = self.buffers, self._squared_norms, *self.counters.values()
         changing += () if self.reduction.targets is None else (self.reduction.targets,)
@@ -387,11 +368,7 @@ class StackedGradient:
         mode: Mode,
         rows: Sequence[int] | None,
     ) -> Tensor:
-        """Compute `batch` one worker at a time, each on its own module, and return the losses.
-
-        The micro-batch number `micro` determines the random seeds. `rows` selects the workers
-        (None: all). `mode` says whether to set, add or skip the gradients.
-        """
+        """Compute `batch` one worker at a time, each on its own module, and return the losses."""
         losses = []
         for place, row in enumerate(range(len(self.parameters)) if rows is None else rows):
             where = slice(row, row + 1)
@@ -405,11 +382,7 @@ class StackedGradient:
     def _stacked_passes(
         self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
     ) -> Tensor:
-        """Compute `batch` on the module that all workers share, and return the losses.
-
-        The micro-batch number `micro` determines the random seed. `rows` selects the workers (None:
-        all). `mode` says whether to set, add or skip the gradients.
-        """
+        """Compute `batch` on the module that all workers share, and return the losses."""
         first = micro if isinstance(micro, int) else max(micro)
         row = 0 if self._sizes is None or rows is None else rows[0]  # a seed for each batch size
         seed_torch(self.sampler.seed(first, row), self._model.device)
@@ -418,11 +391,7 @@ class StackedGradient:
         return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
 
     def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
-        """Split `batch` into chunks of workers, compute each chunk, and return all losses.
-
-        `rows` selects the workers (None: all). `mode` says whether to set, add or skip the
-        gradients.
-        """
+        """Split `batch` into chunks of workers, compute each chunk, and return all losses."""
         count = batch[0].shape[0]
         if count <= self.chunk and self._parallel is None:
             return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
@@ -440,11 +409,8 @@ class StackedGradient:
     ) -> Tensor:
         """Run the forward and backward pass of one chunk of workers, and return their losses.
 
-        Args:
-            batch: The batch of these workers.
-            mode: Whether to set, add or skip the gradients.
-            workers: The indices of the workers, or the first index of a consecutive chunk.
-            model: The copy of the model that belongs to the current thread.
+        `workers` holds their indices, or the first index of a consecutive chunk. `model` is the
+        current thread's copy.
         """
         if isinstance(workers, int):
             where, others = slice(workers, workers + self.chunk), batch
@@ -468,8 +434,8 @@ class StackedGradient:
     ) -> Tensor:
         """Store a pass's buffers and gradients for the workers in `where`; return the losses.
 
-        `results` is `(losses, *buffers, *gradients)`. `mode` says whether to set, add or skip the
-        gradients. `has_gradients` means that the pass has already set them.
+        `results` is `(losses, *buffers, *gradients)`. `has_gradients` means that the pass has
+        already set the gradients.
         """
         loss, first = results[0], 1 + len(self._buffers)
         after, parts = results[1:first], results[first:]
@@ -515,9 +481,8 @@ class StackedGradient:
     ) -> tuple[Tensor, ...]:
         """Load micro-batch number `micro`, stacked over the workers.
 
-        `micro` may also hold one number per worker in `rows`. If passes can be recorded and the
-        data is in memory, only the sample indices are returned, and `_samples` fetches the samples
-        later.
+        If passes can be recorded and the data is in memory, only the sample indices are returned,
+        and `_samples` fetches the samples later.
         """
 
         def drawn(draw: Callable[[int], Tensor]) -> Tensor:
@@ -543,5 +508,4 @@ class StackedGradient:
 
 
 def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:
-    """Index each tensor with `where` along its first axis, the worker axis."""
     return tuple(tensor[where] for tensor in tensors)

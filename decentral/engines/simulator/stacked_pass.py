@@ -66,15 +66,8 @@ class StackedPass:
     ) -> Tensors:
         """Run a forward pass, and optionally a backward pass, for several workers at once.
 
-        Args:
-            model: The module to run.
-            models: The parameters followed by the buffers, each stacked over the workers.
-            batch: The batch, stacked over the workers.
-            vmaps: Whether to use vmap. Without vmap, there must be a single worker.
-            differentiates: Whether to compute gradients.
-
-        Returns:
-            `(losses, *new_buffers, *gradients)`, each stacked over the workers.
+        Return `(losses, *new_buffers, *gradients)`. `models` is `(*parameters, *buffers)`. All
+        tensors are stacked over the workers. Without `vmaps`, there must be a single worker.
         """
         parameters, buffers = self._split_by_name(model, models, differentiates)
         with torch.set_grad_enabled(differentiates):

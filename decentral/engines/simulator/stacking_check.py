@@ -97,11 +97,8 @@ def find_obstacle(
     The stacked pass is compared with an ordinary pass per worker. As a side effect, the measured
     memory of a pass is stored in `model`.
 
-    Args:
-        model: The model to check.
-        stacked: The stacked pass to check.
-        batch: The first batch of two workers, or of the only worker.
-        chunk: Returns the number of workers per pass, once the memory sizes are measured.
+    `batch` is the first batch of two workers, or of the only worker. `chunk` returns the number of
+    workers per pass, once the memory is measured.
     """
     with trials.isolated(stacked.task):
         # A copy, because a stacked pass that fails may leave its tensors in the module.
@@ -125,8 +122,7 @@ def _compare(
 ) -> Obstacle | None:
     """Run `trial` as a stacked pass; return why it differs from `expected`, or None if equal.
 
-    `expected` holds the results of ordinary per-worker passes. The memory of a pass is measured and
-    stored in `model` first; `chunk` then returns the number of workers per pass.
+    `expected` holds the results of ordinary passes. See `find_obstacle` for `model` and `chunk`.
     """
     if hooked := [name for name, p in model.module.named_parameters() if any(hooks_of(p))]:
         return Obstacle(f"the parameter {hooked[0]} has a hook")

@@ -20,12 +20,8 @@ class WorkerModules:
     All workers call the user's single loss object, because a callback may modify it. Attributes
     that the loss modifies itself are saved and restored per worker.
 
-    Args:
-        model: The model to copy for each worker.
-        task: The task that computes the loss.
-        autocast: The autocast dtype, or None.
-        shares_frozen: Whether the modules also share their frozen parameters.
-        counts_targets: See `ModulePass`.
+    With `shares_frozen`, the modules also share their frozen parameters. `ModulePass` describes
+    `counts_targets`.
     """
 
     def __init__(

@@ -48,13 +48,9 @@ class Logger(Protocol):
 
 
 def build(config: Config, directory: Path | None) -> dict[str, Logger]:
-    """Create and validate the loggers in `config`, without starting them.
+    """Create and validate the loggers in `config` without starting them, and return them by name.
 
-    Returns:
-        The loggers by name.
-
-    Raises:
-        UserError: If a logger is unknown, an option is invalid, or a package is missing.
+    Raise UserError if a logger is unknown, an option is invalid, or a package is missing.
     """
     loggers: dict[str, Logger] = {}
     for position, chosen in enumerate(config.loggers):

@@ -74,11 +74,9 @@ class MLflow:
         self._client.set_terminated(self._id, STATUS[status])
 
     def _new_run(self) -> str:
-        """Create an MLflow run, and its experiment if necessary. Return the run's id."""
         return self._client.create_run(self._experiment_id(), run_name=self.config.name).info.run_id
 
     def _experiment_id(self) -> str:
-        """Return the id of the experiment for a new run, creating the experiment if necessary."""
         name = self.experiment or os.environ.get("MLFLOW_EXPERIMENT_NAME")
         if not name and (chosen := os.environ.get("MLFLOW_EXPERIMENT_ID")):
             return chosen

@@ -191,7 +191,6 @@ class QueueSampler(Sampler):
         self._blocks = {}
 
     def indices(self, step: int) -> Tensor:
-        """Return this local rank's sample indices for `step`, int64 [workers, batch]."""
         assert step >= self._order.since, "earlier batches were read by other members"
         return super().indices(step - self._order.since)
 

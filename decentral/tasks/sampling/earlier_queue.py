@@ -35,7 +35,6 @@ class SortedQueue:
         return self._take(start, int(positions.max()) + 1 - start)[positions - start]
 
     def _take(self, start: int, count: int) -> Tensor:
-        """Return `count` sample indices, starting at position `start` of the queue."""
         parts = [self._begun[start : start + count]]
         taken = len(parts[0])
         while taken < count:
@@ -47,6 +46,5 @@ class SortedQueue:
         return torch.cat(parts)
 
     def _shuffled(self, samples: Tensor, number: int) -> Tensor:
-        """Return `samples` in the random order of the queue's epoch `number`."""
         key = hash64(QUEUE, self._seed, self._epoch + number)
         return samples[shuffled(key[None], len(samples))[0]]

@@ -114,7 +114,6 @@ class Sampler:
         return self._local_part(drawn)
 
     def _local_part(self, drawn: Tensor) -> Tensor:
-        """Select this local rank's samples from each batch."""
         first, processes = self._local_rank
         return drawn[..., first::processes]
 

@@ -83,13 +83,8 @@ def default_label(table: Table, names: Sequence[str], guesses: bool) -> str:
 def class_warnings(labels: np.ndarray, column: str, is_chosen: bool) -> list[str]:
     """Check that the distinct labels are plausible classes.
 
-    Args:
-        labels: the label of each row, numbers or words.
-        column: a description of the column, for messages.
-        is_chosen: whether the user has named the column.
-
-    Returns:
-        A warning about classes with very few rows, or an empty list.
+    Return a warning if classes have very few rows. `column` describes the column in messages, and
+    `is_chosen` says whether the user has named it.
 
     Raises:
         UserError: if a rare class is spelled almost like a common one, or if the column was not

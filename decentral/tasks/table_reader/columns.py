@@ -96,11 +96,7 @@ def read_samples(
 ) -> tuple[Samples, Samples | None]:
     """Read a table, and return (training samples, test samples or None).
 
-    Args:
-        file: the file with the training rows.
-        test_file: the file with the test rows, if any.
-        sklearn: an alternative to `file`: the name of a table that ships with scikit-learn.
-        choice: the user's options that select the label, worker and feature columns.
+    `sklearn` is an alternative to `file`: the name of a table that ships with scikit-learn.
 
     Raises:
         UserError: if a table cannot be read, or its columns do not match `choice`.
@@ -206,12 +202,8 @@ def _samples(
 ) -> Samples:
     """Extract the features, labels and workers of all rows of a table.
 
-    Args:
-        table: the table.
-        names: the feature columns.
-        label: the label column.
-        owner: the column that assigns each row to a worker, or None.
-        identifiers: the columns to report as left out because they hold row IDs.
+    `names` are the feature columns, and the column `owner` assigns each row to a worker.
+    `identifiers` are the columns to report as left out because they hold row IDs.
     """
     vectors = {name: _vectors(table, name) for name in names if _has_vectors(table.frame[name])}
     widths = [vectors[name].shape[1] if name in vectors else 1 for name in names]

@@ -75,18 +75,9 @@ def bundled(name: str) -> Table:
 
 
 def read(path: str, key: str, hints: Hints) -> Table:
-    """Read the table in a file.
+    """Read a LIBSVM, CSV or Parquet file, which may be compressed. Errors name the config `key`.
 
-    Args:
-        path: a LIBSVM, CSV or Parquet file, which may be compressed.
-        key: the config key that names the file, for error messages.
-        hints: the options for a CSV file.
-
-    Returns:
-        The table.
-
-    Raises:
-        UserError: if the file is unreadable or ambiguous, or exceeds MAX_BYTES or MAX_NUMBERS.
+    Raise UserError if the file is unreadable or ambiguous, or exceeds MAX_BYTES or MAX_NUMBERS.
     """
     table = Table(Path(path).name, key, pd.DataFrame())
     if os.path.isdir(path):
@@ -180,7 +171,6 @@ def _only_member(file: IO[bytes]) -> IO[bytes]:
 
 
 def _check_bytes(size: int) -> None:
-    """Raise ValueError if a file's `size` in bytes exceeds MAX_BYTES."""
     if size > MAX_BYTES:
         raise ValueError(
             f"a table has at most {MAX_BYTES:,} bytes, unpacked; use a part of its rows"
@@ -188,7 +178,6 @@ def _check_bytes(size: int) -> None:
 
 
 def _check_numbers(rows: int, columns: int) -> None:
-    """Raise ValueError if a table of this shape has more than MAX_NUMBERS entries."""
     if rows * columns > MAX_NUMBERS:
         raise ValueError(
             f"a table has at most {MAX_NUMBERS:,} numbers, zeros included, and this one has"
@@ -206,7 +195,6 @@ def _named(frame: pd.DataFrame, names: Iterable[Any], first: int = 1) -> pd.Data
 
 
 def _read_parquet(file: IO[bytes], table: Table) -> Table:
-    """Return a copy of the empty `table`, filled with the rows of a Parquet `file`."""
     try:
         from pyarrow import parquet
     except ImportError:
@@ -298,7 +286,6 @@ def _read_csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
 
 
 def _read_libsvm(text: IO[str], table: Table) -> Table:
-    """Return a copy of the empty `table`, filled with the rows of the LIBSVM file `text`."""
     blocks, labels, queries = [], [], []
     rows = width = 0
     first = 1

@@ -52,17 +52,9 @@ class Layout(NamedTuple):
 
 
 def layout_of(sample: str, hints: Hints) -> Layout:
-    """Detect the layout of a CSV file.
+    """Detect the layout of a CSV file from `sample`, its first lines. `hints` take precedence.
 
-    Args:
-        sample: the first lines of the file.
-        hints: the options that override the detection.
-
-    Returns:
-        The layout.
-
-    Raises:
-        ValueError: if the text has no rows of numbers, or has two plausible readings.
+    Raise ValueError if the text has no rows of numbers, or has two plausible readings.
     """
     header = hints.header
     lines = sample.split("\n")
@@ -214,7 +206,6 @@ def _separator(lines: Sequence[str]) -> str:
 
 
 def _fields(line: str, separator: str) -> list[str]:
-    """Split one line into stripped fields."""
     line = line[bool(COMMENT.match(line)) :].strip(" ")  # NumPy writes the header as a comment
     if separator == SPACES:
         line, separator = " ".join(line.split()), " "

@@ -382,7 +382,6 @@ class WarmUp:
             self._set_warmup_lr()
 
     def _set_warmup_lr(self) -> None:
-        """Set each parameter group's learning rate to its value at the current warm-up step."""
         factor = min(1.0, (self._finished + 1) / self._steps)
         for group, lr in zip(self._optimizer.param_groups, self._lrs, strict=True):
             group["lr"] = lr * factor

@@ -36,11 +36,8 @@ def for_model(
 ) -> MakeOptimizer:
     """Return a function that creates a single optimizer for the model's flat parameter tensor.
 
-    Args:
-        makes: a factory for each optimizer in `chosen`, in the same order.
-        chosen: the config's `optimizer` section.
-        model: the model, whose parameter shapes determine the groups.
-        size_of: returns how many elements of a parameter the flat tensor holds, if it is a shard.
+    `makes` has a factory for each optimizer in `chosen`, in the same order. `size_of` returns how
+    many elements of a parameter the flat tensor holds, if it is a shard.
 
     Raises:
         UserError: if `chosen` has an optimizer for matrices, but the model has no hidden matrix,

@@ -76,7 +76,6 @@ class Bucket:
     outlier_factor: float | None = 10.0
 
     def __post_init__(self) -> None:
-        """Validate the settings, and convert `total_steps` and `total_tokens` to int."""
         for name, minimum in MIN_VALUES.items():
             value = getattr(self, name)
             if value is not None and not (isinstance(value, Real) and float(value) >= minimum):

@@ -25,12 +25,8 @@ COMPARE_EVERY = 16  # claims between two checks for sites with other data
 def block_size(samples: int | None, in_step: int, period: int) -> int:
     """Return the size of a block, the number of samples that a site reserves at a time.
 
-    A block lasts for `period` steps, or for fewer steps if the data set is small.
-
-    Args:
-        samples: The size of the data set, or None if it is endless.
-        in_step: The number of samples that a site uses in one step.
-        period: The number of steps between two rounds.
+    A block lasts for `period` steps, or for fewer steps if the data set is small. A site uses
+    `in_step` samples per step. `samples` is the data set's size, or None if endless.
     """
     steps = period if samples is None else min(period, samples // (MIN_BLOCKS * in_step))
     return max(1, steps) * in_step

@@ -18,10 +18,7 @@ MIN_WAIT_S = 10.0  # wait for a live site, in addition to its measured transfer 
 def wait_s(over: Bucket, heartbeat: Heartbeat, has_begun: bool) -> float:
     """Return how many seconds a round that has its quorum waits for one more live site.
 
-    Args:
-        over: The settings with the timeouts `grace_s` and `patience_s`.
-        heartbeat: The awaited site's heartbeat, which holds its measured transfer time.
-        has_begun: Whether the awaited site has begun to upload.
+    `heartbeat` holds that site's measured transfer time, and `has_begun` refers to its upload.
     """
     if has_begun:
         return max(over.patience_s, over.grace_s or 0)
@@ -36,10 +33,7 @@ def merges(sites: int, message: int, mean: int) -> bool:
     The other sites then download only the mean. This delays the round by one transfer, so it is
     chosen only if it saves a third of all downloaded bytes: from four sites on, without a codec.
 
-    Args:
-        sites: The number of contributions in the mean.
-        message: The size of one encoded pseudo-gradient, in bytes.
-        mean: The size of the mean, in bytes.
+    `message` and `mean` are the bytes of one encoded pseudo-gradient, and of the mean.
     """
     return sites * (sites - 1) * message > 1.5 * ((sites - 1) * message + sites * mean)
 
@@ -53,12 +47,8 @@ def closed_round(
 ) -> Closed:
     """Build the manifest that closes a round and lists the contributions that it accepts.
 
-    Args:
-        head: The fragment's round number and training totals before the round.
-        closer: The id of the site that closes the round.
-        contributions: The uploaded contributions. Invalid ones and outliers are excluded.
-        fragment: The fragment of the model that the round updates.
-        outlier_factor: The maximum ratio of a norm to the usual norm, or None for no limit.
+    `head` precedes the round, and `closer` is the id of the closing site. Invalid contributions are
+    excluded, as are those whose norm exceeds `outlier_factor` times the usual norm, if it is set.
     """
     valid = [each for each in contributions if each.after == head.closer and fits(each, fragment)]
     valid.sort(key=lambda each: (each.site, each.id))
@@ -90,10 +80,7 @@ def usual_norm(contribution: Contribution, in_round: Sequence[Contribution], hea
     rounds, scaled by any increase of the site's learning rate. The second is the median norm of
     this round. Norms measured over fewer steps than `contribution` are scaled up in proportion.
 
-    Args:
-        contribution: The contribution to test.
-        in_round: The valid contributions to the same round.
-        head: The record of the run before this round, which holds the recent norms.
+    `in_round` holds the round's valid contributions, and `head` the recent norms.
     """
 
     def for_steps(norm: float, steps: int) -> float:

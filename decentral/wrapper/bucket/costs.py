@@ -21,12 +21,8 @@ def dollars_for_requests(
 ) -> float:
     """Estimate the price in dollars of the storage requests of all sites.
 
-    Args:
-        sites: The number of sites.
-        seconds: The duration of the run.
-        rounds: The total number of rounds, over all fragments.
-        numbers: The number of model elements in a fragment.
-        has_merger: Whether one site uploads the mean for the other sites.
+    `rounds` is the total over all fragments, and `numbers` the number of elements in a fragment.
+    `has_merger` means that one site uploads the mean for the other sites.
     """
     pieces = math.ceil(numbers / PIECE)
     waiting = seconds / EVERY_S * (DOLLARS["put"] + DOLLARS["get"])

@@ -237,13 +237,8 @@ class Fragment:
     ) -> bool:
         """Apply an outer step to a slice of the local model. Return whether the slice is finite.
 
-        Args:
-            weights: The local model, updated in place.
-            block: The slice to update, relative to this fragment.
-            old: That slice of the outer model before the outer step.
-            mean: That slice of the mean pseudo-gradient.
-            k: The fraction that this site keeps of the difference between its sent model and the
-                mean of all sent models. None if the round did not include its contribution.
+        `block` is relative to this fragment. `old` and `mean` are that slice of the outer model
+        before the step, and of the mean pseudo-gradient. `step` describes `k`.
         """
         theta = torch.empty_like(old)
         phi = self.phi[block]

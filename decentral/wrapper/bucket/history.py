@@ -87,9 +87,6 @@ def _upload(files: FragmentFiles, fragment: Fragment, head: Head, folder: str) -
 def restore(files: FragmentFiles, fragment: Fragment, number: int | None = None) -> Head:
     """Load the outer model before round `number` (default: the newest model) into `fragment`.
 
-    Returns:
-        The round number of the loaded model, and the steps and tokens trained until then.
-
     Raises:
         Damaged: If a required file is missing or damaged.
     """
@@ -195,16 +192,8 @@ def remove_old(files: FragmentFiles) -> None:
 def roll_back(files: FragmentFiles, fragment: Fragment, old: Head, writer: str) -> int:
     """Roll the run back by closing the open round with an earlier outer model.
 
-    Sites load that model when they apply the round.
-
-    Args:
-        files: The fragment's files.
-        fragment: Holds the earlier outer model.
-        old: The round number and the training totals of that model.
-        writer: The id under which the round is closed.
-
-    Returns:
-        The number of the next round.
+    Sites load that model when they apply the round. `fragment` holds the model, and `old` is its
+    head. The round is closed under the id `writer`. Return the number of the next round.
     """
     saved = _upload(files, fragment, old, f"back-{writer}")
     number = max(files.open_round() or 0, *files.models(), 0)

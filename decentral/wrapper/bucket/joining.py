@@ -48,10 +48,7 @@ def open_run(store: Store, key: str = "over") -> Run:
 
 
 def _read_run(store: Store, key: str) -> Run | None:
-    """Read the run's manifest, of the current or the old format. Return None if there is none.
-
-    `key` is the name of the option that holds the bucket's URL, for error messages.
-    """
+    """Read the run's manifest, of the current or the old format. Return None if there is none."""
     content = read_json(store, RUN)
     if content is None:
         return None
@@ -166,16 +163,7 @@ def take_model(
 ) -> Head:
     """Load the newest outer model into a fragment, or save `weights` as the run's first model.
 
-    Args:
-        store: The bucket.
-        run: The run's manifest.
-        number: The index of the fragment.
-        fragment: Receives the outer model.
-        weights: The local model, used only if the run has no model yet.
-        site: The id of this site.
-
-    Returns:
-        The round number of the model, and the steps and tokens trained until then.
+    `number` is the index of the fragment, and `site` the id of this site.
 
     Raises:
         StorageError: If a request fails.

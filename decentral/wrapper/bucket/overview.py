@@ -21,9 +21,7 @@ MAX_ROUNDS = 10**6
 class Overview:
     """A read-only view of the run in a bucket.
 
-    Args:
-        url: The URL of the bucket.
-        key: The name of the option that holds the URL, for error messages.
+    `key` is the name of the option that holds the URL, for error messages.
 
     Attributes:
         rounds: The closed rounds of each fragment that `update` has read. A round whose file is
@@ -55,7 +53,6 @@ class Overview:
             self.rounds[fragment : fragment + 1] = [rounds]
 
     def _read(self, fragment: int, rounds: list[Closed | None]) -> None:
-        """Append the newly closed rounds of `fragment` to `rounds`."""
         files = FragmentFiles(self.store, self.run.id, fragment)
 
         def closed(number: int) -> Closed | None:

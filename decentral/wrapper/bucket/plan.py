@@ -56,10 +56,8 @@ def round_plan_of(
 ) -> RoundPlan:
     """Extract the settings that sites need from `algorithm`: outer optimizer, fragments, codec.
 
-    Args:
-        algorithm: The method, for which `site_errors` must have found no error.
-        layout: The layout of the model's parameters in one flat tensor.
-        matrices: The flat slice and the shape of each weight matrix of a hidden layer.
+    `site_errors` must have found no error in `algorithm`. `matrices` holds the flat slice and the
+    shape of each weight matrix of a hidden layer.
     """
     rule, limit = algorithm.rule, algorithm.clip_changes
     clips = None if limit is None else Clipping(limit, layout)

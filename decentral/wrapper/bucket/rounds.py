@@ -82,14 +82,7 @@ class Round:
 class Rounds:
     """Makes the storage requests of one site for the rounds of one model fragment.
 
-    Args:
-        files: The fragment's files in the bucket.
-        fragment: The fragment's tensors.
-        head: The round number and the training totals to start from.
-        id: The id of this site.
-        over: This site's settings for rounds, such as the quorum.
-        roster: Tracks which other sites are alive.
-        clock: The site's clock.
+    The site with this `id` starts from `head`.
 
     Attributes:
         now: The current round.
@@ -339,7 +332,6 @@ class Rounds:
         return waited_s < self._over.patience_s and any(map(self._roster.living, before))
 
     def _begin_merging(self) -> None:
-        """Enter the phase in which this site computes the mean from all pseudo-gradients."""
         now = self.now
         now.copying = None
         now.merging = Merging(self._closed, self.fragment.empty_sum(), self._id)

@@ -45,7 +45,6 @@ class Work:
     seconds: float = 0.0
 
     def __add__(self, other: "Work") -> "Work":
-        """Return the field-by-field sum of the two totals."""
         pairs = zip(vars(self).values(), vars(other).values(), strict=True)
         return Work(*(value + added for value, added in pairs))
 
@@ -53,19 +52,10 @@ class Work:
 class Site:
     """The state of one site in a run.
 
-    Args:
-        store: The bucket.
-        run: The run's manifest.
-        plan: The method's settings.
-        over: This site's settings for rounds, such as the quorum.
-        weights: The local model, which must equal the outer model in `fragments`.
-        fragments: The outer model that the site starts from, cut into contiguous slices.
-        heads: The round number and the training totals at which each fragment starts.
-        id: A random id of this process.
-        label: The name of the site in messages and reports.
-        clock: The site's clock.
-        warn: Receives warnings for the user.
-        joined_s: The time that downloading the model took, as a first estimate of the link's speed.
+    The site starts from the outer model in `fragments`, at their `heads`. The local `weights` must
+    equal that model. `id` is a random id of this process, and `label` names the site in messages
+    and reports. `joined_s`, the duration of the model's download, gives a first estimate of the
+    link's speed.
 
     Attributes:
         unsent: For each fragment, the steps and tokens that have not been contributed yet.
@@ -171,7 +161,6 @@ class Site:
         return is_finite
 
     def _is_due(self, number: int) -> bool:
-        """Return whether fragment `number` should contribute to its open round now."""
         rounds = self.rounds[number]
         if not self.unsent[number].steps or rounds.now.closed or self._is_at_end(rounds.now.head):
             return False
@@ -334,7 +323,6 @@ class Site:
         return all(self._is_at_end(rounds.now.head) for rounds in self.rounds)
 
     def _is_at_end(self, head: Head) -> bool:
-        """Return whether the steps or tokens counted in `head` have reached the run's limit."""
         return self.run.share(head.steps, head.tokens) >= 1
 
     def set_leaving(self, is_leaving: bool) -> None:
@@ -464,7 +452,6 @@ class Site:
         return every_s
 
     def _live_peers(self) -> list[str]:
-        """Return the ids of the other sites that appear to be alive."""
         roster = Roster(self._heartbeats, self.clock)
         return [site for site in roster.files.ids() if site != self.id and roster.living(site)]
 

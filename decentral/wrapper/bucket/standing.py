@@ -225,9 +225,7 @@ class Standing:
     def watch(self, rounds: Sequence[Round], periods: int) -> None:
         """Warn if storage failures or a missing quorum have long kept the rounds from closing.
 
-        Args:
-            rounds: The current round of each model fragment.
-            periods: The number of periods trained since a round last accepted this site's steps.
+        `periods` is the number of periods trained since a round last accepted this site's steps.
         """
         if (stuck := self._blockage(rounds)) is not None:
             since_s, reason = stuck
@@ -241,10 +239,7 @@ class Standing:
         """Return why the last steps of a leaving site cannot enter the outer model.
 
         Return None if they have entered it, or if waiting longer may still succeed.
-
-        Args:
-            rounds: The current round of each model fragment.
-            has_open_steps: Whether the site has steps that are not yet in the outer model.
+        `has_open_steps` says whether the site has steps that are not yet in the outer model.
         """
         assert self.leaving_s is not None, "called only while the site is leaving"
         misses = max(self._misses.values(), default=0)
@@ -279,7 +274,6 @@ class Standing:
             self._warn(text)
 
     def _warn_once(self, key: str, text: str) -> None:
-        """Warn with `text`, unless a warning with the same `key` was issued before."""
         if key not in self._said:
             self._said.add(key)
             self._warn(text)

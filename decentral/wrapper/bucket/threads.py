@@ -63,14 +63,12 @@ class Threads:
         return not self._rounds.is_alive()
 
     def _guarded(self, work: Callable[[], None]) -> None:
-        """Run `work`, and store its exception in `error`."""
         try:
             work()
         except BaseException as error:  # the training loop raises it
             self.error = error
 
     def _beat(self) -> None:
-        """Write heartbeats until the site stops."""
         while not self._stops.wait(self._pause_s):
             self._pause_s = self._site.beat()
 

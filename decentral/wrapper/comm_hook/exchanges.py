@@ -17,10 +17,8 @@ TAG = 0x7164  # keeps these messages apart from a script's own `send` and `recv`
 class MachineExchanges:
     """Sends messages from the first process of each machine to those of the other machines.
 
-    Args:
-        group: The process group of DDP.
-        ranks: The global rank of each machine's first process. This process is one of them.
-        device: The device of the messages.
+    `group` is DDP's process group, and `ranks` are the global ranks of these first processes,
+    including this one.
 
     Attributes:
         bytes_sent: The size of all messages that this process has sent.
@@ -78,10 +76,7 @@ class LocalExchanges:
     A process group for each machine would change how torch names the script's own groups. NCCL can
     also deadlock if two groups are in use at the same time.
 
-    Args:
-        group: The process group of DDP.
-        ranks: The global ranks of this machine's processes. The first is the root of the tree.
-        device: The device of the tensors.
+    `group` is DDP's process group. `ranks` are this machine's global ranks, with the root first.
     """
 
     def __init__(self, group: dist.ProcessGroup, ranks: Sequence[int], device: torch.device):

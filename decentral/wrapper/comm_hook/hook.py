@@ -132,7 +132,6 @@ def _quantized_mean(reducer: Reducer, bucket: dist.GradBucket) -> Future[Tensor]
 
 
 def _register_hook(ddp: DistributedDataParallel, reducer: Reducer) -> None:
-    """Register the quantizing hook with `ddp`. Raise UserError if it already has a hook."""
     try:
         ddp.register_comm_hook(reducer, _quantized_mean)
     except RuntimeError as error:
@@ -189,7 +188,6 @@ def _check_same_bits(bits: dict[int, int]) -> None:
 
 
 def _why_no_ddp(model: nn.Module) -> str:
-    """Return the error message for a distributed `model` that contains no DDP module."""
     from torch.distributed.fsdp import FSDPModule, FullyShardedDataParallel
 
     if any(isinstance(each, FSDPModule | FullyShardedDataParallel) for each in model.modules()):

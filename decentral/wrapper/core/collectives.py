@@ -17,9 +17,7 @@ from decentral.errors import UserError
 class Collectives:
     """Steps optimizers and detects the collectives that they run.
 
-    Args:
-        ranks: The ranks of the processes that train the same model as this process.
-        device: The device of the model.
+    `ranks` are the processes that train the same model as this process.
 
     Attributes:
         has_communicated: Whether an optimizer has run a collective among `ranks`.

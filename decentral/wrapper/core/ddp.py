@@ -131,6 +131,5 @@ def _find_ddp_modules(model: nn.Module) -> list[DistributedDataParallel]:
 
 
 def _ranks(module: DistributedDataParallel | FullyShardedDataParallel) -> list[int]:
-    """Return the global ranks of the module's process group."""
     group: Any = module.process_group
     return dist.get_process_group_ranks(group)

@@ -121,7 +121,6 @@ class Mean:
         return [*model.named.values(), *model.buffer_tensors(), *self._others]
 
     def _take_fingerprints(self) -> Tensor:
-        """Return a hash of each averaged tensor, to detect later modifications."""
         return fingerprints(self._tensors(), self.strategy.model.parameters.device)
 
     def _warn_of_added_buffers(self) -> None:
@@ -172,7 +171,6 @@ def _pruned_weights(model: nn.Module) -> list[Tensor]:
 
 
 def _tensors_of(copy: Copy) -> list[Tensor]:
-    """List the floating-point tensors of a module or an iterable of tensors."""
     if isinstance(copy, nn.Module):
         tensors = [*copy.parameters(), *float_buffers(copy).values()]
     else:

@@ -38,11 +38,6 @@ class UserModel:
     averages the flat copies: `gather` fills them from the model, and `scatter` writes them back.
     For a sharded model they hold the shards that this process exchanges (see resharding.py).
 
-    Args:
-        module: The user's model.
-        parameters: The parameters to average, by name.
-        replica_groups: The position of this process among the workers.
-
     Attributes:
         parameters: The flat copy of the parameters, of shape [D].
         buffers: The flat copy of the floating-point buffers, of shape [B].

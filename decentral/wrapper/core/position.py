@@ -52,10 +52,7 @@ class Position:
     ) -> None:
         """Count a completed step, and record the mean loss if it ended with a global average.
 
-        Args:
-            trained: False if this worker skipped the step.
-            global_average: Whether the step ended with a global average.
-            mean_of_all: Returns the mean of a tensor over all processes.
+        `trained` is False if this worker skipped the step. `mean_of_all` averages over processes.
         """
         self.steps += 1
         self._steps_since_average += trained
@@ -72,10 +69,7 @@ class Position:
     def tensor(self, workers: int, number: int, bytes_sent: int) -> Tensor:
         """Pack the step counts, the schedule's state and the arguments into one float64 tensor.
 
-        Args:
-            workers: Number of workers.
-            number: Index of this worker.
-            bytes_sent: Bytes that this worker has sent.
+        `number` is the index of this worker, and `bytes_sent` is its own count.
         """
         step, loss = self._pending_average or (-2, math.nan)
         numbers = [workers, number, self.steps, self._steps_since_average, bytes_sent]

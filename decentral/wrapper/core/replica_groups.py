@@ -193,13 +193,8 @@ def create_comm(
 ) -> PeerComm:
     """Create the communicator between this process and its counterparts on the other workers.
 
-    Args:
-        replica_groups: The position of this process among the workers.
-        mixing: The mixing matrices, or None if neighbours do not average.
-        transport: Moves the tensors.
-        own_group: The process group of this worker's group, if the method averages in groups.
-        survives_failure: Whether a failed exchange is recorded instead of raising PeerError.
-        advice: Text to include in the message of a PeerError.
+    `own_group` is the process group of this worker's group, if the method averages in groups. With
+    `survives_failure`, a failed exchange is recorded instead of raising a PeerError with `advice`.
     """
     leaders = replica_groups.leaders
     make = PeerComm
@@ -222,9 +217,7 @@ def replica_group_of_site() -> ReplicaGroups:
 def launched_replica_groups(worker: int, processes: Sequence[int]) -> ReplicaGroups:
     """Return the replica groups under `decentral.launch`, where the default group is one worker.
 
-    Args:
-        worker: The index of this worker.
-        processes: The number of processes of each worker.
+    `processes` holds the number of processes of each worker.
     """
     local_ranks = list(range(dist.get_world_size()))
     workers = [*range(len(processes))]

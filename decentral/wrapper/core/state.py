@@ -159,7 +159,6 @@ def _remove_step_zero(state: State) -> None:
 
 
 def _is_method_key(key: Any) -> bool:
-    """Return whether a key of an optimizer's per-parameter state was added by decentral."""
     return isinstance(key, str) and key.startswith(PREFIX)
 
 

@@ -39,10 +39,7 @@ class GradScaling(NamedTuple):
 class Strategy(ABC):
     """Steps the user's optimizers and communicates with the other workers.
 
-    Args:
-        model: The user's model.
-        optimizers: The user's optimizers.
-        keeps_one_model: Whether all workers have the same model after every step.
+    `keeps_one_model` says whether all workers have the same model after every step.
 
     Attributes:
         is_new: Whether the run has not begun, so no step has been taken and no state loaded.
@@ -123,10 +120,7 @@ class Strategy(ABC):
     ) -> None:
         """Take a local step with the gradients from `backward`, and run the exchanges that are due.
 
-        Args:
-            loss: The loss of this step's batch, if known.
-            tokens: The number of tokens in this step's batch, or 0.
-            scaling: The report of a GradScaler, if one is used.
+        `loss` and `tokens` describe this step's batch, and are None and 0 if unknown.
         """
         self._begin_step(loss)
         self._uses_scaler = scaling is not None

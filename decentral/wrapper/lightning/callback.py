@@ -122,11 +122,8 @@ class _Fit:
     The trainer keeps the user's optimizers, for its schedulers and other callbacks, but their steps
     are routed through the wrapped optimizer.
 
-    Args:
-        arguments: The arguments for `decentral.wrap`.
-        trainer: Lightning's Trainer.
-        replaced: Records the overridden methods, so that they can be restored.
-        folder_name: The folder of the workers' states that a resumed checkpoint names, or None.
+    `arguments` are those for `decentral.wrap`. `folder_name` is the folder of the workers' states
+    that a resumed checkpoint names.
     """
 
     def __init__(
@@ -263,7 +260,6 @@ class _Fit:
             run_hooks()
 
     def _averaged(self) -> AbstractContextManager[None]:
-        """Return a context manager in which the module holds the mean of all workers."""
         trainer = self._trainer
         loop = trainer.fit_loop
         is_over = (
@@ -285,10 +281,7 @@ class _Fit:
     # Runs through a bucket with `total_steps` or `total_tokens`.
 
     def _follow_job(self, site: SiteStrategy, replaced: Replaced) -> None:
-        """Make the trainer take its batches, learning rate and end from the multi-site run.
-
-        `replaced` records the Lightning methods that are overridden for this.
-        """
+        """Make the trainer take its batches, learning rate and end from the multi-site run."""
         trainer = self._trainer
         configs = trainer.lr_scheduler_configs
         is_automatic = trainer.lightning_module.automatic_optimization

@@ -39,12 +39,8 @@ def folder_of(path: Any, name: str | None) -> Path | None:
 class Checkpoints:
     """Overrides how `trainer` saves and removes checkpoints.
 
-    Args:
-        trainer: Lightning's Trainer.
-        training: The current training.
-        replaced: Records the overridden methods, so that they can be restored.
-        averaged: Returns a context manager in which the model holds the mean of all workers.
-        others: Objects whose state each process saves separately, by name.
+    Within `averaged()`, the model holds the mean of all workers. Each process saves its own state
+    of the objects in `others`.
     """
 
     def __init__(
@@ -163,7 +159,6 @@ class Checkpoints:
 
 
 def _is_local(path: str) -> bool:
-    """Return whether `path` is a file system path, not a URL."""
     return "://" not in path
 
 

@@ -94,11 +94,7 @@ def check_optimizers(trainer: Any, module: Any) -> None:
 def check_wrapped(optimizer: AveragingOptimizer, module: nn.Module, optimizers: int) -> None:
     """Raise UserError if a SyncBatchNorm spans workers, or the method needs a single optimizer.
 
-    Args:
-        optimizer: The optimizer that `wrap` returned.
-        module: The LightningModule.
-        optimizers: The number of the user's optimizers. More than one requires a method that
-            averages only models, not gradients.
+    Several `optimizers` require a method that averages only models, not gradients.
     """
     check_batch_norms(module, optimizer.strategy.replica_groups.local_ranks)
     peers = optimizer.peers

@@ -31,7 +31,6 @@ class _HookRemover:
         self._handle = handle
 
     def remove(self) -> None:
-        """Remove the hook and this object from the module."""
         self._handle.remove()
         vars(self._module()).pop(PREPARE, None)
 

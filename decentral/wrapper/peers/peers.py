@@ -99,7 +99,6 @@ class Peers(Strategy):
             raise self.comm.failure
 
     def _begin_step(self, loss: float | Tensor | None) -> None:
-        """Validate the step, and adapt to changes that the loop has made to the model."""
         if not self._trains_next():
             raise UserError(
                 "this worker is slow and skips this step; put the gradient and optimizer.step()"
@@ -209,7 +208,6 @@ class Peers(Strategy):
         self.restart()
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
-        """Record `loss`, and run one step of the method with its exchanges. `tokens` is unused."""
         if loss is not None:
             self.position.add_loss(loss)
         if self._has_lost_average:  # resend it, with the buffers from before this forward pass
@@ -283,7 +281,6 @@ class Peers(Strategy):
             self.replica.start_average_early(self._started_segment)
 
     def _discard_started_average(self) -> None:
-        """Drop the average that was started for the next step."""
         self.comm.start_deferred()  # another worker may have started it
         self.replica.discard_pending_average()
         self._started_segment = None
@@ -306,10 +303,8 @@ class Peers(Strategy):
     def _update_schedule(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
         """Average two measurements over all workers, and pass them to the adaptive schedule.
 
-        Args:
-            step: The step in which they were measured.
-            moved: The squared distance by which gossip moved this process's parameters.
-            square: The squared norm of this process's gradient.
+        `moved` is the squared distance by which gossip moved this process's parameters in `step`,
+        and `square` is the squared norm of its gradient.
         """
         assert square is not None, "measured with `moved`"
         assert self._topology is not None, "the models moved along its links"
@@ -426,7 +421,6 @@ class Peers(Strategy):
 
     @torch.no_grad()
     def restart(self) -> None:
-        """Reset the method's state, and continue from the model's current weights."""
         self._discard_started_average()
         self._loaded_weights.forget()
         self.model.gather()
@@ -479,11 +473,7 @@ class Peers(Strategy):
         return self.together("copies" if with_copies else "averaged", exchange)
 
     def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
-        """Average those of `tensors` that differ between workers, without modifying them.
-
-        Returns:
-            The tensors that differ, and the local shard of the mean of each.
-        """
+        """Return the `tensors` that differ between workers, and the local shard of each mean."""
 
         def exchange() -> tuple[list[Tensor], list[Tensor]]:
             different = find_different(tensors, self.comm, self.model, self.steps)
@@ -513,7 +503,6 @@ class Peers(Strategy):
     # Saving and loading.
 
     def _method_state(self) -> dict[Tensor, State]:
-        """Return the method's state as one dictionary per parameter, like `Optimizer.state`."""
         return self.method.by_parameter(self.comm, self.is_new)
 
     @torch.no_grad()
@@ -528,7 +517,6 @@ class Peers(Strategy):
             self._has_lost_average = self.algorithm.rule.overlaps
 
     def resume(self, state_dict: dict[str, Any]) -> None:
-        """Resume from an optimizer state loaded before `wrap`. All workers must call this."""
         self.load_state_dict(state_dict)
         self._agree_on_state()
 

@@ -33,14 +33,6 @@ def find_disks(path: Path, place: Place, timeout_s: float) -> tuple[str, Disks]:
 
     Each process creates an empty marker folder in `path` and checks which other markers it can see.
     All processes must call this function.
-
-    Args:
-        path: The checkpoint's folder.
-        place: The index of this worker, and the index of this process within it.
-        timeout_s: Maximum time to wait for the other processes.
-
-    Returns:
-        The checkpoint's id, and the assignment of processes to disks.
     """
     rank = dist.get_rank()
     mark = secrets.token_hex(4)

@@ -94,11 +94,8 @@ class Unfinished:
     def write(self, worker: int, process: int, write_part: Callable[[Path], None]) -> None:
         """Write this process's part, and wait until the checkpoint is complete.
 
-        Args:
-            worker: The index of this worker.
-            process: The index of this process within the worker.
-            write_part: Writes the part into the worker's folder, which it receives. It must write
-                `process-{process}.pt` last, because that file marks the part as complete.
+        `write_part` writes into the worker's folder, which it receives. It must write
+        `process-{process}.pt` last, because that file marks the part as complete.
 
         Raises:
             NotWrittenError: If a process could not write its part.
@@ -207,14 +204,9 @@ def write_alone(
 ) -> None:
     """Write the part of a single-process worker without waiting for the other workers.
 
-    The checkpoint may be incomplete, so `load` must check that all parts exist.
-
-    Args:
-        path: The checkpoint's folder.
-        metadata: The entries `workers` and `processes` of checkpoint.json.
-        steps: Number of completed steps, which also determines the checkpoint's id.
-        worker: The index of this worker.
-        write_part: Writes the part into the worker's folder, which it receives.
+    The checkpoint may be incomplete, so `load` must check that all parts exist. `metadata` holds
+    the entries `workers` and `processes` of checkpoint.json. The number of completed `steps` also
+    determines the checkpoint's id. `write_part` gets the worker's folder.
     """
     metadata = {**metadata, "id": f"{steps:08x}", "steps": steps, "common_in": []}
     parts = parts_of(path, metadata | {"format": FORMAT})

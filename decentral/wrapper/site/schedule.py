@@ -123,7 +123,6 @@ class Follower:
                 self._take_snapshot()
 
     def _take_snapshot(self) -> None:
-        """Store the scheduler's state at the current step, so that `_replay` can rewind to it."""
         if isinstance(self._scheduler, LRScheduler):
             options = [
                 {key: group[key] for key in _scheduled_keys(group)} for group in self._groups
@@ -162,7 +161,6 @@ def _scheduled_keys(group: dict[str, Any]) -> list[str]:
 
 
 def _last_epoch(scheduler: Scheduler) -> int:
-    """Return the number of steps that the scheduler has counted."""
     if isinstance(scheduler, ChainedScheduler):
         return _last_epoch(scheduler._schedulers[0])
     return getattr(scheduler, "last_epoch", 0)

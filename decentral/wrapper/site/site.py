@@ -159,7 +159,6 @@ class SiteStrategy(Strategy):
             )
 
     def _skip_on_overflow(self, found_inf: bool) -> bool:
-        """Return whether the overflow flag `found_inf` is True on any process of the site."""
         flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
         return bool(self.replica_groups.mean(flag) > 0)
 
@@ -179,7 +178,6 @@ class SiteStrategy(Strategy):
         return True
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
-        """Step the user's optimizers, record `loss` and `tokens`, and run any due exchange."""
         count = self._check_tokens(tokens)
         for parameter in self.model.named.values() if self._averages_gradients else ():
             local = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
@@ -195,7 +193,6 @@ class SiteStrategy(Strategy):
         self._synchronise()
 
     def _check_tokens(self, tokens: float | Tensor) -> int:
-        """Validate the `tokens` argument of `step`, and return it as an integer."""
         try:
             count = float(tokens)
         except (TypeError, ValueError, RuntimeError):
@@ -283,9 +280,7 @@ class SiteStrategy(Strategy):
     def claim(self, data: Data, in_step: int) -> tuple[range, int | None]:
         """Reserve the next block of samples for this site, so that no other site trains on them.
 
-        Args:
-            data: The data set.
-            in_step: The number of samples that the site uses in one step.
+        `in_step` is the number of samples that the site uses in one step.
 
         Returns:
             The samples' positions in the concatenation of all epochs, and the seed that shuffles
@@ -315,7 +310,6 @@ class SiteStrategy(Strategy):
         self._set_leaving(False)
 
     def _set_leaving(self, is_leaving: bool) -> None:
-        """Set whether the site is sending its remaining steps in order to leave the run."""
         self._is_leaving = is_leaving
         if self.machine is not None and self._threads is not None:
             self.machine.set_leaving(is_leaving)
@@ -351,7 +345,6 @@ class SiteStrategy(Strategy):
         return self.replica_groups.sum(local).tolist()
 
     def _from_first(self, value: Any) -> Any:
-        """Broadcast `value` from the site's first process."""
         values = [value]
         if self.replica_groups.local_group is not None:
             dist.broadcast_object_list(values, src=0, group=self.replica_groups.local_group)

@@ -111,11 +111,7 @@ class ProcessActor:
             return call_errors.of_process(error, self.place.processes)
 
     def connect(self) -> tuple[ControlChannel, RendezvousClient]:
-        """Connect to the driver and to the worker's other processes, unless already connected.
-
-        Returns:
-            The channel for messages to the driver, and the client for joining rendezvous.
-        """
+        """Connect to the driver and to the worker's other processes, unless already connected."""
         if self._channel is not None:
             return self._channel, self._rendezvous
         place = self.place
@@ -162,7 +158,6 @@ class ProcessActor:
         return channel, self._rendezvous
 
     def _forward(self, text: str, is_warning: bool = False) -> None:
-        """Send a message for the user to the driver."""
         if self._channel is None:
             self._unsent.append((text, is_warning))
         else:

@@ -159,7 +159,6 @@ def missing_module(error: BaseException | None) -> str | None:
 
 
 def _has_module(name: str) -> bool:
-    """Return whether this process can import the module `name`."""
     try:
         return importlib.util.find_spec(name) is not None
     except (ImportError, ValueError):

@@ -60,7 +60,6 @@ def _capacity(config: RayConfig, needs: Resources, nodes: Sequence[Resources]) -
 
 @converting_ray_errors()
 def _nodes() -> list[Resources]:
-    """Return the resources of each live node of the cluster."""
     return [node["Resources"] for node in ray.nodes() if node["Alive"]]
 
 

@@ -75,9 +75,7 @@ class Needs:
 class RayProcesses:
     """The Ray actors of one run. Call `open_store` first.
 
-    Args:
-        needs: The workers' resource requirements.
-        stays: Whether this process stays connected to the cluster after the run.
+    `stays` says whether this process stays connected to the cluster after the run.
     """
 
     def __init__(self, needs: Needs, stays: bool):
@@ -101,10 +99,7 @@ class RayProcesses:
         """Reserve resources for all `workers` at once, waiting until they are free.
 
         Partial reservations are released, because two runs that each held a part would deadlock.
-
-        Args:
-            workers: The numbers of the workers.
-            on_wait: Called before waiting if the cluster is busy.
+        `on_wait` is called before waiting if the cluster is busy.
         """
         while True:
             places = [placement_group(self._bundles(w), strategy="PACK") for w in workers]
@@ -197,7 +192,6 @@ class RayProcesses:
         ]
 
     def _resources(self, worker: int) -> dict[str, float]:
-        """Return the resources that each process of `worker` requires."""
         needs = self._needs
         gpus = 0 if worker >= needs.workers - needs.cpu_workers else needs.gpus
         each = {"CPU": needs.cpus, "GPU": gpus, **needs.resources}

@@ -319,15 +319,9 @@ class WorkerGroup:
     ) -> dict[int, list[T]]:
         """Call `function(process, *arguments)` on all processes of `workers`, and wait for them.
 
-        Workers that fail or hang are dropped. watchdog.py describes how a hang is detected.
-
-        Args:
-            workers: The numbers of the workers to call.
-            function: The function to run on each process.
-            *arguments: Further arguments of `function`.
-            phase: Names the work in the message about a long wait.
-            on_poll: Called repeatedly during the wait.
-            keeps_state: Whether a worker can still save after `function` has raised an error.
+        Workers that fail or hang are dropped. watchdog.py describes how a hang is detected. `phase`
+        names the work in the message about a long wait, and `on_poll` is called repeatedly during
+        the wait. `keeps_state` says whether a worker can still save after `function` raises.
 
         Returns:
             The results of each worker that finished the call, in the order of its processes.
@@ -502,10 +496,8 @@ class WorkerGroup:
     def drop(self, handle: WorkerHandle, description: str, has_died: bool = False) -> None:
         """Stop a failed worker, then replace it or continue without it, as the policy says.
 
-        Args:
-            handle: The failed worker.
-            description: The failure, worded to follow the worker's name, such as "died".
-            has_died: Whether one of the worker's processes exited.
+        `description` is worded to follow the worker's name, such as "died". `has_died` says whether
+        one of the worker's processes exited.
 
         Raises:
             WorkerError: If the run cannot continue.
@@ -616,7 +608,6 @@ class WorkerGroup:
             say(f"worker {_names(result.new)} joined at step {step} with the others' mean")
 
     def _describe_connection_failure(self, result: RendezvousResult) -> str:
-        """Return a message about the earliest connection failure that a worker reported."""
         worker, failure = min(result.failures, key=lambda entry: entry[1]["step"])
         peer = failure["peer"]
         whom = "the others" if peer is None else str(self.workers.get(peer, f"worker {peer}"))
@@ -643,7 +634,6 @@ class WorkerGroup:
         self._unplaced = {handle.incarnation for handle in waiting}
 
     def _report_missing_resources(self, workers: Sequence[int]) -> None:
-        """Report the resources that `workers` require and the resources that are free."""
         per_process = {"CPU": self._needs.cpus, "GPU": self._needs.gpus, **self._needs.resources}
         needs = {
             name: need * self._needs.processes[workers[0]] for name, need in per_process.items()

@@ -69,7 +69,6 @@ class CudaGraphs:
         return function(arguments)
 
     def _replay(self, key: Hashable, arguments: tuple[Tensor, ...]) -> Tensor:
-        """Replay the CUDA graph stored under `key` on `arguments`; return a copy of its result."""
         recorded = self._graphs[key]
         for static, tensor in zip(recorded.arguments, arguments, strict=True):
             static.copy_(tensor)
@@ -116,14 +115,12 @@ class CudaGraphs:
         return result
 
     def _refuse(self, reason: str) -> None:
-        """Disable CUDA graphs permanently, and log a warning with `reason`."""
         self._refused = True
         self._graphs.clear()
         warn("without a CUDA graph, kernels are launched one by one: %s", reason)
 
 
 def _generator() -> torch.Generator:
-    """Return the random number generator of the current GPU."""
     return torch.cuda.default_generators[torch.cuda.current_device()]
 
 

@@ -154,7 +154,6 @@ def _out_overload(function: OpOverload) -> OpOverload | None:
 
 
 def _call_and_copy(call: Callable[[], Any], out: list[Tensor | None]) -> None:
-    """Run `call`, and copy each result into its entry of `out`, unless that entry is None."""
     result = call()
     for place, part in zip(out, tree_leaves(result), strict=True):
         if place is not None:

@@ -136,7 +136,6 @@ class SiteQueue1(EventHeap):
         return range(len(self._open)), range(sys.maxsize)  # a fragment and its round, or 0
 
     def _start(self, worker: int, now: float) -> None:
-        """Start a step of `worker` at time `now`, and schedule its end."""
         step = self._of_each[worker]
         end = self._start_step(worker, now)
         self._add_to_timeline(worker, "compute", step, now, end)
@@ -237,12 +236,10 @@ class SiteQueue1(EventHeap):
             self._turns[worker][fragment].is_sent = False
 
     def state(self) -> dict[str, Any]:
-        """Return the queue's state for a checkpoint, including the workers' sending schedules."""
         turns = [[[t.steps, t.is_sent] for t in turns] for turns in self._turns]
         return super().state() | {"turns": turns}
 
     def restore(self, state: dict[str, Any]) -> None:
-        """Load a state that the method `state` has returned."""
         super().restore(state)
         self._turns = [[Turn(*each) for each in turns] for turns in state["turns"]]
 

@@ -61,7 +61,6 @@ class SiteReplicas1(StackedReplicas):
             self._apply_round(worker, fragment, number)
 
     def _send(self, worker: int, fragment: int, number: int) -> None:
-        """Encode and store the contribution of `worker` to round `number` of `fragment`."""
         x = self._local_models[worker].x[self._plan.places[fragment]]
         local = self._fragments[worker][fragment]
         steps = int(self._finished[worker]) - int(self._trained[worker, fragment])
@@ -77,7 +76,6 @@ class SiteReplicas1(StackedReplicas):
         self.comm.count_sent(len(message))
 
     def _apply_round(self, worker: int, fragment: int, number: int) -> None:
-        """Apply round `number` of `fragment` to the model of `worker`."""
         outer, models, sent = self._outer[fragment], self._models[fragment], self._sent[fragment]
         in_round = sent.get(number, {})
         counted = [i for i in self._counted[fragment][number] if i in in_round]

@@ -128,7 +128,6 @@ class Files:
         return tensors
 
     def _round(self, number: int) -> str:
-        """Return the folder of round `number`."""
         return f"part-{self.fragment}/{number // 100}/{number:06}"
 
 

@@ -84,9 +84,6 @@ def as_contribution(old: OldContribution) -> Contribution:
 def restore(files: Files, fragment: Fragment, number: int | None = None) -> Head:
     """Load the outer model before round `number` (default: the newest model) into `fragment`.
 
-    Returns:
-        The round number of the loaded model, and the steps and tokens trained until then.
-
     Raises:
         Damaged: If a required file is missing or damaged.
     """
@@ -119,12 +116,7 @@ def carry_over(
     Sites of release 0.2 are blocked from continuing. The newest outer model and the contributions
     to the open round are then written in the current format.
 
-    Args:
-        store: The bucket.
-        number: The index of the fragment.
-        new: The fragment's files in the current format.
-        fragment: Receives the outer model.
-        site: The id of this site.
+    `number` is the index of the `fragment`, which receives the outer model.
     """
     old = Files(store, number)
     size = fragment.message_sizes[0]
