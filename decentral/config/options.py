@@ -17,6 +17,7 @@ from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 from decentral.config.given import DATACLASS, as_given, as_plain, form_of
 from decentral.config.wording import REQUIRED, broken_rules
 from decentral.errors import UserError
+from decentral.utils.units import first_few
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -38,9 +39,8 @@ class UnknownOption(UserError):
     ):
         self.name, self.option, self.known, self.owners = name, option, known, owners
         if owners:
-            more = f" and {len(owners) - MAX_OWNERS} more" if len(owners) > MAX_OWNERS else ""
             own = f"; its options: {', '.join(known)}" if known else ""
-            hint = f", which belongs to {', '.join(owners[:MAX_OWNERS])}{more}{own}"
+            hint = f", which belongs to {first_few(owners, MAX_OWNERS)}{own}"
         else:
             hint = f"; {allowed(option, known, MIN_OPTION_SIMILARITY)}"
         self.rule = f"{name} takes no option {option!r}{hint}"

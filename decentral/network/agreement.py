@@ -17,6 +17,7 @@ import torch
 import torch.distributed as dist
 
 from decentral.errors import UserError
+from decentral.utils.units import first_few
 
 MAX_LISTED = 4  # differences, or ranks with the same value, that an error message lists
 LEAVING_S = 5.0  # how long rank 0 waits for the other ranks to read the result
@@ -86,7 +87,7 @@ def _gather_and_combine(local: Any, combine: Callable[[list[Any]], Any], timeout
             values = [json.loads(store.get(key)) for key in keys]
             refused = {rank: value for rank, value in enumerate(values) if isinstance(value, str)}
             reasons = [f"rank {rank} refuses: {why}" for rank, why in refused.items()]
-            result = _listed(reasons, "; ") if refused else combine(values)
+            result = first_few(reasons, MAX_LISTED, "; ") if refused else combine(values)
         store.compare_set(result_key, "", json.dumps(result))
     return json.loads(store.get(result_key))
 
@@ -134,19 +135,13 @@ def _difference(calls: list[dict[str, Any]]) -> str | None:
             value = json.dumps(settings[name]) if name in settings else "missing"
             ranks.setdefault(value, []).append(rank)
         values = [f"{value} on {_ranks(holders)}" for value, holders in ranks.items()]
-        differences.append(f"{name} is {_listed(values, ' but ')}")
-    return _listed(differences, "; ") or None
+        differences.append(f"{name} is {first_few(values, MAX_LISTED, ' but ')}")
+    return first_few(differences, MAX_LISTED, "; ") or None
 
 
 def _ranks(ranks: list[int]) -> str:
     """Format ranks for a message, as in "ranks 1, 3"."""
-    return ("rank " if len(ranks) == 1 else "ranks ") + _listed([str(rank) for rank in ranks], ", ")
-
-
-def _listed(parts: list[str], separator: str) -> str:
-    """Join the first MAX_LISTED `parts`, followed by the number of omitted parts."""
-    more = [f"{len(parts) - MAX_LISTED} more"] if len(parts) > MAX_LISTED else []
-    return separator.join(parts[:MAX_LISTED] + more)
+    return ("rank " if len(ranks) == 1 else "ranks ") + first_few(ranks, MAX_LISTED)
 
 
 @contextmanager

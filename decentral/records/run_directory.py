@@ -25,7 +25,6 @@ import json
 import math
 import os
 import re
-import secrets
 import shutil
 import socket
 import stat
@@ -45,6 +44,7 @@ from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
 from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
+from decentral.utils.files import atomic
 from decentral.utils.messages import warn, warn_once
 from decentral.utils.version import VERSION
 
@@ -632,24 +632,6 @@ def write_atomically(path: Path, content: bytes) -> None:
     """Write `content` to `path` so that readers never see a partial file."""
     with atomic(path) as file:
         file.write(content)
-
-
-@contextmanager
-def atomic(path: Path) -> Iterator[IO[bytes]]:
-    """Yield a temporary binary file that is synced to disk and renamed to `path` on success.
-
-    An existing symbolic link at `path` is replaced, not followed.
-    """
-    # Use a random name, so that nobody can plant a link there in advance.
-    partial = path.with_name(f".{secrets.token_hex(8)}.partial")
-    try:
-        with open(partial, "xb") as file:
-            yield file
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(partial, path)
-    finally:
-        partial.unlink(missing_ok=True)
 
 
 def _rounded(values: Any) -> Any:

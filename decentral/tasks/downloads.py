@@ -90,7 +90,7 @@ def _fetch(url: str, path: Path, md5: str) -> None:
         OSError: if the checksum is wrong. This detects broken connections, which urllib does not.
     """
     say(f"downloading {url} to {path.parent}")
-    partial = Path(f"{path}.partial")
+    partial = Path(f"{path}.partial")  # fixed, so that a retry overwrites a killed download
     with urllib.request.urlopen(url, timeout=TIMEOUT_S) as response, open(partial, "wb") as file:
         shutil.copyfileobj(response, file, 2**20)
     if (checksum := _md5(partial)) != md5:

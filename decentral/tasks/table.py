@@ -23,6 +23,7 @@ from decentral.tasks.models import seeded
 from decentral.tasks.partition import hold_out_of_each
 from decentral.tasks.table_reader.text import Hints, label_text
 from decentral.tasks.task import Task, top1
+from decentral.utils.units import first_few
 
 if TYPE_CHECKING:
     from decentral.tasks.table_reader.columns import Samples
@@ -185,7 +186,7 @@ def _describe(train: "Samples", test: "Samples | None", all_rows: int, regressio
     else:
         classes, counts = np.unique(values, return_counts=True)
         each = [f"{label_text(c)} ({n:,})" for c, n in zip(classes.tolist(), counts, strict=True)]
-        labels = f"{len(classes)} classes: {_shortened(each)}"
+        labels = f"{len(classes)} classes: {first_few(each, MAX_LISTED)}"
     left_out = [*train.left_out]
     if rows < all_rows:
         left_out.insert(0, f"{all_rows - rows:,} row{'s' * (all_rows - rows > 1)} (task.rows)")
@@ -193,19 +194,13 @@ def _describe(train: "Samples", test: "Samples | None", all_rows: int, regressio
         f"{train.source}: {rows:,} rows, {features:,} feature{'s' * (features > 1)}",
         f"the label is {train.labels.name}, with {labels}",
         *([] if train.owners is None else [f"the worker is {train.owners.name}"]),
-        f"left out: {_shortened(left_out) or 'nothing'}",
+        f"left out: {first_few(left_out, MAX_LISTED) or 'nothing'}",
     ]
     if test is not None:
-        extra = _shortened([part for part in test.left_out if part not in train.left_out])
+        extra = first_few([x for x in test.left_out if x not in train.left_out], MAX_LISTED)
         also = f", also without {extra}" if extra else ""
         parts.append(f"{test.source}: {len(test.features):,} test rows{also}")
     return "; ".join(parts)
-
-
-def _shortened(items: Sequence[str]) -> str:
-    """Join the first MAX_LISTED items with commas, and append the number of omitted items."""
-    more = f" and {len(items) - MAX_LISTED} more" if len(items) > MAX_LISTED else ""
-    return ", ".join(items[:MAX_LISTED]) + more
 
 
 def _check_number_of_classes(train: "Samples", classes: int, regression: bool) -> None:

@@ -81,6 +81,12 @@ def deviation(values: Sequence[float]) -> float:
     return float(np.std(values, ddof=1)) if len(values) > 1 else 0.0
 
 
+def first_few(items: Sequence[object], limit: int, separator: str = ", ") -> str:
+    """Join at most `limit` items and count the others, as in `a, b and 3 more`."""
+    text = separator.join(map(str, items[:limit]))
+    return f"{text} and {len(items) - limit} more" if len(items) > limit else text
+
+
 def in_words(value: Any) -> Any:
     """Format a config section as text, such as `dirichlet alpha 0.1`; keep other values as is."""
     if isinstance(value, list) and all(isinstance(item, Mapping) for item in value):

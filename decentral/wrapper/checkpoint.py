@@ -33,9 +33,9 @@ from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.network.comm import all_finite
-from decentral.records.run_directory import atomic
 from decentral.tasks.compiled import plain_name
 from decentral.training.model.flat_model import local
+from decentral.utils.files import atomic
 from decentral.utils.messages import warn
 from decentral.utils.states import copy_to_host, load_safely, save_state
 from decentral.wrapper.core.checks import same_on_all

@@ -18,7 +18,7 @@ from decentral.errors import RunError, UserError
 from decentral.records import run_directory
 from decentral.records.storage import Damaged, StorageError
 from decentral.utils.messages import say, warn
-from decentral.utils.units import written
+from decentral.utils.units import first_few, written
 from decentral.wrapper.bucket import history, joining
 from decentral.wrapper.bucket.files import RUN, FragmentFiles, buffers_file, read
 from decentral.wrapper.bucket.fragment import Fragment
@@ -78,9 +78,8 @@ def export(url: str, out: Path, number: int | None = None) -> None:
             " record whether the model has any: see the missing_keys of load_state_dict"
         )
     elif buffers:
-        more = f" and {len(buffers) - MAX_NAMES} more" if len(buffers) > MAX_NAMES else ""
         warn(
-            f"the file lacks the buffers {', '.join(buffers[:MAX_NAMES])}{more}, which"
+            f"the file lacks the buffers {first_few(buffers, MAX_NAMES)}, which"
             " stay at each site. If training changes them, the model is wrong without them: save"
             " model.state_dict() at a site after its loop"
         )

@@ -17,13 +17,15 @@ from decentral.config.objects import ObjectName
 from decentral.engines.checkpoints.state_files import state_bytes
 from decentral.engines.experiment import Experiment
 from decentral.errors import first_line
-from decentral.records.run_directory import atomic, open_file
+from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
 from decentral.tasks.task import Task
 from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.module_copies import is_expanded
+from decentral.utils.files import atomic
 from decentral.utils.messages import say, warn
 from decentral.utils.states import load_safely, save_state
+from decentral.utils.units import first_few
 
 NAME = "frozen_tensors.pt"
 MAX_COPIES = 2  # of the trained parameters, such as moving averages, beside the limits below
@@ -77,8 +79,7 @@ def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> None:
     for name, value in differing.items():
         tensors[name].copy_(value)
     experiment.fingerprints()["model"] = model_fingerprint(experiment.task)
-    first, *others = differing
-    names = f"{first} and {len(others)} more" if others else first
+    names = first_few([*differing], 1)
     # A task's function runs with the run's seed, so a difference may be the user's intention.
     tell = say if _is_built_by_script(experiment) else warn
     tell(

@@ -15,6 +15,7 @@ from decentral.tasks import Stream
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.segment import Segment
 from decentral.utils.messages import warn
+from decentral.utils.units import first_few
 
 MAX_LISTED = 20  # samples that a message names
 # Limits on the probability that deaths from other causes share a sample as often.
@@ -116,7 +117,5 @@ class PoisonSamples:
 
 def list_samples(samples: Sequence[int]) -> str:
     """Format the sorted indices `samples` for a message."""
-    names = ", ".join(map(str, samples[:MAX_LISTED]))
-    if len(samples) > MAX_LISTED:
-        names += f" and {len(samples) - MAX_LISTED} more, up to {samples[-1]}"
-    return names
+    names = first_few(samples, MAX_LISTED)
+    return f"{names}, up to {samples[-1]}" if len(samples) > MAX_LISTED else names

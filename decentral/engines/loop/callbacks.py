@@ -42,7 +42,7 @@ class Progress:
         return with_one_dtype(self._average_model())
 
     def stop(self) -> None:
-        """End the run after this record, with an evaluation, a checkpoint and a summary."""
+        """Pause the run after this record, with an evaluation, a checkpoint and a summary."""
         self.stopped = True
 
 

@@ -31,6 +31,7 @@ from decentral.tasks.data import (
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Task
 from decentral.utils.generators import forked_generators, seed_generators
+from decentral.utils.units import first_few
 
 # Maps a description to a count, a hash, projections (see `_summary`) or a list of such values.
 Fingerprint = dict[str, Any]
@@ -94,8 +95,7 @@ def differences(expected: Mapping[str, Any], found: Mapping[str, Any]) -> str | 
         if value is not None and found.get(name) is not None and not _agree(value, found[name])
     ]
     names = [*dict.fromkeys(name.removesuffix(MORE).removesuffix(IN_BATCHES) for name in names)]
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return ", ".join(names[:3]) + more or None
+    return first_few(names, 3) or None
 
 
 def differing(expected: Fingerprint, found: Fingerprint) -> set[str]:

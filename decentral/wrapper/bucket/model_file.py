@@ -8,6 +8,7 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
+from decentral.utils.files import atomic
 from decentral.wrapper.bucket.joining import WRAPPERS, dtypes_of, layout_of
 from decentral.wrapper.bucket.manifests import Run
 
@@ -26,19 +27,15 @@ def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | N
         OSError: If the file cannot be written.
     """
     dtypes = dtypes_of(run)
-    new = path.with_name(f".{path.name}.new")
     tensors = {
         state_dict_key(WRAPPERS.sub("", name) if run.format == 1 else name): view.to(dtypes[name])
         for name, view in layout_of(run).views(flat).items()
     }
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        new.touch()
-        mode = new.stat().st_mode  # safetensors would make the file readable only by its owner
-        save_file(tensors, new, {"format": "pt", **(about or {})})
-        new.chmod(mode)
-        os.replace(new, path)
+        with atomic(path) as file:
+            mode = os.stat(file.name).st_mode  # safetensors would let only the owner read the file
+            save_file(tensors, file.name, {"format": "pt", **(about or {})})
+            os.chmod(file.name, mode)
     except SafetensorError as error:
         raise OSError(str(error)) from None
-    finally:
-        new.unlink(missing_ok=True)

@@ -16,6 +16,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 from decentral.errors import UserError
 from decentral.records.storage import SHORT_PAUSES_S, Storage, StorageError, background, retried
+from decentral.utils.files import atomic
 
 T = TypeVar("T")
 MAX_CONCURRENT = 4  # concurrent requests of a site
@@ -223,12 +224,5 @@ class BucketStore(Storage):
             raise StorageError(f"{self.at(name)} is a link, or in a folder that is one; remove it")
         path = Path(self._root, name)
         path.parent.mkdir(parents=True, exist_ok=True)
-        new = path.with_name(f".new-{secrets.token_hex(8)}")
-        try:
-            with new.open("xb") as file:
-                file.write(content)
-                file.flush()
-                os.fsync(file.fileno())
-            publish(new, path)
-        finally:
-            new.unlink(missing_ok=True)
+        with atomic(path, publish) as file:
+            file.write(content)

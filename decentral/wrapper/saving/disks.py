@@ -18,7 +18,7 @@ import torch.distributed as dist
 from decentral.errors import UserError
 from decentral.network.agreement import default_store, gather
 from decentral.network.tcp.groups import sends_from_host
-from decentral.records.run_directory import atomic
+from decentral.utils.files import atomic
 from decentral.wrapper.peers.peers import Peers
 from decentral.wrapper.saving.folder import FORMAT, Disks, find, parts_of, places_in
 

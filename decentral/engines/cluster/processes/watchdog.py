@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
 from decentral.network.rendezvous.heartbeat import Status
 from decentral.utils.messages import say
+from decentral.utils.units import first_few
 from decentral.utils.wall_clock import WallClock
 
 CHECK_S = 1.0  # the interval between two checks, and so the delay with which progress is seen
@@ -235,6 +236,5 @@ class Watchdog:
         if key in self._reported:
             return
         self._reported.add(key)
-        if len(causes) > MAX_NAMED:
-            causes[MAX_NAMED:] = [f"and {len(causes) - MAX_NAMED} more"]
-        say(f"{phase} has waited for {waited_s:.0f} s: {'; '.join(causes)}. {advice}")
+        named = first_few(causes, MAX_NAMED, "; ")
+        say(f"{phase} has waited for {waited_s:.0f} s: {named}. {advice}")
