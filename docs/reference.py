@@ -216,7 +216,10 @@ def _key_row(key: str, field: FieldInfo) -> str:
     else:
         shown = f"`{_yaml(default)}`"
     about = _sentence(field.description or "")
-    return f"| `{key}` | {_kind(field.annotation)} | {shown} | {about} |"
+    kind = _kind(field.annotation)
+    if key in ("record.evaluate_every", "checkpoint.every"):  # validators accept the words
+        kind += " or text"
+    return f"| `{key}` | {kind} | {shown} | {about} |"
 
 
 def _kind(annotation: Any) -> str:
