@@ -4,7 +4,6 @@ This is the one comparison of all methods. test_engines.py repeats it for some o
 test_wrapper.py through `decentral.wrap`.
 """
 
-import functools
 from typing import Any
 from unittest import mock
 
@@ -44,45 +43,40 @@ def arrays_of(state):
 
 
 @mock.patch("decentral.algorithms.selection.check_topology")  # slow, and the simulator does it too
-def run_all(rank, configs, ports, _):
-    """The records of each run, this worker's model at its end, and the averaged model."""
-    ends = []
-    for config, port in zip(configs, ports, strict=True):
-        experiment = prepare(load(config))
-        worker = ClusterWorker(experiment, rank, rendezvous(port, rank))
-        worker.rendezvous()
-        engine: Any = OneProcess(worker, config["workers"])
-        records = list(Coordinator(experiment, engine).run())
-        ends.append((records, worker._replica.x.numpy(), arrays_of(engine.average_model())))
-    return ends
+def run_worker(rank, config, port, _):
+    """Return the run's records, this worker's model at its end, and the averaged model."""
+    experiment = prepare(load(config))
+    worker = ClusterWorker(experiment, rank, rendezvous(port, rank))
+    worker.rendezvous()
+    engine: Any = OneProcess(worker, config["workers"])
+    records = list(Coordinator(experiment, engine).run())
+    return records, worker._replica.x.numpy(), arrays_of(engine.average_model())
 
 
-@functools.cache
-def on_processes(workers):
-    """For each case with so many workers: the records, their models [n, D], and the average."""
-    cases = {name: case for name, case in ALL_CASES.items() if case["workers"] == workers}
-    with hosting(workers, len(cases)) as ports:
-        ends = run_on_ranks(workers, run_all, list(cases.values()), ports)
-    return {
-        name: (ends[0][number][0], np.stack([end[number][1] for end in ends]), ends[0][number][2])
-        for number, name in enumerate(cases)
-    }
+def on_processes(config):
+    """Return the records, the workers' models [n, D], and their average."""
+    with hosting(config["workers"]) as (port,):
+        ends = run_on_ranks(config["workers"], run_worker, config, port)
+    return ends[0][0], np.stack([end[1] for end in ends]), ends[0][2]
 
 
-@pytest.mark.smoke
-def test_unequal_workers_reach_the_pooled_optimum_on_both_engines():
-    methods = [{"name": "gradient_tracking"}, {"name": "extra"}, {"name": "scaffold", "period": 3}]
-    configs = [UNEQUAL_AND_EXACT | {"algorithm": method} for method in methods]
-    with hosting(3, len(configs)) as ports:
-        ends = run_on_ranks(3, run_all, configs, ports)
-    for number, config in enumerate(configs):
-        simulator = Simulator(experiment := prepare(load(config)))
-        assert len({len(shard) for shard in experiment.data.shards}) == 3
-        list(Coordinator(experiment, simulator).run())
-        task: Any = experiment.task
-        optimum = task.solve(*task.train.tensors).expand(3, -1)  # by Newton's method
-        for x in simulator.replica.x, np.stack([end[number][1] for end in ends]):
-            np.testing.assert_allclose(x, optimum, rtol=0, atol=1e-10, err_msg=str(methods[number]))
+@pytest.mark.parametrize(
+    "method",
+    [
+        pytest.param({"name": "gradient_tracking"}, marks=pytest.mark.nightly),
+        pytest.param({"name": "extra"}, marks=pytest.mark.smoke),
+        pytest.param({"name": "scaffold", "period": 3}, marks=pytest.mark.nightly),
+    ],
+)
+def test_unequal_workers_reach_the_pooled_optimum_on_both_engines(method):
+    config = UNEQUAL_AND_EXACT | {"algorithm": method}
+    simulator = Simulator(experiment := prepare(load(config)))
+    assert len({len(shard) for shard in experiment.data.shards}) == 3
+    list(Coordinator(experiment, simulator).run())
+    task: Any = experiment.task
+    optimum = task.solve(*task.train.tensors).expand(3, -1)  # by Newton's method
+    for x in simulator.replica.x, on_processes(config)[1]:
+        np.testing.assert_allclose(x, optimum, rtol=0, atol=1e-10)
 
 
 def test_all_methods_are_compared():
@@ -90,10 +84,11 @@ def test_all_methods_are_compared():
 
 
 @pytest.mark.parametrize("name", ALL_CASES)
+@pytest.mark.nightly_except(*CASES, *[*IRREGULAR, *WEIGHTED, *SENDING][::3])
 def test_processes_give_the_simulated_run(name):
     simulator = Simulator(experiment := prepare(load(ALL_CASES[name])))
     simulated = list(Coordinator(experiment, simulator).run())
-    records, x, model = on_processes(ALL_CASES[name]["workers"])[name]
+    records, x, model = on_processes(ALL_CASES[name])
     np.testing.assert_allclose(x, simulator.replica.x, rtol=1e-9, atol=1e-11)
     ours, theirs = (
         pandas.DataFrame([record for record in each if record is not None])

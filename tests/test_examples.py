@@ -218,6 +218,7 @@ def test_loops_of_other_libraries_average_and_resume(run, tmp_path, package, exa
     assert "after 440 steps" in train("--resume")
 
 
+@pytest.mark.nightly
 def test_a_resnet_learns_the_colours_of_a_folder_of_images(tmp_path):
     image = pytest.importorskip("PIL.Image")
     for part in ("train/red", "train/blue", "val/red", "val/blue"):

@@ -25,7 +25,7 @@ DEFAULT_SEEDS = range(300)
 SEEDS = DEFAULT_SEEDS
 if "LAWS_SEEDS" in os.environ:
     SEEDS = range(*map(int, os.environ["LAWS_SEEDS"].split(":")))
-CI_SEEDS = 8  # the number of seeds that are not nightly
+CI_SEEDS = 4  # the number of seeds that are not nightly
 # Methods with options that few random configs have.
 SENDING = "gossip_pga bits", "gossip_pga overlap", "gossip_pga bits overlap", "local_sgd overlap"
 
@@ -224,7 +224,7 @@ def test_each_law_is_checked_on_most_configs_of_the_default_seeds(count):
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS[:8])
 @pytest.mark.parametrize("case", SENDING)
-@pytest.mark.nightly_except(*(f"{case}-{seed}" for case in SENDING for seed in SEEDS[:2]))
+@pytest.mark.nightly_except(*(f"{case}-{seed}" for case in SENDING for seed in SEEDS[1:2]))
 def test_a_random_config_with_bits_or_overlap_keeps_all_laws(case, seed, tmp_path):
     method, *options = case.split()
     config = draw(f"{case} {seed}", (2, 3, 4, 5, 8), [method], options)

@@ -504,6 +504,7 @@ def backends(rank):
     return seen
 
 
+@pytest.mark.nightly
 def test_no_nccl_work_stays_pending_beside_fsdp():
     assert run_on_gpus(4, backends) == [[True, False, False]] * 4
 

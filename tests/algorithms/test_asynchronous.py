@@ -642,6 +642,7 @@ def run_with_slow_exchanges(rank):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_process_waits_for_exchanges_slower_than_its_gradients():
     """Before a worker's m-th gradient, at least m gradients have begun.
 

@@ -204,6 +204,7 @@ def test_workers_of_several_processes_keep_the_fragments_of_their_release(cluste
 @pytest.mark.slow
 @pytest.mark.parametrize("name", elastic.RUNS)
 @pytest.mark.parametrize("release", ["789bbda", "f8347cf"])
+@pytest.mark.nightly_except("789bbda-halved", "f8347cf-halved", "f8347cf-two_of_five")
 def test_runs_with_absent_workers_keep_the_plan_of_their_release(request, tmp_path, release, name):
     """The second resume reads a checkpoint of this version, with the config of the first script."""
     unpack(Path(elastic.__file__).with_name(f"{release}.tar.xz"), tmp_path)

@@ -148,7 +148,7 @@ def test_workers_inherit_the_arguments_and_report_a_lost_setting(cluster, projec
 
 @pytest.mark.system
 @pytest.mark.parametrize("place", ["processes", "ray"])
-@pytest.mark.nightly_except("processes")
+@pytest.mark.nightly
 def test_a_sweep_inherits_the_arguments_and_reports_a_lost_setting(request, project, place):
     if place == "ray":
         request.getfixturevalue("cluster")

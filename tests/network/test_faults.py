@@ -172,6 +172,7 @@ def test_the_weight_of_a_cut_link_stays_with_its_workers(case):
 @settings(max_examples=12, deadline=None)
 @given(data=st.data())
 @pytest.mark.parametrize("name", GENERATORS)
+@pytest.mark.nightly_except("ring", "star", "one_peer_exponential", "groups", "erdos_renyi")
 def test_any_losses_leave_the_sums_of_a_mixing_matrix(name, data):
     topology = data.draw(st.sampled_from(harness.topologies_of(name)))
     n = topology.n

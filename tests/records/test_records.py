@@ -783,6 +783,7 @@ def test_a_key_that_was_edited_in_the_run_directory_is_refused(crashed, key):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_resumed_ray_run_is_the_uninterrupted_one(cluster, small, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     small |= {"engine": "ray", "workers": 2, "steps": 8} | OPTIMIZER

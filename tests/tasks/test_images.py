@@ -229,6 +229,7 @@ def test_vgg11_refuses_small_images(tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_the_sweep_on_cifar_runs_on_another_file(tmp_path):
     write(tmp_path / "images.npz")
     config = Path(__file__).parents[2] / "configs" / "paper" / "deep_images.yaml"

@@ -186,7 +186,7 @@ def train(rank, method, options, fault=None, folder=None):
         ("local_sgd", {"period": 8, "bits": 8}),
     ],
 )
-@pytest.mark.nightly_except("gossip_pga-options3")
+@pytest.mark.nightly
 def test_a_loop_of_ones_own_survives_a_bad_worker(method, options, tmp_path):
     clips = {"clip_changes": 3.0}
     usual = max(run_on_ranks(4, train, method, options))

@@ -253,7 +253,7 @@ def test_all_processes_repair_their_state_if_one_shard_is_not_finite(cluster, tm
 @pytest.mark.system
 @pytest.mark.parametrize("processes", [1, 2])
 @pytest.mark.parametrize("optimizer", [SHAMPOO, MUON], ids=["shampoo", "muon"])
-@pytest.mark.nightly_except("muon-1")
+@pytest.mark.nightly
 def test_real_workers_resume_with_more_workers(cluster, tmp_path, optimizer, processes):
     config, results = load(CONFIG | {"optimizer": optimizer, "workers": 2, "steps": 6}), []
     for each in config, on_ray(config, processes):

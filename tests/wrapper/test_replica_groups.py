@@ -155,7 +155,7 @@ def test_the_models_of_plain_workers_differ(one_process):
 
 @pytest.mark.system
 @pytest.mark.parametrize("how", ["fsdp", "ddp", "tp"])
-@pytest.mark.nightly_except("fsdp", "ddp")
+@pytest.mark.nightly_except("ddp")
 def test_a_replica_group_trains_like_one_process(one_process, how):
     ends = run_on_ranks(4, train, how, METHODS)
     for method in METHODS:
@@ -184,6 +184,7 @@ CODED = {  # each process codes its part by itself
 }
 
 
+@pytest.mark.nightly
 def test_unequal_workers_exchange_the_parts_of_the_smallest():
     equal, unequal = run_on_ranks(4, train, "fsdp", CODED), run_on_ranks(5, train, "unequal", CODED)
     for rank, ends in enumerate(unequal):

@@ -227,9 +227,7 @@ def resumed_in_all_ways(rank, name, folder):
 
 
 @pytest.mark.parametrize("name", ROWS)
-@pytest.mark.nightly_except(
-    "gossip_aga", "streaming_diloco", "choco_sgd", "pace in diloco", "mesh", "bits and overlap"
-)
+@pytest.mark.nightly_except("streaming_diloco", "mesh", "bits and overlap")
 def test_a_resumed_loop_ends_with_the_same_bits(tmp_path, name):
     processes = 4 if "mesh" in ROWS[name] else WORKERS
     assert run_on_ranks(processes, resumed_in_all_ways, name, tmp_path) == [[]] * processes

@@ -290,6 +290,7 @@ def test_two_optimizers_of_one_model_take_one_step(tmp_path):
     [pytest.param(1, marks=pytest.mark.system), pytest.param(2, marks=pytest.mark.nightly)],
 )
 @pytest.mark.parametrize("kind", TRAINERS)
+@pytest.mark.nightly_except("transformers-1")
 def test_a_trainer_is_recognised_and_trains_with_the_printed_lines(kind, processes, tmp_path):
     knows_steps = kind in ("transformers", "lightning")
     measured, said = profiled(tmp_path, TRAINERS[kind], processes, None if knows_steps else STEPS)

@@ -326,6 +326,7 @@ def far_from_the_bucket(workers, seed):
 
 
 @pytest.mark.parametrize("processes", [1, pytest.param(2, marks=pytest.mark.nightly)])
+@pytest.mark.nightly
 def test_a_slow_worker_stores_its_piece_of_the_anchor(cluster, tmp_path, monkeypatch, processes):
     """No single call may wait for the transfer, or its deadline would drop the worker."""
     ask, answers = engine.WorkerGroup.ask, []

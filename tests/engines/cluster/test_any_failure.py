@@ -128,7 +128,7 @@ def replace_a_worker(monkeypatch):
 
 @pytest.mark.parametrize("fault", [*IN_WORKER, *IN_DRIVER])
 @pytest.mark.parametrize("phase", PHASES)
-@pytest.mark.nightly_except("step-gpu", "exchange-unlisted answer", "join-user", "end-unlisted")
+@pytest.mark.nightly_except("step-gpu", "exchange-unlisted answer")
 def test_a_run_continues_or_saves(cluster, tmp_path, monkeypatch, phase, fault):
     out = tmp_path / "run"
     options = {"folder": f"@{tmp_path}", "phase": phase, "fault": fault}

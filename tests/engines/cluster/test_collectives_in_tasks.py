@@ -74,7 +74,7 @@ def with_processes(fsdp, changes=None):
 
 @pytest.mark.system
 @pytest.mark.parametrize("fsdp", [False, True], ids=["replicated", "fsdp"])
-@pytest.mark.nightly_except("replicated")
+@pytest.mark.nightly
 def test_a_gathering_loss_and_torchmetrics_give_the_simulators_results(cluster, fsdp):
     pytest.importorskip("torchmetrics")
     diagnostics = {"every": 2, "gradient_norms": {"batches": 2}, "trace": {"vectors": 2}}

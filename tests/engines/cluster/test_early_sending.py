@@ -108,6 +108,18 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
+@pytest.mark.nightly_except(
+    "accumulation",
+    "forward changes parameters",
+    "buffers",
+    "lost messages",
+    "a window",
+    "gradients",
+    "nan in gossip",
+    "nan in a mean",
+    "bits",
+    "bits and nan in a mean",
+)
 def test_early_sending_changes_no_result(name):
     assert compare(load(CONFIG, CASES[name]))
 

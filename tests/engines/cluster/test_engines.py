@@ -80,6 +80,7 @@ def test_engines_agree_on_a_model_with_python_state_whose_worker_is_replaced(clu
     )
 
 
+@pytest.mark.nightly
 def test_engines_agree_on_batches_that_grow(cluster):
     sim, _ = assert_agree(
         QUICKSTART,

@@ -47,7 +47,7 @@ def on_machines(config, **changes):
 
 
 @pytest.mark.parametrize("name", CASES)
-@pytest.mark.nightly_except("groups and a loss module", "measurements")
+@pytest.mark.nightly_except("groups and a loss module")
 def test_machines_train_and_evaluate_as_simulated_workers(name):
     config = load(TWO, CASES[name] | {"ray.fsdp": False})
     result, simulated = on_machines(config), decentral.run(config)
@@ -56,7 +56,7 @@ def test_machines_train_and_evaluate_as_simulated_workers(name):
 
 
 @pytest.mark.parametrize("fsdp", [False, True], ids=["replicated", "fsdp"])
-@pytest.mark.nightly_except("replicated")
+@pytest.mark.nightly
 def test_machines_send_the_fragments_of_simulated_workers(quick, fsdp):
     """Shards are unequal, and the first layer is so large that a process lacks some fragments."""
     changes = {
@@ -69,10 +69,10 @@ def test_machines_send_the_fragments_of_simulated_workers(quick, fsdp):
     assert_same_weights(decentral.run(config, engine="ray"), decentral.run(config))
 
 
-@pytest.mark.nightly_except("gradients")
 @pytest.mark.parametrize(
     "method", [{}, CASES["gradients"] | {"gradient.clip_norm": 0.3}], ids=["models", "gradients"]
 )
+@pytest.mark.nightly
 def test_quantized_shards_give_the_same_result_during_and_after_the_backward_pass(method):
     config = load(CONFIG, method | {"algorithm.bits": 4})
     early, late = on_machines(config), on_machines(config, **{"ray.send_early": False})

@@ -61,6 +61,7 @@ def test_shrink_continues_without_a_killed_worker(cluster, quick):
 
 
 @pytest.mark.parametrize("closes_sockets", [True, False], ids=["linux", "other systems"])
+@pytest.mark.nightly_except("linux")
 def test_a_death_in_the_middle_of_a_message_costs_no_timeout(cluster, quick, closes_sockets):
     """The model has 34 MB, which is more than the buffers of a connection hold."""
 
@@ -216,7 +217,7 @@ def fail():
         ("local_sgd", 10, 11),  # where the others wait for it
     ],
 )
-@pytest.mark.nightly_except("gossip_pga-10-10")
+@pytest.mark.nightly
 def test_a_worker_is_missed_at_its_step(cluster, quick, method, step, noticed):
     """Earlier segments are recorded for all. The later ones are as without running ahead."""
     config = {"workers": 4, "on_worker_failure": "shrink", "record": {"every": 3}} | {
@@ -610,6 +611,7 @@ def anchor_of(worker):
     return worker._replica.anchor.tolist()
 
 
+@pytest.mark.nightly
 def test_workers_that_die_with_messages_in_flight_spoil_no_model_or_anchor(cluster, quick):
     """They die in the first stage of a global average, in the second, and in gossip."""
     method = {"name": "gossip_pga", "period": 4, "bits": 2, "overlap": True}

@@ -88,7 +88,7 @@ def peaks_by_phase(rank, config, port):
     ],
     ids=["whole", "in parts", "gloo", "bits", "bits in parts"],
 )
-@pytest.mark.nightly_except("in parts", "bits")
+@pytest.mark.nightly_except("in parts")
 def test_no_phase_needs_another_copy_of_the_model(changes, limit):
     with hosting(WORKERS) as (port,):
         config = load(CONFIG, changes)

@@ -139,6 +139,9 @@ def test_local_sgd_has_the_values_of_a_loop_by_hand():
 
 
 @pytest.mark.parametrize("name", ALL_CASES)
+@pytest.mark.nightly_except(
+    "local_sgd", "gossip_pga", "streaming", "overlap", "gossip_period", "ad_psgd"
+)
 def test_a_record_shows_the_last_average_as_a_record_of_each_step_does(name):
     dense = records_of(config_of(name, record={"every": 1, "evaluate_every": 1}))
     averages = ALL_CASES[name][2]

@@ -242,6 +242,7 @@ def test_a_worker_that_dies_in_an_evaluation_changes_no_result(cluster, tmp_path
     ("name", "fault", "every"),
     [("sim", "damaged", None), ("ray", "damaged", None), ("ray", "kills all", 11)],
 )
+@pytest.mark.nightly_except("sim-damaged-None", "ray-kills all-11")
 def test_a_failed_last_evaluation_keeps_the_model_and_a_checkpoint(
     cluster, tmp_path, name, fault, every
 ):

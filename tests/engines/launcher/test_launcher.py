@@ -280,6 +280,7 @@ def test_a_run_goes_on_if_one_checkpoint_cannot_be_written(launch, tmp_path, cap
     assert len([*out.glob("checkpoint/parts-*")]) == 1
 
 
+@pytest.mark.nightly
 def test_a_run_goes_on_from_checkpoints_without_frozen_layers(launch, tmp_path):
     out = tmp_path / "run"
 
@@ -346,6 +347,7 @@ def stop_run(driver, out):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_can_be_stopped_and_continued(launch, tmp_path, capfd):
     out = tmp_path / "run"
 
@@ -404,6 +406,7 @@ def test_the_last_record_of_a_stopped_run_counts_each_byte_once(launch, tmp_path
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_resume_without_a_worker_counts_the_bytes_since_the_last_record(launch, tmp_path):
     out = tmp_path / "run"
 
@@ -724,6 +727,7 @@ class Unfreezing(Loop):
         return [*weight, self.model.bias.tolist() * 2], taken, epochs
 
 
+@pytest.mark.nightly
 def test_a_new_worker_trains_what_the_others_do(launch, tmp_path):
     loop = Unfreezing(tmp_path, 40, deaths=[(1, 0, 9)], wait=20)
     check_batches(launch(loop, 3), 40)

@@ -123,6 +123,7 @@ def play_with_a_schedule(seed, seen):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_the_learning_rate_follows_the_run_through_pauses_restarts_and_rollbacks():
     seen = Counter()
     for seed in range(30):

@@ -122,6 +122,7 @@ def compare_uses(rank, use_comes_first):
 
 
 @pytest.mark.parametrize("use_comes_first", [False, True])
+@pytest.mark.nightly_except("True")
 def test_each_use_of_a_ddp_gives_what_it_gives_with_the_fp16_hook(use_comes_first):
     run_on_ranks(4, compare_uses, use_comes_first)
 

@@ -304,6 +304,7 @@ def on_own_disks(folder):
             fitted(trainer(DILOCO), resume=None if rank else "last.ckpt")
 
 
+@pytest.mark.nightly
 def test_machines_with_disks_of_their_own_resume_exactly(tmp_path):
     on_ranks(2, on_own_disks, tmp_path)
 
@@ -325,6 +326,7 @@ def with_moving_average(folder):
     assert resumed == (same(end), same(validated[1:]))
 
 
+@pytest.mark.nightly
 def test_the_moving_average_of_lightning_is_that_of_all_workers(tmp_path):
     on_ranks(2, with_moving_average, tmp_path)
 

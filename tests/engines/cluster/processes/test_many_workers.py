@@ -139,6 +139,7 @@ print(min(decentral.launch(train, 4)))
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_workers_exceed_a_low_soft_limit_on_open_files_and_warn_about_a_low_hard_limit(tmp_path):
     output = python("-c", LOW_LIMITS, cwd=tmp_path, RAY_ADDRESS="")
     assert int(output.split()[-1]) > SOFT_LIMIT

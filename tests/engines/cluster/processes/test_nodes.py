@@ -77,6 +77,7 @@ def test_an_elastic_run_grows_with_the_cluster(cluster, quick):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_run_continues_after_a_node_died(cluster, quick):
     """Three of four nodes have a worker. The fourth takes a new one in place of the lost one."""
     grow(cluster, 4)
