@@ -13,6 +13,7 @@ from decentral.analysis.reports import answer, grids, looks, networks, page, run
 from decentral.analysis.results import conditions, curves, phases, transient, worker_noise
 from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.runs import BEST, read_all
+from decentral.analysis.results.scores import bound_notes
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
 from decentral.records.run_directory import write_atomically
@@ -92,6 +93,8 @@ def write(
     warnings = [*run_warnings.collect(ranked), *phases.warnings(ranked, shown)]
     for warning in warnings:
         show_warning(warning)
+    for line in bound_notes(results.columns, ranked):  # the page has it in a caption
+        say(line)
     if (count := len({*results.variants})) > looks.MAX_LOOKS:
         note(f"there are {count} curves, of which only {looks.MAX_LOOKS} can look different")
     paired = conditions.on_common_seeds(ranked)

@@ -136,8 +136,7 @@ def _values(
     results: Results, column: Column, listed: Sequence[Standing], only_means: bool
 ) -> list[str]:
     """Format the results of the `listed` rows in `column`."""
-    cells = results.cells_of(column.name)
-    texts = format_column(column, [[*cells[each.row].values.values()] for each in listed])
+    texts = format_column(column, [results.groups[each.row].runs for each in listed])
     return [text.partition(" ± ")[0] for text in texts] if only_means else texts
 
 

@@ -3,14 +3,13 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from decentral.analysis.reports.tables import Table, format_cell
+from decentral.analysis.reports.tables import Table, format_column
 from decentral.analysis.results import conditions, groups
 from decentral.analysis.results.conditions import Contest
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.ranking import best_of
-from decentral.analysis.results.scores import Column
-from decentral.utils.units import Precision
+from decentral.analysis.results.scores import Column, bound_notes
 
 METHOD = "method"
 
@@ -48,7 +47,6 @@ def table(
     """
     indices = {group.label: index for index, group in enumerate(all_groups)}
     is_partial = False
-    texts = [[row] for row in rows]
     best = set()
     cells = []
     for column in range(len(columns)):
@@ -58,22 +56,16 @@ def table(
         best |= {(row, column + 1) for row, index in shown.items() if index in winners}
         for group in filter(None, column_groups):
             is_partial |= len(group.runs) < len(all_groups[indices[group.label]].runs)
-        cells.append(
-            [
-                [result.value(run) for run in group.finished] if group else []
-                for group in column_groups
-            ]
-        )
-    like = Precision.of(values for column_cells in cells for values in column_cells)
-    for column_cells in cells:
-        for row, values in enumerate(column_cells):
-            texts[row].append(format_cell(result, values, like))
+        cells += [group.runs if group else [] for group in column_groups]
+    by_column = format_column(result, cells)
+    texts = [[name, *by_column[row :: len(rows)]] for row, name in enumerate(rows)]
     title = f"{result.title[0].upper()}{result.title[1:]}"
     caption = f"{title}: mean ± standard deviation over seeds. The best of a column is bold."
     if len(contests) > 1:
         caption += " Only equal conditions are compared."
     if is_partial:
         caption += " The finalists' additional seeds count for that, but are not shown."
+    caption = " ".join([caption, *bound_notes([result], all_groups)])
     return Table(caption, ["", *columns], texts, frozenset(best))
 
 

@@ -17,7 +17,7 @@ from decentral.analysis.results import transient, worker_noise
 from decentral.analysis.results.final_results import Cell, Results
 from decentral.analysis.results.groups import Group, short, value_of
 from decentral.analysis.results.runs import Run, listed_methods
-from decentral.analysis.results.scores import Column
+from decentral.analysis.results.scores import Column, bound_notes
 from decentral.analysis.results.statistics import LEVEL, Comparison
 from decentral.config.options import choose
 from decentral.utils.units import Precision, scale, written_with_spread
@@ -112,15 +112,14 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
     """
     if columns is None:
         columns = sorted(results.columns, key=lambda column: column is not results.main)
-    pairs = [(column, results.cells[results.columns.index(column)]) for column in columns]
-    shown = [(column, cells) for column, cells in pairs if any(cell.values for cell in cells)]
+    shown = [column for column in columns if any(column.by_seed(g.runs) for g in results.groups)]
     texts = {"": [*results.variants]}
     texts["runs"] = [group.status for group in results.groups]
-    is_main_shown = any(column is results.main for column, _ in shown)
+    is_main_shown = any(column is results.main for column in shown)
     table = [*texts.items(), *settings_columns(results).items()]
     budgeted = {run.budget.column for group in results.groups for run in group.runs if run.budget}
     best = set()
-    for column, cells in shown:
+    for column in shown:
         # Workers that agree less fit their local data better, so the lowest `loss` is not the best.
         is_ranked = column.name != "loss" or column is results.main
         is_noisy = worker_noise.explanation(results.groups, [column.name])
@@ -129,9 +128,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         for _, rows in results.panels if is_ranked else ():
             best |= {(start + rows.index(row), len(table)) for row in results.best(rows, column)}
             start += len(rows)
-        table.append(
-            (column.title, format_column(column, [[*cell.values.values()] for cell in cells]))
-        )
+        table.append((column.title, format_column(column, [g.runs for g in results.groups])))
         if column is results.main:
             table += worth_columns(results).items()
     caption = ["Final results: mean ± standard deviation over seeds. The best mean is bold."]
@@ -149,7 +146,7 @@ def finals(results: Results, columns: Sequence[Column] | None = None) -> Table:
         caption.append(f"Worth: the speed-up over one machine, in time to reach the same {loss}.")
     order = [row for _, rows in results.panels for row in rows]
     return Table(
-        " ".join([*caption, *_moments([column for column, _ in shown], results)]),
+        " ".join([*caption, *_moments(shown, results)]),
         [title for title, _ in table],
         [[cells[row] for _, cells in table] for row in order],
         frozenset(best),
@@ -191,9 +188,10 @@ def one_machine(results: Results) -> list[Table]:
 
 def _moments(columns: Sequence[Column], results: Results) -> list[str]:
     """Return caption sentences on when each metric is measured, such as before the averaging."""
+    bounds = bound_notes(columns, results.groups)
     # In a launched run, the user's loop decides when to measure.
     if any(group.config["engine"] == "launch" for group in results.groups):
-        return []
+        return bounds
     subjects = {"loss": "The workers' loss", "consensus_distance": "The consensus distance"}
     sentences = {}
     for column in columns:
@@ -204,7 +202,7 @@ def _moments(columns: Sequence[Column], results: Results) -> list[str]:
             )
             sentences[f"{subject} is measured {moment}."] = None
     noise = worker_noise.explanation(results.groups, [column.name for column in columns])
-    return [*sentences, *([f"Note that {noise}."] if noise else [])]
+    return [*sentences, *([f"Note that {noise}."] if noise else []), *bounds]
 
 
 def for_page(results: Results) -> list[Table]:
@@ -234,10 +232,23 @@ def for_page(results: Results) -> list[Table]:
     return tables
 
 
-def format_column(column: Column, cells: Sequence[Sequence[float]]) -> list[str]:
-    """Format the values of several `cells` with the same unit and the same decimal places."""
-    like = Precision.of(cells)
-    return [format_cell(column, values, like) for values in cells]
+def format_column(column: Column, cells: Sequence[Sequence[Run]]) -> list[str]:
+    """Format the results of each cell's runs, with the same unit and the same decimal places.
+
+    An inexact cost begins with its mean lower bound, as in `80 to 120 ± 20 ms`.
+    """
+    values = [[*column.by_seed(runs).values()] for runs in cells]
+    like = Precision.of(values)
+    texts = []
+    for runs, highs in zip(cells, values, strict=True):
+        text = format_cell(column, highs, like)
+        lows = [*column.lower_bounds(runs).values()]
+        if lows != highs and math.isfinite(sum(highs)):
+            low = re.sub(r" ± \S+", "", format_cell(column, lows, like)) if any(lows) else "0"
+            unit = text.split()[-1]
+            text = f"{low.removesuffix(f' {unit}')} to {text}"
+        texts.append(text)
+    return texts
 
 
 def format_cell(column: Column, values: Sequence[float], like: Precision | None = None) -> str:
@@ -274,6 +285,8 @@ def differences(results: Results, column: Column, omitted: Collection[str] = ())
             sections[f"{name or DEFAULT_CONDITIONS}: {against}"].append(row)
     title = f"{column.title[0].upper()}{column.title[1:]}"
     caption = f"{title}: difference from {results.baseline_name}."
+    for note in bound_notes([column], results.groups, "these differences are of upper bounds"):
+        caption += f" {note}"
     caption += " The intervals and p (Holm) are corrected for multiple comparisons"
     table = Table(
         f"{caption}." if "p" in omitted else f"{caption}, and p is not.",
@@ -308,6 +321,8 @@ def _difference_texts(cell: Cell, baseline: Cell, column: Column) -> list[str]:
         row += [p_text(comparison.p), p_text(comparison.p_holm)]
         row.append("paired" if comparison.paired else "Welch")
         row.append(_seeds_needed(comparison))
+    elif cell.is_unresolved:
+        row[1] = "too few evaluations"
     elif cell.difference is not None:
         factor, unit = scale(abs(cell.difference), column.unit)
         row[0] = f"{cell.difference / factor:+.3g} {unit}".strip() if cell.difference else "0"

@@ -26,12 +26,14 @@ class Cell:
         difference: The difference of the means on the shared seeds, even without a test. None if it
             is not finite.
         is_equal: Whether the group equals the baseline in each seed, up to rounding.
+        is_unresolved: Whether the evaluations are too rare to compare the costs of a target.
     """
 
     values: dict[int, float]
     comparison: Comparison | None = None
     difference: float | None = None
     is_equal: bool = False
+    is_unresolved: bool = False
 
 
 @dataclass(frozen=True)
@@ -187,6 +189,9 @@ def _compared(
         is_finite = own and other and math.isfinite(sum([*own.values(), *other.values()]))
         if row is None or own is other or not is_finite:
             cells.append(Cell(own))
+            continue
+        if ranking.is_unresolved(group, groups[row], column):
+            cells.append(Cell(own, is_unresolved=True))
             continue
         is_equal = ranking.are_equal(group, groups[row], column)
         test = t_test(group, groups[row], column)

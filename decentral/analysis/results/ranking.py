@@ -122,14 +122,28 @@ def leaders(groups: Sequence[Group], ranked: Sequence[int], column: Column) -> l
 def best_of(
     groups: Sequence[Group], contests: Sequence[Contest], shown: Collection[int], column: Column
 ) -> set[int]:
-    """Return the best of the `shown` rows in each contest, unless all of them tie."""
+    """Return the best of the `shown` rows in each contest, unless all tie or it is unresolved."""
     best = set()
     for contest in contests:
         if len({*contest.rows} & {*shown}) > 1:
             ranked = [row for row in rank(groups, contest.rows, column) if row in shown]
+            if any(is_unresolved(groups[ranked[0]], groups[row], column) for row in ranked[1:]):
+                continue
             if (first := leaders(groups, ranked, column)) != ranked:
                 best.update(first)
     return best
+
+
+def is_unresolved(group: Group, other: Group, column: Column) -> bool:
+    """Return whether the evaluations are too rare to order two groups by the cost of a target."""
+    if not column.is_target:
+        return False
+    highs = comparable_means([column.by_seed(group.runs), column.by_seed(other.runs)])
+    lows = comparable_means([column.lower_bounds(group.runs), column.lower_bounds(other.runs)])
+    error = MIN_ROUNDING * max(highs)
+    (high, _), (later_high, later_low) = sorted(zip(highs, lows, strict=True))
+    is_earlier = high <= later_low + error and high < later_high - error
+    return lows != highs and not is_earlier
 
 
 def rounding_error(metric: str, value: float, groups: Iterable[Group]) -> float:

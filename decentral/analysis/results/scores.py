@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 
 import numpy as np
@@ -23,7 +23,9 @@ class Column:
         unit: Kind of unit, such as `number`, `bytes` or `seconds`.
         higher: Whether higher values are better. If None, no value is marked as the best.
         missing: The last words of a cell in which some values are not finite: "1 of 3 finite".
-        is_target: Whether the result is the cost of reaching a target.
+        earliest: Only for the cost of reaching a target, which happens between two evaluations.
+            Returns the lower bound of a run's cost, and `value` returns the upper bound.
+        remedy: How the user can narrow these bounds.
     """
 
     name: str
@@ -32,7 +34,17 @@ class Column:
     unit: str = "number"
     higher: bool | None = False
     missing: str = "finite"
-    is_target: bool = False
+    earliest: Callable[[Run], float] | None = None
+    remedy: str = ""
+
+    @property
+    def is_target(self) -> bool:
+        """Whether the result is the cost of reaching a target."""
+        return self.earliest is not None
+
+    def lower_bounds(self, runs: Iterable[Run]) -> dict[int, float]:
+        """Return the lower bounds of `by_seed`. An exact result is its own bound."""
+        return replace(self, value=self.earliest or self.value).by_seed(runs)
 
     def by_seed(self, runs: Iterable[Run]) -> dict[int, float]:
         """Return the results of the finished `runs` that have one, by seed."""
@@ -59,12 +71,55 @@ def cost(axis: names.Axis, column: str, target: float, groups: Sequence[Group]) 
     name = f"{axis.column} to {column} {target:g}"
     title = f"{axis.title} to {goal}"
     value = partial(first_at, column=column, target=target, axis=axis.column, higher=higher)
-    return Column(name, title, value, axis.unit, missing="reach it", is_target=True)
+    earliest = partial(value, is_lower_bound=True)
+    if any(group.config["engine"] == "launch" for group in groups):
+        remedy = f"log {column} more often"
+    elif names.at_record(column) in ("loss", "consensus_distance", *names.MONITORS):
+        remedy = "train with a lower record.every"
+    else:
+        remedy = "train with a lower record.evaluate_every"
+    return Column(
+        name, title, value, axis.unit, missing="reach it", earliest=earliest, remedy=remedy
+    )
 
 
-def first_at(run: Run, column: str, target: float, axis: str, higher: bool = False) -> float:
-    """Return the value of `axis` when `column` first reaches `target`, or inf if it never does."""
+def first_at(
+    run: Run,
+    column: str,
+    target: float,
+    axis: str,
+    higher: bool = False,
+    is_lower_bound: bool = False,
+) -> float:
+    """Return `axis` at the first record in which `column` has reached `target`, or else inf.
+
+    With `is_lower_bound`, use the evaluation before that record, unless no step lies between them.
+    """
     values = run.columns.get(column, np.empty(0))
     reached = values >= target if higher else values <= target
     reached &= np.isfinite(values)
-    return float(run.columns[axis][np.argmax(reached)]) if reached.any() else math.inf
+    if not reached.any():
+        return math.inf
+    first = np.argmax(reached)
+    if is_lower_bound:
+        steps = run.columns["step"]
+        earlier = np.flatnonzero(~np.isnan(values[:first]))
+        previous_step = steps[earlier].max(initial=0)
+        if steps[first] - previous_step > 1:
+            return float(run.columns[axis][earlier[-1]]) if previous_step else 0.0
+    return float(run.columns[axis][first])
+
+
+def bound_notes(
+    columns: Iterable[Column],
+    groups: Sequence[Group],
+    effect: str = "its cost is a range, and overlapping ranges are not ranked",
+) -> list[str]:
+    """Explain the `effect` of inexact costs in `columns`, or return [] if all are exact."""
+    remedies = {
+        column.remedy
+        for column in columns
+        if any(column.lower_bounds(g.runs) != column.by_seed(g.runs) for g in groups)
+    }
+    fact = f"A target is reached between two evaluations, so {effect}."
+    return [f"{fact} For more precision, {' and '.join(sorted(remedies))}."] if remedies else []

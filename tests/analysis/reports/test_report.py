@@ -279,7 +279,7 @@ def test_targets_are_reached_or_not(fake, tmp_path):
     assert first_at(b, "eval_accuracy", 0.9, "bytes_sent", higher=True) == 5000
     found = tables.finals(final_results(made, made[0], [("loss", 3.0), ("eval_accuracy", 0.9)]))
     shown = dict(zip(found.head, found.rows[0], strict=True))
-    assert shown["steps to workers' loss on their own batches ≤ 3"] == "7.5 ± 3.5"
+    assert shown["steps to workers' loss on their own batches ≤ 3"] == "2.5 to 7.5 ± 3.5"
     assert shown["steps to test accuracy ≥ 0.9"] == "1 of 2 reach it"
 
 
@@ -555,4 +555,31 @@ def test_a_report_has_the_baseline_of_its_sweep(fake, tmp_path):
 def test_one_column_may_have_several_targets(fake, tmp_path):
     fake("a", [record(10, 1.0, eval_loss=2.0), record(20, 1.0, eval_loss=1.0)])
     text = written_tables(tmp_path, targets=["eval_loss=2", "eval_loss=1"])
-    assert "| 10 | 10 kB | 100 ms | 20 | 20 kB | 200 ms |" in text
+    assert "| 0 to 10 | 0 to 10 kB | 0 to 100 ms | 10 to 20 | 10 to 20 kB | 100 to 200 ms |" in text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("every", "bold"), [(40, []), (10, ["110 to 220 ms"]), (1, ["132 ms"])], ids=str
+)
+def test_times_to_a_target_are_ranked_only_if_the_evaluations_decide(fake, tmp_path, every, bold):
+    """Gossip needs far fewer steps, but each takes longer, so it is evaluated later."""
+    figure = pytest.importorskip("decentral.analysis.reports.figure")
+    for name, needed, step_s in ("gossip_sgd", 12, 0.011), ("parallel_sgd", 35, 0.01):
+        rows = [record(step, 1.0, sim_time_s=step * step_s) for step in range(1, 41)]
+        for row in rows[every - 1 :: every]:
+            row["eval_loss"] = needed / row["step"]
+        fake(name, rows, algorithm={"name": name})
+    told, out = [], tmp_path / "out"
+    write([tmp_path / "runs"], out, targets=["eval_loss=1"], figures=False, say=told.append)
+    options = {"x": "workers", "y": "time", "target": "eval_loss=1", "say": told.append}
+    figure.write([tmp_path / "runs"], out / "grid.tex", **options)
+    figure.figure(tmp_path / "runs", **options)
+    for name in "table.tex", "grid.tex":
+        assert re.findall(r"textbf{([^}]* ms)}", (out / name).read_text()) == bold
+    for name in "table.tex", "grid.tex", "table.md", "report.html":
+        assert ("record.evaluate" in (out / name).read_text()) == (every > 1)
+    assert sum("record.evaluate_every" in line for line in told) == (2 if every > 1 else 0)
+    table = csv.DictReader((out / "table.csv").read_text().splitlines())
+    differences = [row["difference"] for row in table if "sim_time_s to" in row["figure"]]
+    assert [float(each) < 0 for each in differences if each] == [True] * len(bold)

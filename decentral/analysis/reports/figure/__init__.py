@@ -34,7 +34,7 @@ from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.curves import Curve
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import Run, listed_methods
-from decentral.analysis.results.scores import Column
+from decentral.analysis.results.scores import Column, bound_notes
 from decentral.config.options import choose
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
@@ -225,6 +225,8 @@ def figure(
         x_scale, coordinates = _scale_of_key(x, places, log_x)
         kind = "names" if any(isinstance(place, str) for place in places) else "points"
         result = result_of(y_axis, target, run_groups)
+        for note in bound_notes([result], run_groups, "the figure shows upper bounds"):
+            say(note)
         y_axis = Axis(y, result.name, result.title, result.unit)
 
         def points(curve_parts: Sequence[CurvePart], column: str) -> Points:
