@@ -56,6 +56,37 @@ def test_the_installed_package_finds_its_configs_and_graphs_by_name(installed):
     assert "abilene.gml has 11 nodes, but workers is 8" in " ".join(done.stderr.split())
 
 
+START_CONFIGS = """
+import sys, torch
+from decentral.analysis.sweeps.spec import read_sweep
+from decentral.config.reading import load, open_config
+from decentral.engines.experiment import build
+from decentral.records import data_files
+from decentral.tasks import image_data
+
+x, y = torch.zeros(3200, 3, 32, 32, dtype=torch.uint8), torch.arange(3200) % 10
+image_data.IMAGES["cifar10"] = lambda: image_data.Images(x, y, x[:20], y[:20])  # no download
+for name in sys.argv[1:]:
+    print(name)
+    if "compare" in open_config(name)[0]:
+        sweep = read_sweep(name, {"compare.seeds": 1, "compare.finalists": None})
+        configs = [point.config for point in sweep.points]
+    else:
+        configs = [load(name)]
+    for config in {tuple(data_files.paths(config)): config for config in configs[::-1]}.values():
+        build(config, check=False)
+"""
+
+
+@pytest.mark.system
+def test_every_shipped_config_finds_its_files_in_the_installed_package(installed):
+    folder = ROOT / "configs"
+    names = [str(path.relative_to(folder).with_suffix("")) for path in folder.rglob("*.yaml")]
+    done = installed("python", "-c", START_CONFIGS, *names)
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert "paper/deep_text" in done.stdout
+
+
 @pytest.mark.nightly
 def test_the_installed_package_runs_compares_and_draws(installed):
     for command in (

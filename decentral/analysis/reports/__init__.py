@@ -11,6 +11,7 @@ from pathlib import Path
 
 from decentral.analysis.reports import answer, grids, looks, networks, page, run_warnings, tables
 from decentral.analysis.results import conditions, curves, phases, transient, worker_noise
+from decentral.analysis.results.choice import as_list
 from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.runs import BEST, read_all
 from decentral.analysis.results.scores import bound_notes
@@ -29,15 +30,15 @@ MAX_PANELS = 12
 
 
 def write(
-    directories: Sequence[str | Path],
+    directories: str | Path | Sequence[str | Path],
     out: str | Path,
     *,
-    only: Sequence[str] = (),
-    where: Sequence[str] = (),
+    only: str | Sequence[str] = (),
+    where: str | Sequence[str] = (),
     baseline: str | None = None,
     x: str = "step",
-    targets: Sequence[str] = (),
-    columns: Sequence[str] = (),
+    targets: str | Sequence[str] = (),
+    columns: str | Sequence[str] = (),
     figures: bool = True,
     say: Callable[[str], None] = print,
     runs_code: bool = False,
@@ -50,7 +51,7 @@ def write(
         only: Include only runs whose name or folder matches one of these patterns, such as `ours*`.
         where: Include only runs whose config matches these `KEY=VALUE` filters, such as
             `algorithm.name=gossip*`. If a key is given several times, any of its values may match.
-        baseline: The group to compare the others with: its label, a unique part of the label, or
+        baseline: The group to compare the others with: its method, a unique part of its label, or
             the directory of one of its runs. Defaults to the sweep's `compare.baseline`, then to
             the first group with Parallel SGD, then to the first group.
         x: The initial x-axis: `step`, `epoch`, `bytes`, `rounds`, `time` (simulated) or `wall`.
@@ -72,6 +73,7 @@ def write(
         UserError: If no run is readable, an argument does not match the runs, or `out` cannot be
             written.
     """
+    only, where, targets, columns = map(as_list, (only, where, targets, columns))
     notes: list[str] = []
 
     def note(line: str) -> None:
@@ -81,7 +83,7 @@ def write(
     show_warning = Receiver(say).warn
     with sent_to(note, show_warning):
         results, filters = contents_of(
-            read_all(directories),
+            read_all(as_list(directories)),
             only=only,
             where=where,
             baseline=baseline,

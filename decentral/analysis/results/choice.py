@@ -4,6 +4,7 @@ import difflib
 import re
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Any
 
 from decentral.analysis.results.groups import flat, value_of, with_sections
@@ -11,6 +12,11 @@ from decentral.analysis.results.runs import Run, sweeps_of
 from decentral.config.reading import parse_overrides
 from decentral.errors import UserError
 from decentral.utils.messages import say
+
+
+def as_list(values: str | Path | Iterable[Any]) -> list[Any]:
+    """Return an argument that takes one value or several as a list."""
+    return [values] if isinstance(values, str | Path) else list(values)
 
 
 def choose(runs: Sequence[Run], only: Sequence[str], where: Sequence[str]) -> list[Run]:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from decentral.analysis.results import choice, groups, phases, ranking
+from decentral.analysis.results import choice, conditions, groups, phases, ranking
 from decentral.analysis.results.columns import parse_targets
 from decentral.analysis.results.final_results import Results, final_results
 from decentral.analysis.results.runs import Run, sweeps_of
@@ -51,7 +51,7 @@ def contents_of(
     grouped = groups.group(phases.aligned(best), picked=picked)
     # Choose the baseline before ranking. A baseline that was the best by chance would make the
     # other groups look worse than they are.
-    baseline_group = groups.choose_baseline(grouped, baseline)
+    baseline_group = groups.choose_baseline(grouped, baseline, conditions.variants(grouped, picked))
     ranked = ranking.ordered(grouped, baseline_group, picked)
     goals = parse_targets(targets, ranked)
     named = [sweep.compare.baseline for sweep in sweeps_of(all_runs)]

@@ -424,14 +424,17 @@ def by_method(groups: Sequence[Group]) -> list[list[int]]:
     return [*indices.values()]
 
 
-def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
+def choose_baseline(
+    groups: Sequence[Group], wanted: str | None, variants: Sequence[str] = ()
+) -> Group:
     """Return the group that all other groups are compared with.
 
     Args:
         groups: The candidates.
         wanted: A label, a unique part of a label, or a run directory. If None, the baseline is the
             first group of the sweep's `compare.baseline`, then the first group with parallel SGD,
-            then the first group.
+            then the first group. A method or one of the `variants` stands for its first group.
+        variants: Each group's label without its conditions, as the report shows it.
 
     Raises:
         UserError: If `wanted` matches no group or several groups.
@@ -450,6 +453,10 @@ def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
     matches = exact or [g for g in groups if wanted in g.label]
     matches = matches or [g for g in groups if wanted in g.legend]
     if len(matches) != 1:
+        named = [g for g, variant in zip(groups, variants, strict=False) if variant == wanted]
+        named += [g for g in groups if g.method == wanted]
+        if named:
+            return named[0]
         labels = "; ".join(g.label for g in (matches or groups)[:20])
         what = "is part of several labels" if matches else "is not a label"
         raise UserError(f"{wanted!r} {what}; use one of: {labels}", "--baseline")

@@ -90,7 +90,7 @@ def report(
     baseline: Annotated[
         str | None,
         Option(
-            help="Group to compare the others with: its label, a unique part of the label, or"
+            help="Group to compare the others with: its method, a unique part of its label, or"
             " the directory of one of its runs. The default is the sweep's baseline, else the first"
             " group with Parallel SGD, else the first group."
         ),

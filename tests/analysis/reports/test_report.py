@@ -5,12 +5,15 @@ import io
 import json
 import math
 import re
+from pathlib import Path
 
 import numpy as np
 import pytest
 
+import decentral
 from decentral.analysis.reports import networks, tables, write
 from decentral.analysis.results import curves, groups, runs
+from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.final_results import Cell, _corrected, final_results
 from decentral.analysis.results.ranking import ordered
 from decentral.analysis.results.scores import Column, first_at
@@ -583,3 +586,29 @@ def test_times_to_a_target_are_ranked_only_if_the_evaluations_decide(fake, tmp_p
     table = csv.DictReader((out / "table.csv").read_text().splitlines())
     differences = [row["difference"] for row in table if "sim_time_s to" in row["figure"]]
     assert [float(each) < 0 for each in differences if each] == [True] * len(bold)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", [str, Path])
+def test_one_value_stands_for_a_list_of_it(fake, tmp_path, kind):
+    folder = fake("ours", [record(9, 1.0)]).parent
+    fake("other", [record(9, 2.0)], seed=1)
+    options = {"only": "our*", "where": "steps=9", "targets": "loss=2", "columns": "bytes"}
+    write(kind(folder), tmp_path / "one", figures=False, **options)
+    write([folder], tmp_path / "list", figures=False, **{k: [v] for k, v in options.items()})
+    assert (tmp_path / "one/table.tex").read_text() == (tmp_path / "list/table.tex").read_text()
+    drawn = decentral.figure(kind(folder), labels="steps=updates")
+    assert "updates" in [drawn.axes[0].get_xlabel(), drawn.get_supxlabel()]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("wanted", "period"), [("local_sgd", 2), ("local_sgd H=20", 20)])
+def test_a_baseline_is_named_without_its_conditions(fake, tmp_path, wanted, period):
+    methods = [{"name": "parallel_sgd"}, *({"name": "local_sgd", "period": h} for h in (2, 20))]
+    for workers in 4, 8:
+        for place, method in enumerate(methods):
+            fake(f"{workers}-{place}", [record(9, 1.0)], workers=workers, algorithm=method)
+    results = contents_of(runs.read_all([tmp_path]), baseline=wanted).results
+    for row, group in enumerate(results.groups):
+        workers = group.config["workers"]
+        assert results.baseline_label(row) == f"local_sgd H={period}, workers {workers}"

@@ -109,7 +109,7 @@ def figure(
     only: str | Sequence[str] = (),
     where: str | Sequence[str] = (),
     target: str | None = None,
-    labels: Mapping[str, str] | Sequence[str] = (),
+    labels: Mapping[str, str] | str | Sequence[str] = (),
     spread: Spread = "range",
     log_x: bool | None = None,
     log_y: bool | None = None,
@@ -161,10 +161,7 @@ def figure(
         raise UserError(f"must be {', '.join(get_args(Spread))}; got {spread!r}", "--spread")
     inches = _inches(size or "page") if size or panels else None
     styles = plot.with_style(style)
-    directories = [directories] if isinstance(directories, str | Path) else directories
-    by, only, where = (
-        [words] if isinstance(words, str) else list(words) for words in (group, only, where)
-    )
+    directories, by, only, where = map(choice.as_list, (directories, group, only, where))
     if y_limits is not None and not (len(y_limits) == 2 and y_limits[0] < y_limits[1]):
         raise UserError(f"must be two numbers, the lower one first; got {y_limits}", "--y-limits")
     with sent_to(say) as receiver:
@@ -194,6 +191,7 @@ def figure(
     x_key = x if x in keys else None
     if isinstance(labels, Mapping):
         labels = [f"{text}={new}" for text, new in labels.items()]
+    labels = choice.as_list(labels)
     arranged = []
     if panels is None:
         arranged = parts.by_condition(run_groups, by, x_key, selection.picked, labels)
