@@ -54,8 +54,15 @@ class Comparison:
         return f"{len(self.table)} runs in {self.directory}, of which {len(self.failed)} failed"
 
     def _repr_html_(self) -> str:
-        lines = html.escape("\n".join([*result_lines(self), *conclusion(self)]) or repr(self))
+        lines = html.escape("\n".join(self.lines()) or repr(self))
         return f'<pre style="white-space: pre-wrap">{lines}</pre>'
+
+    def lines(self, width: int = 100, figures: bool = True) -> list[str]:
+        """Return the text that ends a sweep. Without `figures`, its commands draw none."""
+        if self.results is None:
+            return []
+        table = result_lines(self.sweep, self.results, self.picked, width)
+        return [*table, *conclusion(self.sweep, self.results, width, figures)]
 
     @property
     def failed(self) -> pd.DataFrame:

@@ -171,7 +171,7 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
         (directory / "warnings.yaml").unlink(missing_ok=True)
         if warnings:
             write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
-        write_winners(comparison)
+        write_winners(comparison.sweep, comparison.results, comparison.point_of)
         return comparison
 
 

@@ -17,13 +17,14 @@ from decentral.utils.messages import muted
 MIN_RACE_STEPS = 10  # that the slowest method takes in an advised race
 
 
-def resume_command(sweep: Sweep, *overrides: str) -> str:
-    """Return the command that continues the sweep which is stored in `sweep.directory`."""
-    words = ["decentral", "compare", "--resume", str(sweep.directory), *overrides]
-    address = sweep.points[0].config.ray.address
-    if sweep.compare.on == "ray" and address:  # a stored sweep must not choose the cluster
-        words += ["--ray", address]
-    return shlex.join(words)
+def compare_command(sweep: Sweep, *arguments: str | Path, figures: bool) -> str:
+    """Return an indented `decentral compare` with `arguments`, and with the flags of `sweep`."""
+    words = ["decentral", "compare", *map(str, arguments)]
+    if sweep.compare.on == "ray":  # a stored sweep must not choose the cluster
+        words += ["--ray", sweep.points[0].config.ray.address or "local"]
+    if not figures:
+        words.append("--no-figures")
+    return f"  {shlex.join(words)}"
 
 
 def beside(directory: Path, suffix: str) -> Path:
@@ -32,7 +33,7 @@ def beside(directory: Path, suffix: str) -> Path:
     return named.with_name(f"{named.name}-{suffix}")
 
 
-def seed_advice(sweep: Sweep, results: Results) -> Iterator[str]:
+def seed_advice(sweep: Sweep, results: Results, figures: bool) -> Iterator[str]:
     """Yield the command that doubles the seeds of each best row and its undecided rivals."""
     rows = [row for answer in results.answers for row in answer.open_rows]
     if not rows:
@@ -46,10 +47,10 @@ def seed_advice(sweep: Sweep, results: Results) -> Iterator[str]:
         value = str(listed).replace(" ", "")
     overrides = f"compare.finalists.best={UNDECIDED}", f"compare.finalists.seeds={value}"
     yield f"Double the seeds to {total}, only for the best and the undecided rows:"
-    yield f"  {resume_command(sweep, *overrides)}"
+    yield compare_command(sweep, "--resume", sweep.directory, *overrides, figures=figures)
 
 
-def race_advice(sweep: Sweep, results: Results) -> Iterator[str]:
+def race_advice(sweep: Sweep, results: Results, figures: bool) -> Iterator[str]:
     """Yield the command that repeats `sweep` as a race, if the times of its rivals differ much."""
     if not any(answer.needs_race for answer in results.answers):
         return
@@ -67,9 +68,9 @@ def race_advice(sweep: Sweep, results: Results) -> Iterator[str]:
     except UserError as error:
         yield f"A race (compare.budget.seconds) first requires a change of this sweep: {error}"
         return
-    config = str(sweep.directory / "compare.yaml")
+    config = sweep.directory / "compare.yaml"
     yield "To find the best in equal time, run the same sweep as a race:"
-    yield f"  {shlex.join(['decentral', 'compare', config, *overrides, '--out', str(out)])}"
+    yield compare_command(sweep, config, *overrides, "--out", out, figures=figures)
 
 
 def _race_seconds(results: Results) -> str:

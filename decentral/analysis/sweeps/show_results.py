@@ -1,12 +1,10 @@
 """Tabulate the results of a sweep for a terminal or a notebook."""
 
 import textwrap
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 import numpy as np
-from rich.table import Table
 
 from decentral.analysis.reports import tables
 from decentral.analysis.reports.answer import COSTS, cost_text
@@ -17,21 +15,17 @@ from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import BEST
 from decentral.analysis.results.scores import Column
+from decentral.analysis.sweeps.pick import Picked
+from decentral.analysis.sweeps.spec import Sweep
 from decentral.records.run_directory import GAP
 from decentral.utils.units import deviation, written
-
-if TYPE_CHECKING:
-    from decentral.analysis.sweeps.comparison import Comparison
 
 METRICS = ("eval_loss", "eval_accuracy", GAP)
 MAX_ROWS = 60
 
 
-def result_lines(comparison: "Comparison", width: int = 100) -> list[str]:
+def result_lines(sweep: Sweep, results: Results, picked: Sequence[Picked], width: int) -> list[str]:
     """Tabulate the mean and standard deviation over seeds for each group, as lines of text."""
-    results = comparison.results
-    if results is None:
-        return []
     ranked = {answer.conditions: answer.ranked for answer in results.answers}
     sections = []
     for name, members in results.panels:
@@ -43,24 +37,22 @@ def result_lines(comparison: "Comparison", width: int = 100) -> list[str]:
     else:
         sections.append(("one machine with less and more time", references))
     labelled = [entry for _, entries in sections for entry in entries]
-    columns = _columns(comparison, results)
+    columns = _columns(sweep, results)
     rows = [[label, *(cell(group) for _, cell in columns)] for label, group in labelled[:MAX_ROWS]]
-    budget = comparison.sweep.compare.budget
+    budget = sweep.compare.budget
     end = "last step" if budget is None else f"after {written(budget.amount, budget.unit, 3)}"
     end = "best models" if results.main.name.startswith(BEST) else end
-    caption = f"{comparison.sweep.name}: mean ± standard deviation over seeds, {end}"
+    caption = f"{sweep.name}: mean ± standard deviation over seeds, {end}"
     head = ["", *(name for name, _ in columns)]
     lines = text_lines(tables.Table(caption, head, rows, headings=headings_of(sections)), width)
-    if remarks := _remarks(comparison, len(labelled) - MAX_ROWS):
+    if remarks := _remarks(sweep, picked, len(labelled) - MAX_ROWS):
         lines += ["", *textwrap.wrap(" ".join(remarks), width)]
     return lines
 
 
-def _columns(
-    comparison: "Comparison", results: Results
-) -> list[tuple[str, Callable[[Group], str]]]:
+def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group], str]]]:
     """Return the title of each column, and the function that formats a group's cell."""
-    compare = comparison.sweep.compare
+    compare = sweep.compare
     known = {column.name: column for column in results.columns}
     columns: list[tuple[str, Callable[[Group], str]]] = [
         (f"best {key.removesuffix('.name').rpartition('.')[2]}", partial(value_text, key=key))
@@ -94,9 +86,9 @@ def _spread(column: Column, group: Group) -> str:
     return f"{mean:.3f} ±{spread:.3f}" if len(values) > 1 else f"{mean:.4f}"
 
 
-def _remarks(comparison: "Comparison", omitted: int) -> list[str]:
+def _remarks(sweep: Sweep, picked: Sequence[Picked], omitted: int) -> list[str]:
     """Return the sentences below the table. `omitted` rows have not fitted into it."""
-    compare, picked = comparison.sweep.compare, comparison.picked
+    compare = sweep.compare
     remarks = [f"table.csv has {omitted} more rows."] if omitted > 0 else []
     if compare.pick is not None:
         remarks.append(f"The best values were picked by {compare.pick.by}.")
@@ -110,13 +102,3 @@ def _remarks(comparison: "Comparison", omitted: int) -> list[str]:
     if compare.one_machine:
         remarks.append("Worth: the speed-up over one machine, in time to reach the same loss.")
     return remarks
-
-
-def failures_table(comparison: "Comparison") -> Table:
-    """Tabulate the failed runs with their errors."""
-    failed = comparison.failed
-    heading = f"{len(failed)} runs failed; the same command runs them again"
-    table = Table("run", "error", title=heading)
-    for place, error in failed.error.items():  # the table has a row for each point
-        table.add_row(comparison.sweep.points[place].label, str(error))
-    return table

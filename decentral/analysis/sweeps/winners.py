@@ -2,10 +2,10 @@
 
 import shlex
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from decentral.analysis.reports.answer import held_equal, paragraph, standings
 from decentral.analysis.reports.tables import transient_stages
@@ -16,26 +16,26 @@ from decentral.analysis.results.groups import Group, by_method
 from decentral.analysis.results.ranking import leaders, rank
 from decentral.analysis.results.verdicts import Answer, Verdict
 from decentral.analysis.sweeps.follow_up import race_advice, seed_advice
+from decentral.analysis.sweeps.spec import Point, Sweep
 from decentral.config.keys import user_options
 from decentral.config.reading import override, to_yaml
 from decentral.config.schema import Config
 from decentral.records.run_directory import write_atomically
 
-if TYPE_CHECKING:
-    from decentral.analysis.sweeps.comparison import Comparison
-
 WINNER = "winner.yaml"
 
 
-def write_winners(comparison: "Comparison") -> None:
+def write_winners(
+    sweep: Sweep, results: Results | None, point_of: Callable[[Group], Point]
+) -> None:
     """Write the winner's config to winner.yaml, or to winner-N.yaml for each set of conditions.
 
     Scripts rely on these files, so they are also written without a winner, with a comment.
     """
     for pattern in WINNER, "winner-[0-9]*.yaml":
-        for path in comparison.directory.glob(pattern):
+        for path in sweep.directory.glob(pattern):
             path.unlink()
-    if (results := comparison.results) is None:
+    if results is None:
         return
 
     files = _files(results)
@@ -51,13 +51,16 @@ def write_winners(comparison: "Comparison") -> None:
         files[WINNER] = rank(results.groups, firsts, results.criterion)
         comments[WINNER] = "# Not a winner: the best result of all conditions. See winner-N.yaml.\n"
     for name, ranked in files.items():
-        text = comments.get(name, "") + to_yaml(_config_of(comparison, results.groups[ranked[0]]))
-        write_atomically(comparison.directory / name, text.encode())
+        group = results.groups[ranked[0]]
+        text = comments.get(name, "") + to_yaml(_config_of(sweep, point_of(group), group))
+        write_atomically(sweep.directory / name, text.encode())
 
 
-def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
+def conclusion(
+    sweep: Sweep, results: Results, width: int = 100, figures: bool = True
+) -> Iterator[str]:
     """Yield lines with the best methods, any transient stages, and the commands to go on with."""
-    if (results := comparison.results) is None or not (files := _files(results)):
+    if not (files := _files(results)):
         return
     # If several files have the same config, the last one is winner.yaml.
     file_of = {ranked[0]: name for name, ranked in files.items()}
@@ -78,9 +81,9 @@ def conclusion(comparison: "Comparison", width: int = 100) -> Iterator[str]:
     for table in transient_stages(results):
         yield from [*text_lines(table, width), ""]
     for row in [row for row in winners if row in file_of][:1]:
-        yield from _training_lines(comparison.directory / file_of[row], results.groups[row])
-    yield from race_advice(comparison.sweep, results)
-    yield from seed_advice(comparison.sweep, results)
+        yield from _training_lines(sweep.directory / file_of[row], results.groups[row])
+    yield from race_advice(sweep, results, figures)
+    yield from seed_advice(sweep, results, figures)
 
 
 def _has_winner(answer: Answer) -> bool:
@@ -101,21 +104,20 @@ def _files(results: Results) -> dict[str, list[int]]:
     return files
 
 
-def _config_of(comparison: "Comparison", group: Group) -> dict[str, Any]:
+def _config_of(sweep: Sweep, point: Point, group: Group) -> dict[str, Any]:
     """Return the raw config of `group` as the user would write it, without simulated faults.
 
     The config of a run has derived keys, such as `steps_per_epoch`, that would be wrong for another
     number of workers. It is used only if the sweep itself has determined the length of the run.
     """
-    point = comparison.point_of(group)
     if point.budget is not None or point.length is not None:
         raw = group.runs[0].config.model_dump(exclude_defaults=True)
     else:
-        raw = override(comparison.sweep.base, point.keys)
+        raw = override(sweep.base, point.keys)
     if point.config.topology is None:
         raw.pop("topology", None)
     # A stored config must not choose the cluster: see `check_cluster`.
-    changes = {"name": f"{comparison.sweep.name}-winner", "ray.address": None, "faults": None}
+    changes = {"name": f"{sweep.name}-winner", "ray.address": None, "faults": None}
     raw = override(raw, changes)
     kept = _without_nulls(raw)
     for key, options in user_options(raw, Config).items():  # their nested nulls are values

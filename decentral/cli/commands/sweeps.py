@@ -1,11 +1,11 @@
 """The command compare, which runs a sweep, and watch, which follows runs and sweeps."""
 
-import shlex
 from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from rich.table import Table
 from typer import Argument, Option
 
 from decentral.cli.commands.shared import (
@@ -69,9 +69,7 @@ def compare(
     with without_garbage_collection():
         from decentral.analysis.sweeps import driver, show_sweep
         from decentral.analysis.sweeps.places import OtherSweepError
-        from decentral.analysis.sweeps.show_results import failures_table, result_lines
         from decentral.analysis.sweeps.spec import read_sweep
-        from decentral.analysis.sweeps.winners import conclusion
 
     assert config is not None
     sweep = read_sweep(config, changes, out)
@@ -82,16 +80,18 @@ def compare(
             comparison = driver.conduct(sweep, show_sweep.Terminal(console))
     except OtherSweepError as error:
         arguments = [*(words or [])] if resume is None else [config, *(words or [])]
-        arguments += [] if ray is None else ["--ray", ray]
-        arguments += [] if figures else ["--no-figures"]
-        remedies = _remedies(sweep, arguments, is_resumed=resume is not None)
+        remedies = _remedies(sweep, arguments, figures, is_resumed=resume is not None)
         raise UserError(f"{error.message}.\n{remedies}") from None
     except KeyboardInterrupt:
         print_line(console, "stopped; the same command continues, and keeps the finished runs")
         raise typer.Exit(130) from None
     if len(comparison.failed):
-        print_result(False, None, failures_table(comparison))
-    for line in *result_lines(comparison, console.width), *conclusion(comparison, console.width):
+        heading = f"{len(comparison.failed)} runs failed; the same command runs them again"
+        table = Table("run", "error", title=heading)
+        for place, reason in comparison.failed.error.items():  # it is indexed by point
+            table.add_row(comparison.sweep.points[place].label, str(reason))
+        print_result(False, None, table)
+    for line in comparison.lines(console.width, figures):
         print_message(console, line)
     print_line(console, f"written to {comparison.directory}")
     shown = {f"warning: {warning}" for warning in received.warnings}
@@ -107,20 +107,21 @@ def compare(
         raise typer.Exit(1)
 
 
-def _remedies(sweep: "Sweep", arguments: list[str], is_resumed: bool) -> str:
+def _remedies(sweep: "Sweep", arguments: list[str], figures: bool, is_resumed: bool) -> str:
     """Return the commands that work if the directory of `sweep` holds another sweep.
 
     `arguments` are those of the refused command, with a config and without a directory.
     """
-    from decentral.analysis.sweeps.follow_up import beside, resume_command
+    from decentral.analysis.sweeps.follow_up import beside, compare_command
 
     lines = []
     if not is_resumed and (sweep.directory / "compare.yaml").is_file():
-        lines += ["To continue the stored sweep:", f"  {resume_command(sweep)}"]
+        lines.append("To continue the stored sweep:")
+        lines.append(compare_command(sweep, "--resume", sweep.directory, figures=figures))
     candidates = (beside(sweep.directory, str(number)) for number in count(2))
     out = next(path for path in candidates if not path.exists())
-    command = shlex.join(["decentral", "compare", *arguments, "--out", str(out)])
-    return "\n".join([*lines, "To run these settings in a new directory:", f"  {command}"])
+    command = compare_command(sweep, *arguments, "--out", out, figures=figures)
+    return "\n".join([*lines, "To run these settings in a new directory:", command])
 
 
 @app.command(epilog="Example: decentral watch runs/quickstart")

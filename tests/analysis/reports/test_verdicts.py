@@ -99,7 +99,7 @@ class TestWinners:
     def test_a_tie_has_no_winner_but_keeps_its_file(self, quick):
         methods = {"a": {"algorithm.period": 50}, "b": {"algorithm.period": 60}}
         comparison = decentral.compare(quick, steps=2, compare={"methods": methods})
-        text = "\n".join(conclusion(comparison))
+        text = "\n".join(conclusion(comparison.sweep, comparison.results))
         assert "Tied for the best test accuracy in equal steps: a; b. There is no winner." in text
         assert "winner.yaml" not in text
         assert (comparison.directory / "winner.yaml").read_text().startswith("# Not a winner")
@@ -107,7 +107,10 @@ class TestWinners:
     def test_one_method_has_a_winner_for_each_condition_in_the_files_of_0_8(self, quick):
         grid = {"workers": [4, 10], "optimizer.lr": [1e-6, 0.1]}
         comparison = decentral.compare(quick, compare={"grid": grid})
-        rows = re.findall(r"workers (\d+) \((.*)\):\nlr 0.1 ", "\n".join(conclusion(comparison)))
+        rows = re.findall(
+            r"workers (\d+) \((.*)\):\nlr 0.1 ",
+            "\n".join(conclusion(comparison.sweep, comparison.results)),
+        )
         assert rows == [("4", "winner-2.yaml"), ("10", "winner-1.yaml")]
         assert [load(comparison.directory / name).workers for _, name in rows] == [4, 10]
         assert load(comparison.directory / "winner.yaml").optimizer.options["lr"] == 0.1

@@ -398,7 +398,7 @@ class TestReport:
     def test_the_terminal_names_the_method_with_the_lowest_loss(self, race):
         rows = race.best[race.best.method != "One-machine-x0.25"]
         best = rows.groupby("method").validation_loss.mean().idxmin()
-        line = next(filter(None, conclusion(race)))
+        line = next(filter(None, conclusion(race.sweep, race.results)))
         assert line.startswith(f"Best validation loss in equal time: {best}, lr 0.375.")
 
     def test_the_config_of_the_winner_has_the_steps_that_fit_into_the_budget(self, race):
@@ -439,7 +439,7 @@ class TestReport:
         keys = sweep_of({"task": task}, methods=methods, grid=grid, pick=pick)
         comparison = decentral.compare(keys, out=tmp_path)
         assert "eval_accuracy" in comparison.table
-        assert next(filter(None, conclusion(comparison))).startswith(
+        assert next(filter(None, conclusion(comparison.sweep, comparison.results))).startswith(
             "Best optimality gap in equal "
         )
         report = comparison.report(figures=False).parent

@@ -165,7 +165,7 @@ class TestPick:
         assert (choice.values, choice.score) == ({"optimizer.lr": 0.03}, best["value"])
         metrics = pandas.read_json(Path(fast.directory, "metrics.jsonl"), lines=True)
         test_loss = metrics.set_index("step").eval_loss[best["step"]]
-        text = "\n".join(result_lines(comparison))
+        text = "\n".join(result_lines(comparison.sweep, comparison.results, comparison.picked, 100))
         assert comparison.results.criterion.name == "best_validation_loss"
         assert re.search(rf"(?s)best models.*\nlocal_sgd +0.03 +1 +{test_loss:.4f} ", text)
 
@@ -197,7 +197,7 @@ class TestPick:
         assert "1 of 2 runs have diverged" in (comparison.directory / "warnings.yaml").read_text()
         # Without `pick`, both rates are in the report.
         unpicked = decentral.compare(config, steps=100, **{"compare.pick": None})
-        assert ": lr 1e-09." in next(filter(None, conclusion(unpicked)))
+        assert ": lr 1e-09." in next(filter(None, conclusion(unpicked.sweep, unpicked.results)))
 
 
 @pytest.mark.slow

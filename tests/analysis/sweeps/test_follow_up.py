@@ -10,10 +10,13 @@ import pytest
 import yaml
 from rich.console import Console
 
+from decentral.analysis.results.groups import differing, flat
+from decentral.analysis.results.runs import read, read_all
 from decentral.analysis.sweeps import driver
 from decentral.analysis.sweeps.spec import read_sweep
 from decentral.analysis.sweeps.winners import conclusion
 from decentral.records.progress import wrapped
+from decentral.utils.units import written
 from tests.helpers.command_line import call
 from tests.helpers.fake_runs import collected, record
 from tests.helpers.in_process import InProcess
@@ -55,6 +58,62 @@ def commands(text):
 
 def seeds_by_method():
     return Counter(pandas.read_csv("my sweep/table.csv").method)
+
+
+class TestAdviceChangesOnlyWhatItNames:
+    @pytest.mark.parametrize("flags", [[], ["--ray", "local"]])
+    def test_commands_keep_the_flags_and_the_other_keys(self, compare, flags):
+        def stored(folder):
+            raw = yaml.safe_load(Path(folder, "compare.yaml").read_text())
+            return pandas.json_normalize(raw).iloc[0].to_dict()
+
+        original = [*ORIGINAL, "compare.seeds=1", *flags]
+        race, seeds = commands(compare(*original))
+        resume, anew = commands(compare(*original, "steps=16", code=2))
+        before = stored("my sweep")
+        for words, keys in (
+            (resume, set()),
+            (anew, {"steps"}),
+            (race, {"compare.budget.seconds"}),
+            (seeds, {"compare.finalists.best", "compare.finalists.seeds"}),
+        ):
+            assert words[-len(flags) - 1 :] == [*flags, "--no-figures"]
+            compare(*words)
+            folder = words[words.index("--out") + 1] if "--out" in words else "my sweep"
+            assert {*differing([before, stored(folder)])} == keys
+
+    @pytest.mark.parametrize(
+        "changes",
+        [
+            ["compare.grid.workers=[3,5]", "compare.grid.gradient.accumulate=[2,3]"],
+            ["compare.budget.seconds=30", "lr_schedule={name: linear_to_zero, warmup: 4}"],
+            ["compare.budget.bytes=900", "compare.methods.Local.gradient.accumulate=2"],
+            ["task={name: digits, batch_size: 64}", "epochs=1"],
+            [
+                "compare.methods={Local: {algorithm.name: local_sgd, optimizer.lr: 1.0e-6},"
+                " Gossip: {algorithm.name: gossip_sgd}}",
+                "compare.grid={algorithm.period: [2, 3], topology.name: [star]}",
+            ],
+        ],
+        ids=["conditions", "seconds", "bytes", "epochs", "skipped option"],
+    )
+    def test_a_winner_repeats_its_run_at_the_printed_cost(self, compare, capsys, changes):
+        text = compare(*ORIGINAL, "network.compute_ms=1000", "compare.seeds=[7]", *changes)
+        (command,) = re.findall(r"^  decentral run (.*)", text, re.M)
+        advised, *keys = shlex.split(command)
+        files = sorted(Path("my sweep").glob("winner*.yaml"))
+        assert (Path(advised) in files, keys) == (True, ["engine=ray"])
+        for path in files:
+            call(capsys, "run", str(path), "engine=sim", "--out", path.stem)
+            again = read(Path(path.stem))
+            runs = read_all(["my sweep"])
+            changed = [differing([flat(run.config), flat(again.config)]) for run in runs]
+            assert ["name"] in changed
+            for column in "step", "loss", "sim_time_s", "bytes_sent":
+                assert again.final(column) == runs[changed.index(["name"])].final(column)
+            time = written(again.final("sim_time_s"), "seconds", 3)
+            sent = written(again.final("bytes_sent"), "bytes", 3)
+            assert re.search(f" {time} +{sent} +best", text)
 
 
 class TestRace:
@@ -136,7 +195,7 @@ class TestSeeds:
         monkeypatch.setattr(driver, "conduct", lambda *_: comparison)
         monkeypatch.setattr(driver.Comparison, "report", lambda *_, **__: None)
         comparison.table["status"] = "done"
-        compare(*commands("\n".join(conclusion(comparison)))[-1])
+        compare(*commands("\n".join(conclusion(comparison.sweep, comparison.results)))[-1])
 
 
 class TestRefusals:

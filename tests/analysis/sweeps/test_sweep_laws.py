@@ -24,7 +24,6 @@ from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.groups import group
 from decentral.analysis.sweeps import driver
 from decentral.analysis.sweeps.finalists import with_finalists
-from decentral.analysis.sweeps.show_results import result_lines
 from decentral.analysis.sweeps.spec import read_sweep
 from decentral.analysis.sweeps.winners import conclusion, write_winners
 from decentral.cli import main
@@ -102,13 +101,13 @@ def test_all_outputs_agree_on_the_best_group_of_each_condition(drawn, monkeypatc
     for draw in range(3):
         comparison = drawn(draw)
         results = comparison.results
-        write_winners(comparison)
+        write_winners(comparison.sweep, comparison.results, comparison.point_of)
         monkeypatch.setattr(
             "decentral.analysis.results.runs.read_all", lambda _, c=comparison: c.runs
         )
         grid = figure_table([], {}, x="algorithm.period", say=len)
         final = tables.finals(results, [results.main])
-        lines = [*conclusion(comparison, 120)]
+        lines = [*conclusion(comparison.sweep, comparison.results, 120)]
         for place, workers in enumerate([4, 8]):
             sums = Counter()
             for point in comparison.sweep.points:
@@ -139,7 +138,7 @@ def test_all_outputs_agree_on_the_best_group_of_each_condition(drawn, monkeypatc
             assert results.groups[row].label == f"local H=2, workers {own.config['workers']}"
         heading = tables.differences(results, results.main).headings[0]
         assert re.fullmatch(r"workers 4: from local H=2, lr 0\.[12]", heading)
-        lines = [*conclusion(comparison, 80), *result_lines(comparison, 80)]
+        lines = comparison.lines(80)
         assert max(len(line) for line in lines if "decentral" not in line) <= 80
 
 
@@ -315,10 +314,10 @@ class TestAnswer:
         comparison = collected(sweep, lambda p: record(40, 1 / p.values["task.width"]), monkeypatch)
         (table,) = standings(comparison.results)
         assert [row[0] for row in table.rows] == ["width 64", "width 8"] * len(noises)
-        write_winners(comparison)
+        write_winners(comparison.sweep, comparison.results, comparison.point_of)
         assert len([*tmp_path.glob("winner-*")]) == 2 * len(noises)  # as in version 0.9
         for name, noise in zip(files, noises, strict=True):
-            assert name in " ".join(conclusion(comparison))
+            assert name in " ".join(conclusion(comparison.sweep, comparison.results))
             assert load(tmp_path / name).task.options == {"width": 64, "noise": noise}
 
     @pytest.fixture(params=[[0, 1, 2], [21, 22, 23]])
@@ -334,7 +333,7 @@ class TestAnswer:
         return collected(sweep, record_of, monkeypatch)
 
     def test_the_advised_seeds_go_only_to_the_best_settings_of_the_undecided_methods(self, close):
-        changes = parse_overrides(shlex.split([*conclusion(close)][-1])[4:])
+        changes = parse_overrides(shlex.split([*conclusion(close.sweep, close.results)][-1])[4:])
         sweep = read_sweep(yaml.safe_load(close.sweep.dump()), changes, close.directory)
         points = with_finalists(sweep, close, defaultdict(Path)).points
         assert [*Counter(point.setting for point in points).values()] == [6, 3, 6, 3]
