@@ -174,6 +174,8 @@ class Task:
     def __post_init__(self):
         """Validate the data and metrics, and default to top-1 accuracy for integer targets."""
         self.loss = model_loss if self.loss is None else self.loss
+        if isinstance(self.warnings, str):
+            self.warnings = [self.warnings]
         named = named_metrics(self.metrics)
         if isinstance(self.metrics, nn.ModuleDict) and self.accuracy is None:
             self.accuracy = named.pop("accuracy", None)

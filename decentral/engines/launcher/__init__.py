@@ -52,7 +52,7 @@ def launch(
     record_every: int = 10,
     resume: bool = False,
     seed: int = 0,
-    loggers: Sequence[str | Mapping[str, Any]] = (),
+    loggers: str | Sequence[str | Mapping[str, Any]] = (),
 ) -> list[Any]:
     """Run `train(worker)` in each process of each worker on a Ray cluster.
 
@@ -131,7 +131,7 @@ def launch(
         "save_every": save_every,
         "record_every": record_every,
         "seed": seed,
-        "loggers": [*loggers] or None,
+        "loggers": [loggers] if isinstance(loggers, str) else [*loggers] or None,
     }
     folder = None if out is None else expand_home(out).absolute()
     request = Request(as_config(train, arguments), folder, resume)
