@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import zip_longest
 
 from decentral.analysis.reports.tables import Table
+from decentral.utils.widths import narrowed
 
 NO_BREAK = "\N{NO-BREAK SPACE}"
 MIN_WORDS_WIDTH = 12  # columns of words shrink to this width before any number wraps
@@ -56,7 +57,6 @@ def _widths(table: Table, rows: Sequence[Sequence[str]], room: int) -> list[int]
         return max([1, *map(len, texts)])
 
     columns = [*zip(table.head, *rows, strict=True)]
-    widths = [*map(longest, columns)]
     whole_cells = [longest([*title.split(), *cells]) for title, *cells in columns]
     whole_words = [longest(re.split(r" |(?<=[A-Za-z]{2}-)", " ".join(each))) for each in columns]
     whole_words[0] += 1  # the indent of further lines
@@ -64,10 +64,4 @@ def _widths(table: Table, rows: Sequence[Sequence[str]], room: int) -> list[int]
         max(whole_words[place], MIN_WORDS_WIDTH) if place in table.words else size
         for place, size in enumerate(whole_cells)
     ]
-    for limits in whole_cells, whole_numbers, whole_words, [1] * len(widths):
-        while sum(widths) > room:
-            spare = [size - limit for size, limit in zip(widths, limits, strict=True)]
-            if max(spare) <= 0:
-                break
-            widths[spare.index(max(spare))] -= 1
-    return widths
+    return narrowed([*map(longest, columns)], room, whole_cells, whole_numbers, whole_words)

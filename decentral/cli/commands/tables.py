@@ -7,6 +7,8 @@ from rich.cells import cell_len
 from rich.console import Console, RenderableType
 from rich.table import Column, Table
 
+from decentral.utils.widths import narrowed
+
 UNLIMITED = 10**6  # a width
 
 
@@ -23,21 +25,17 @@ def fitted(table: RenderableType, console: Console) -> Iterator[RenderableType]:
         return
     columns = table.columns
     widths = [_longest(column, "\n") for column in columns]
-    slack = [width - _longest(column, None) for width, column in zip(widths, columns, strict=True)]
-    if excess > sum(slack) and len(columns) > 2:
+    words = [_longest(column, None) for column in columns]
+    room = sum(widths) - excess
+    if sum(words) > room and len(columns) > 2:
         half = (len(columns) + 1) // 2
         first = _with_columns(table, columns[:half])
         rest = _with_columns(table, [columns[0], *columns[half:]])
         first.caption = rest.title = None
         yield from (*fitted(first, console), *fitted(rest, console))
         return
-    for _ in range(excess):
-        # A word that is longer than the line continues on the next one.
-        widest = slack.index(max(slack)) if max(slack) > 0 else widths.index(max(widths))
-        widths[widest] -= 1
-        slack[widest] -= 1
     narrow = _with_columns(table, columns)
-    for column, width in zip(narrow.columns, widths, strict=True):
+    for column, width in zip(narrow.columns, narrowed(widths, room, words), strict=True):
         column.width, column.no_wrap, column.overflow = width, False, "fold"
     yield narrow
 
