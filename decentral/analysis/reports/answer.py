@@ -135,13 +135,11 @@ def cost_text(results: Results, name: str, group: Group) -> str:
 def _values(
     results: Results, column: Column, listed: Sequence[Standing], only_means: bool
 ) -> list[str]:
-    """Format the results of the `listed` rows in `column`."""
     texts = format_column(column, [results.groups[each.row].runs for each in listed])
     return [text.partition(" ± ")[0] for text in texts] if only_means else texts
 
 
 def _remarks(results: Results) -> Iterator[str]:
-    """Yield the sentences that qualify the table of standings."""
     listed = [each for answer in results.answers for each in answer.standings]
     if any(each.test for each in listed):
         yield f"Differences in {results.main.title} have 95% intervals, corrected for all rivals."
@@ -172,7 +170,6 @@ def _difference(standing: Standing) -> str:
 
 
 def _verdict(standing: Standing, answer: Answer, group: Group) -> str:
-    """Return the text of the column `verdict`."""
     if standing.verdict is Verdict.BEST and len(answer.standings) == 1:
         return "no rival"
     if standing.verdict is Verdict.BEST and answer.rows_with(*OPEN):

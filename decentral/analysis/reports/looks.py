@@ -61,7 +61,6 @@ def look_of(method: str) -> Look:
 
 
 def _method_index(method: str) -> int:
-    """Return the index of `method` in METHODS, or `len(METHODS)` if it is not built in."""
     built_in = method.lower().replace("-", "_")
     return METHODS.index(built_in) if built_in in METHODS else len(METHODS)
 
@@ -120,7 +119,6 @@ def _other_colour(wanted: int, taken: Collection[int]) -> int:
 
 
 def _rgb(colour: int) -> bytes:
-    """Return the red, green and blue bytes of the colour at index `colour` in COLOURS."""
     return bytes.fromhex(COLOURS[colour][1:])
 
 

@@ -235,7 +235,6 @@ def _unit(axis: Axis, values: Sequence[np.ndarray]) -> tuple[float, str]:
 
 
 def _line_style(look: Look, kind: Kind) -> dict[str, Any]:
-    """Return the matplotlib colour, dash and marker arguments of a curve in a `kind` of plot."""
     colour, dashes = COLOURS[look.colour], DASHES[look.dash] or (None, None)
     if kind in ("names", "dots"):
         return {"color": colour, "marker": MARKERS[look.dash], "linestyle": "none"}

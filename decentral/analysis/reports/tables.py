@@ -310,7 +310,6 @@ def _seeds_needed(comparison: Comparison) -> str:
 
 
 def _difference_texts(cell: Cell, baseline: Cell, column: Column) -> list[str]:
-    """Format the cells of a row of `differences`."""
     comparison = cell.comparison
     row = ["–"] * 6
     if comparison is not None:
@@ -351,7 +350,6 @@ def attendance(run: Run) -> Table:
 
 
 def _range(values: Sequence[int]) -> str:
-    """Format the range of `values` as `LOW to HIGH`, or as one number if all are equal."""
     low, high = min(values), max(values)
     return f"{low:,}" if low == high else f"{low:,} to {high:,}"
 
@@ -409,7 +407,6 @@ def _escaped(table: Table, escape: Callable[[str], str], bold: str) -> list[list
 
 
 def _escape_markdown(text: str) -> str:
-    """Escape Markdown and HTML syntax in `text`."""
     return re.sub(r"([\\`*_\[\]|#~$!])", r"\\\1", html.escape(text, quote=False))
 
 
@@ -458,7 +455,6 @@ def _escape_latex(text: str) -> str:
 
 
 def _latex_head(text: str) -> str:
-    """Render a column title as LaTeX, wrapped into several lines if it is long."""
     together = re.sub(r"(?<=[≥≤]) ", "\N{NO-BREAK SPACE}", text)
     wrapped = textwrap.wrap(together, MAX_HEADER_CHARS, break_long_words=False)
     lines = [_escape_latex(line) for line in wrapped]

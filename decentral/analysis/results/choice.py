@@ -107,7 +107,6 @@ def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run
 
 
 def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
-    """Return whether `name` or the run's folder name matches a pattern; True without patterns."""
     names = name, run.path.resolve().name
     return not patterns or any(
         fnmatchcase(candidate, pattern) for candidate in names for pattern in patterns
@@ -115,11 +114,9 @@ def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
 
 
 def _value_matches(value: Any, wanted: Any) -> bool:
-    """Return whether `value` equals `wanted`, or matches it as a glob pattern."""
     return value == wanted or (isinstance(wanted, str) and fnmatchcase(str(value), wanted))
 
 
 def _listed(values: Iterable[Any]) -> str:
-    """Format the distinct values as a sorted list of at most 20 items, for a message."""
     texts = sorted({"null" if value is None else str(value) for value in values})
     return ", ".join(texts[:20]) + (", ..." if len(texts) > 20 else "")

@@ -314,7 +314,6 @@ def _shorten_custom_graph_names(configs: Sequence[dict[str, Any]]) -> None:
 
 
 def _key(config: Mapping[str, Any]) -> str:
-    """Serialize a config to a canonical string, for use as a dict key."""
     return json.dumps(config, sort_keys=True, default=str)
 
 
@@ -372,7 +371,6 @@ def _without_repeats(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) 
 
 
 def _with_file_name(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the flat config with `topology.file` removed and its file name in `topology.name`."""
     if "topology.file" not in config:
         return config
     name = {"topology.name": Path(config["topology.file"]).name}

@@ -87,7 +87,6 @@ def _depends_on_phase(column: str, runs: Sequence[Run]) -> bool:
 
 
 def _first_step(run: Run, column: str) -> float:
-    """Return the first step at which `run` has recorded `column`, or infinity."""
     steps = run.columns["step"]
     return steps.min(initial=np.inf, where=~np.isnan(run.columns.get(column, np.nan)))
 

@@ -150,7 +150,6 @@ def _held_equal(groups: Sequence[Group]) -> tuple[str, float] | None:
 
 
 def _mean_times(groups: Sequence[Group], rows: Sequence[int]) -> dict[int, float]:
-    """Return the mean simulated seconds of those `rows` that have recorded them."""
     column = final_column("sim_time_s", groups)
     times = {row: [*column.by_seed(groups[row].runs).values()] for row in rows}
     return {row: fmean(values) for row, values in times.items() if 0 < sum(values) < math.inf}
@@ -159,7 +158,6 @@ def _mean_times(groups: Sequence[Group], rows: Sequence[int]) -> dict[int, float
 def _standing(
     row: int, group: Group, best: Group, main: Column, test: Comparison | None
 ) -> Standing:
-    """Judge `group`, whose index is `row`, by its `test` against `best`."""
     values = comparable([main.by_seed(group.runs), main.by_seed(best.runs)])
     own_mean, best_mean = comparable_means(values)
     difference = own_mean - best_mean

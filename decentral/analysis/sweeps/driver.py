@@ -450,7 +450,6 @@ def _why_not_all_data(config: Config, workers: int) -> str | None:
 
 
 def _runner(sweep: Sweep) -> "Processes | Cluster":
-    """Create the runner that `compare.on` selects: local processes or a Ray cluster."""
     compare = sweep.compare
     uses_gpus = any(point.config.sim.device == "cuda" for point in sweep.points)
     if compare.on == "processes":

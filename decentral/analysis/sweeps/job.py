@@ -160,7 +160,6 @@ def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Ob
 
 
 def _fraction_done(job: Job) -> float:
-    """Return the fraction of its steps that a run has recorded, or 0 if that is unknown."""
     if job.point.budget is not None:
         return 0.0
     try:

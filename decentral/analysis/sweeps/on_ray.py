@@ -59,7 +59,6 @@ class Cluster:
 
     @property
     def slots(self) -> int:
-        """The maximum number of concurrent jobs."""
         resources = ray.cluster_resources()
         fitting = resources.get("CPU", 0) / self._threads
         if self._uses_gpus:
@@ -67,13 +66,11 @@ class Cluster:
         return self._processes or max(1, int(fitting))
 
     def start(self, job: Job) -> None:
-        """Submit a job as a Ray task without waiting for it."""
         shipped = Shipped((job.point, job.driver_task))
         task = self._run.remote(self._driver, shipped, self._threads)
         self._busy[task] = job, time.perf_counter()
 
     def wait(self, timeout_s: float) -> list[Outcome]:
-        """Wait up to `timeout_s` for a job to end. Return its outcome in a list, or `[]`."""
         done, _ = ray.wait(list(self._busy), timeout=timeout_s)
         return [self._outcome(task, *self._busy.pop(task)) for task in done]
 

@@ -81,7 +81,6 @@ def pick(points: Sequence[Point], compare: CompareConfig, runs: Mapping[str, Run
 
 
 def _is_at_edge(value: Any, tried: Sequence[Any]) -> bool:
-    """Return whether `value` is the minimum or maximum of several numeric values in `tried`."""
     if not all(isinstance(v, int | float) and not isinstance(v, bool) for v in tried):
         return False
     return min(tried) < max(tried) and value in (min(tried), max(tried))

@@ -65,7 +65,6 @@ class Processes:
         self._busy: dict[Connection, tuple[_Process, Job, float]] = {}
 
     def start(self, job: Job) -> None:
-        """Start a job without waiting for it."""
         if self._idle:
             process = self._idle.pop()
         else:
@@ -79,7 +78,6 @@ class Processes:
         return min(self._gpus, key=used.count, default=None)
 
     def wait(self, timeout_s: float) -> list[Outcome]:
-        """Wait up to `timeout_s` for a job to end. Return all outcomes since the last call."""
         outcomes = []
         for ready in multiprocessing.connection.wait(list(self._busy), timeout_s):
             assert isinstance(ready, Connection)

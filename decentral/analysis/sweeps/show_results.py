@@ -74,7 +74,6 @@ def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group]
 
 
 def _spread(column: Column, group: Group) -> str:
-    """Format the mean of a metric over the seeds of `group`, with the standard deviation."""
     if any(run.diverged for run in group.runs):
         return "diverged"
     values = [*column.by_seed(group.runs).values()]

@@ -32,7 +32,6 @@ class Terminal(Observer):
         )
 
     def begin(self, points: int, done: int) -> None:
-        """Start the progress bar for `points` runs, of which `done` finished earlier."""
         self._points = points
         self._next_line = done + 1
         self._printed_at = time.monotonic()
@@ -43,7 +42,6 @@ class Terminal(Observer):
         self._bars.start()
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:
-        """Show the run counts and the seconds left: in the bar, or in occasional log lines."""
         line = _status_line(running, failed, left_s)
         self._bars.update(self._bar, completed=done + failed, description=line)
         is_overdue = time.monotonic() - self._printed_at > MAX_SILENCE_S
@@ -53,11 +51,9 @@ class Terminal(Observer):
             self._next_line = done + failed + max(1, self._points // PLAIN_LINES)
 
     def failure(self, point: "Point", error: str) -> None:
-        """Print the label and the error of a failed run."""
         print_line(self._console, f"failed: {point.label}: {error}")
 
     def end(self) -> None:
-        """Stop the progress bar."""
         if not self._bars.disable:
             self._bars.stop()
 
@@ -66,22 +62,18 @@ class Notebook(Observer):
     """Shows a progress bar in a notebook."""
 
     def begin(self, points: int, done: int) -> None:
-        """Create the notebook display for a sweep of `points` runs. `done` is unused."""
         self._points = points
         self._picture = Picture()
 
     def advance(self, done: int, running: int, failed: int, left_s: float | None) -> None:
-        """Redraw the progress bar with the run counts and the estimated seconds left."""
         line = f"{done + failed}/{self._points} runs done  {_status_line(running, failed, left_s)}"
         self._picture.show(bar_of(done + failed, self._points, line), line)
 
     def failure(self, point: "Point", error: str) -> None:
-        """Print the label and the error of a failed run."""
         print(f"failed: {point.label}: {error}")
 
 
 def _status_line(running: int, failed: int, left_s: float | None) -> str:
-    """Format the numbers of running and failed runs, and the remaining time."""
     line = f"{running} running"
     if failed:
         line += f"  {failed} failed"

@@ -744,7 +744,6 @@ def _has_validation(config: Config) -> bool:
 
 
 def _lookup(raw: Mapping[str, Any], key: str) -> Any:
-    """Look up a dotted key in nested mappings, and return None if it is missing."""
     value: Any = raw
     for part in key.split("."):
         value = value.get(part) if isinstance(value, Mapping) else None

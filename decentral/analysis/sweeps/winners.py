@@ -132,7 +132,6 @@ def _without_nulls(raw: dict[str, Any]) -> dict[str, Any]:
 
 
 def _training_lines(path: Path, group: Group) -> Iterator[str]:
-    """Yield the command that trains the config of `group`, which is stored in `path`."""
     config = group.runs[0].config
     command = f"  decentral run {shlex.quote(str(path))}"
     if config.over is not None:

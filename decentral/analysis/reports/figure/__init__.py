@@ -303,7 +303,6 @@ def figure(
 
 
 def _check_formulas(text: str) -> str:
-    """Return `text`, or raise UserError if matplotlib cannot render a formula in it."""
     try:
         for line in text.split("\n"):
             if cbook.is_math_text(line):
@@ -345,13 +344,7 @@ def _scale_of_key(
 def _points_over_records(
     curve_parts: Sequence[CurvePart], column: str, x: str, messages: dict[str, None]
 ) -> Points:
-    """Return one curve of the metric `column` against the column `x` during training.
-
-    `curve_parts` holds the curve's runs. Messages about omitted runs are added to `messages`.
-
-    Returns:
-        Pairs of x (the mean over seeds) and the y values of all seeds.
-    """
+    """Return one curve of the metric `column` against the mean of `x` over the seeds."""
     group = parts.group_at(curve_parts, None)
     if group is None:
         return []
@@ -371,17 +364,7 @@ def _points_over_key(
     result: Column,
     messages: dict[str, None],
 ) -> Points:
-    """Return one curve of a final result against the values of a config key.
-
-    Args:
-        curve_parts: The curve's runs, grouped by config.
-        coordinates: The x coordinate of each value of the key.
-        result: The result to plot.
-        messages: Collects a message for each omitted run or point.
-
-    Returns:
-        Pairs of x and the y values of all seeds.
-    """
+    """Return one curve of a final result, at the `coordinates` of a config key's values."""
     points = []
     for place, where in coordinates.items():
         group = parts.group_at(curve_parts, place)
