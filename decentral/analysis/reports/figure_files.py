@@ -1,21 +1,25 @@
 """Write the charts and topologies of a report as PNG and SVG files."""
 
 import io
+import os
 import re
-from collections.abc import Callable, Sequence
-from contextlib import closing
+import sys
+from collections.abc import Callable, Generator, Mapping, Sequence
+from concurrent.futures import BrokenExecutor
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
 import matplotlib
+from joblib import Parallel, delayed
 from rich.progress import track
 
 from decentral.analysis.reports.looks import Look, looks_of
 from decentral.analysis.reports.networks import Network
-from decentral.analysis.reports.on_cores import map_on_cores
 from decentral.analysis.reports.plot import Scale, StyledFigure, draw, mark_level
 from decentral.analysis.results import transient
 from decentral.analysis.results.columns import Axis
@@ -26,6 +30,7 @@ from decentral.analysis.results.groups import by_method, picked_words
 from decentral.records.progress import SafeConsole, print_line
 from decentral.records.run_directory import write_atomically
 from decentral.topology.draw import draw as draw_network
+from decentral.utils.resources import allowed_cores
 
 LINES = 4  # progress lines, if stderr is not a terminal
 MIN_FIGURES_PER_CORE = 6  # starting a process takes as long as drawing a few figures
@@ -69,10 +74,7 @@ def write(
     folder.mkdir(exist_ok=True)
     console = SafeConsole(stderr=True)
     print_line(console, f"{page} is ready; drawing {len(figures)} figures")
-    # Other processes lack the settings that the caller has changed.
-    settings = {key: matplotlib.rcParams[key] for key in matplotlib.rcParams if key != "backend"}
-    render = partial(_files, settings)
-    with closing(map_on_cores(render, [*figures.items()], MIN_FIGURES_PER_CORE)) as rendered:
+    with closing(_rendered(figures)) as rendered:
         if console.is_terminal:
             rendered = track(rendered, "figures", len(figures), console=console, transient=True)
         for count, files in enumerate(rendered, 1):
@@ -82,11 +84,31 @@ def write(
                 print_line(console, f"{count}/{len(figures)} figures")
 
 
+def _rendered(
+    figures: Mapping[str, Callable[[], StyledFigure]],
+) -> Generator[dict[str, bytes], None, None]:
+    """Yield the files of each figure, drawn on all cores. If a process dies, draw the rest here."""
+    # Other processes lack the settings that the caller has changed.
+    settings = {key: matplotlib.rcParams[key] for key in matplotlib.rcParams if key != "backend"}
+    waiting = dict(figures)
+    processes = min(allowed_cores(), len(figures) // MIN_FIGURES_PER_CORE)
+    # Without PYTHONSAFEPATH (Python 3.11), joblib's processes would import modules from the working
+    # directory, which may be someone else's run.
+    if processes > 1 and sys.version_info >= (3, 11):
+        parallel = Parallel(processes, backend="loky", return_as="generator_unordered")
+        with suppress(BrokenExecutor, OSError), patch.dict(os.environ, PYTHONSAFEPATH="1"):
+            drawn: Any = parallel(delayed(_files)(settings, *job) for job in figures.items())
+            for name, files in drawn:
+                del waiting[name]
+                yield files
+    for job in waiting.items():
+        yield _files(settings, *job)[1]
+
+
 def _files(
-    settings: dict[Any, Any], job: tuple[str, Callable[[], StyledFigure]]
-) -> dict[str, bytes]:
-    """Draw a named figure with matplotlib's `settings`, and return its files by name."""
-    name, make_figure = job
+    settings: dict[Any, Any], name: str, make_figure: Callable[[], StyledFigure]
+) -> tuple[str, dict[str, bytes]]:
+    """Draw a figure with matplotlib's `settings`. Return its `name`, and its files by name."""
     files = {}
     with matplotlib.rc_context(settings):
         figure = make_figure()
@@ -95,7 +117,7 @@ def _files(
             figure.savefig(content, format=suffix)
             files[f"{name}.{suffix}"] = content.getvalue()
             figure.set_layout_engine("none")  # the layout takes half the time: do it once
-    return files
+    return name, files
 
 
 def _layout(results: Results, panels: Sequence[Contest]) -> Layout:

@@ -323,7 +323,7 @@ class TestPhaseOfThePeriod:
         self, base, monkeypatch, first
     ):
         monkeypatch.setattr(figure_files, "_chart", lambda *_: Mock())
-        monkeypatch.setattr("decentral.analysis.reports.on_cores.allowed_cores", lambda: 1)
+        monkeypatch.setattr("decentral.analysis.reports.figure_files.allowed_cores", lambda: 1)
         monkeypatch.setattr(figure_files, "_topology", lambda *_: Mock())
         later = record(20, 1.0, period=4, consensus_before_average=0.2)
         write_run(Path("run"), base, [record(10, 1.0, period=4, **first), later])
@@ -367,6 +367,7 @@ class TestCharts:
             raise KeyboardInterrupt
 
         monkeypatch.setattr(figure_files, "_chart", interrupt)
+        monkeypatch.setattr(figure_files, "allowed_cores", lambda: 1)
         with pytest.raises(KeyboardInterrupt):
             write([runs], "report")
         assert "test loss" in Path("report/report.html").read_text()
