@@ -73,7 +73,8 @@ for name in sys.argv[1:]:
         configs = [point.config for point in sweep.points]
     else:
         configs = [load(name)]
-    for config in {tuple(data_files.paths(config)): config for config in configs[::-1]}.values():
+    # Only files can be missing from a wheel. test_config.py builds the other configs.
+    for config in {path: each for each in configs for path in data_files.paths(each)}.values():
         build(config, check=False)
 """
 

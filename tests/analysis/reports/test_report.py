@@ -581,7 +581,7 @@ def test_times_to_a_target_are_ranked_only_if_the_evaluations_decide(fake, tmp_p
     for name in "table.tex", "grid.tex":
         assert re.findall(r"textbf{([^}]* ms)}", (out / name).read_text()) == bold
     for name in "table.tex", "grid.tex", "table.md", "report.html":
-        assert ("record.evaluate" in (out / name).read_text()) == (every > 1)
+        assert ("lower record.evaluate" in (out / name).read_text()) == (every > 1)
     assert sum("record.evaluate_every" in line for line in told) == (2 if every > 1 else 0)
     table = csv.DictReader((out / "table.csv").read_text().splitlines())
     differences = [row["difference"] for row in table if "sim_time_s to" in row["figure"]]

@@ -85,10 +85,10 @@ class TestAdviceChangesOnlyWhatItNames:
     @pytest.mark.parametrize(
         "changes",
         [
-            ["compare.grid.workers=[3,5]", "compare.grid.gradient.accumulate=[2,3]"],
+            ["compare.grid.workers=[3,5]", "compare.grid.gradient.accumulate=[3,4]"],
             ["compare.budget.seconds=30", "lr_schedule={name: linear_to_zero, warmup: 4}"],
             ["compare.budget.bytes=900", "compare.methods.Local.gradient.accumulate=2"],
-            ["task={name: digits, batch_size: 64}", "epochs=1"],
+            ["task={name: digits, batch_size: 64}", "epochs=1", "optimizer.lr=0.5"],
             [
                 "compare.methods={Local: {algorithm.name: local_sgd, optimizer.lr: 1.0e-6},"
                 " Gossip: {algorithm.name: gossip_sgd}}",
@@ -97,8 +97,10 @@ class TestAdviceChangesOnlyWhatItNames:
         ],
         ids=["conditions", "seconds", "bytes", "epochs", "skipped option"],
     )
+    @pytest.mark.nightly_except("seconds", "skipped option")
     def test_a_winner_repeats_its_run_at_the_printed_cost(self, compare, capsys, changes):
         text = compare(*ORIGINAL, "network.compute_ms=1000", "compare.seeds=[7]", *changes)
+        assert "Train " in text, text
         (command,) = re.findall(r"^  decentral run (.*)", text, re.M)
         advised, *keys = shlex.split(command)
         files = sorted(Path("my sweep").glob("winner*.yaml"))
