@@ -127,7 +127,10 @@ def best_of(
     for contest in contests:
         if len({*contest.rows} & {*shown}) > 1:
             ranked = [row for row in rank(groups, contest.rows, column) if row in shown]
-            if any(is_unresolved(groups[ranked[0]], groups[row], column) for row in ranked[1:]):
+            # A rival that has missed a target at a lower cost might still reach it first.
+            others = {*contest.rows}.intersection(shown).difference(ranked[:1])
+            rivals = [groups[row] for row in others if groups[row].flaw is None]
+            if ranked and any(is_unresolved(groups[ranked[0]], each, column) for each in rivals):
                 continue
             if (first := leaders(groups, ranked, column)) != ranked:
                 best.update(first)
@@ -135,12 +138,12 @@ def best_of(
 
 
 def is_unresolved(group: Group, other: Group, column: Column) -> bool:
-    """Return whether the evaluations are too rare to order two groups by the cost of a target."""
-    if not column.is_target:
+    """Return whether the evaluations cannot order two groups by the cost of a target."""
+    if not column.is_target or not column.by_seed(other.runs):
         return False
     highs = comparable_means([column.by_seed(group.runs), column.by_seed(other.runs)])
     lows = comparable_means([column.lower_bounds(group.runs), column.lower_bounds(other.runs)])
-    error = MIN_ROUNDING * max(highs)
+    error = MIN_ROUNDING * min(highs)
     (high, _), (later_high, later_low) = sorted(zip(highs, lows, strict=True))
     is_earlier = high <= later_low + error and high < later_high - error
     return lows != highs and not is_earlier

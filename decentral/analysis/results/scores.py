@@ -94,20 +94,23 @@ def first_at(
     """Return `axis` at the first record in which `column` has reached `target`, or else inf.
 
     With `is_lower_bound`, use the evaluation before that record, unless no step lies between them.
+    If the run misses the target, that is its last evaluation.
     """
-    values = run.columns.get(column, np.empty(0))
+    if column not in run.columns:
+        return math.inf
+    if axis not in run.columns:
+        return math.nan
+    values = run.columns[column]
     reached = values >= target if higher else values <= target
     reached &= np.isfinite(values)
-    if not reached.any():
-        return math.inf
-    first = np.argmax(reached)
+    first = np.argmax(reached) if reached.any() else None
     if is_lower_bound:
         steps = run.columns["step"]
         earlier = np.flatnonzero(~np.isnan(values[:first]))
         previous_step = steps[earlier].max(initial=0)
-        if steps[first] - previous_step > 1:
+        if first is None or steps[first] - previous_step > 1:
             return float(run.columns[axis][earlier[-1]]) if previous_step else 0.0
-    return float(run.columns[axis][first])
+    return math.inf if first is None else float(run.columns[axis][first])
 
 
 def bound_notes(
@@ -119,7 +122,9 @@ def bound_notes(
     remedies = {
         column.remedy
         for column in columns
-        if any(column.lower_bounds(g.runs) != column.by_seed(g.runs) for g in groups)
+        for group in groups
+        for run in group.finished
+        if column.earliest and column.earliest(run) < column.value(run) < math.inf
     }
     fact = f"A target is reached between two evaluations, so {effect}."
     return [f"{fact} For more precision, {' and '.join(sorted(remedies))}."] if remedies else []

@@ -612,3 +612,13 @@ def test_a_baseline_is_named_without_its_conditions(fake, tmp_path, wanted, peri
     for row, group in enumerate(results.groups):
         workers = group.config["workers"]
         assert results.baseline_label(row) == f"local_sgd H={period}, workers {workers}"
+
+
+@pytest.mark.parametrize(("last_step", "bold"), [(5, []), (10, ["0 to 10"])])
+def test_a_rival_that_ends_earlier_might_reach_the_target_first(fake, tmp_path, last_step, bold):
+    fake("first", [record(10, 1.0)])
+    fake("second", [record(10, 3.0), record(20, 1.0)], algorithm={"name": "gossip_sgd"})
+    fake("misses", [record(last_step, 3.0)], algorithm={"name": "parallel_sgd"})
+    results = contents_of(runs.read_all([tmp_path]), targets=["loss=2"]).results
+    table = tables.finals(results, [c for c in results.columns if c.name == "step to loss 2"])
+    assert [table.rows[row][place] for row, place in table.best] == bold
