@@ -4,6 +4,7 @@ import difflib
 import re
 from collections.abc import Collection, Iterable, Sequence
 from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Any
 
 from decentral.analysis.results.groups import flat, value_of, with_sections
@@ -11,6 +12,11 @@ from decentral.analysis.results.runs import Run, sweeps_of
 from decentral.config.reading import parse_overrides
 from decentral.errors import UserError
 from decentral.utils.messages import say
+
+
+def as_list(values: str | Path | Iterable[Any]) -> list[Any]:
+    """Return an argument that takes one value or several as a list."""
+    return [values] if isinstance(values, str | Path) else list(values)
 
 
 def choose(runs: Sequence[Run], only: Sequence[str], where: Sequence[str]) -> list[Run]:
@@ -101,7 +107,6 @@ def split_references(runs: Sequence[Run], only: Sequence[str]) -> tuple[list[Run
 
 
 def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
-    """Return whether `name` or the run's folder name matches a pattern; True without patterns."""
     names = name, run.path.resolve().name
     return not patterns or any(
         fnmatchcase(candidate, pattern) for candidate in names for pattern in patterns
@@ -109,11 +114,9 @@ def _is_named(run: Run, name: str, patterns: Sequence[str]) -> bool:
 
 
 def _value_matches(value: Any, wanted: Any) -> bool:
-    """Return whether `value` equals `wanted`, or matches it as a glob pattern."""
     return value == wanted or (isinstance(wanted, str) and fnmatchcase(str(value), wanted))
 
 
 def _listed(values: Iterable[Any]) -> str:
-    """Format the distinct values as a sorted list of at most 20 items, for a message."""
     texts = sorted({"null" if value is None else str(value) for value in values})
     return ", ".join(texts[:20]) + (", ..." if len(texts) > 20 else "")

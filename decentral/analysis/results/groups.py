@@ -314,7 +314,6 @@ def _shorten_custom_graph_names(configs: Sequence[dict[str, Any]]) -> None:
 
 
 def _key(config: Mapping[str, Any]) -> str:
-    """Serialize a config to a canonical string, for use as a dict key."""
     return json.dumps(config, sort_keys=True, default=str)
 
 
@@ -372,7 +371,6 @@ def _without_repeats(configs: Sequence[Mapping[str, Any]], keys: Sequence[str]) 
 
 
 def _with_file_name(config: Mapping[str, Any]) -> Mapping[str, Any]:
-    """Return the flat config with `topology.file` removed and its file name in `topology.name`."""
     if "topology.file" not in config:
         return config
     name = {"topology.name": Path(config["topology.file"]).name}
@@ -424,14 +422,17 @@ def by_method(groups: Sequence[Group]) -> list[list[int]]:
     return [*indices.values()]
 
 
-def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
+def choose_baseline(
+    groups: Sequence[Group], wanted: str | None, variants: Sequence[str] = ()
+) -> Group:
     """Return the group that all other groups are compared with.
 
     Args:
         groups: The candidates.
         wanted: A label, a unique part of a label, or a run directory. If None, the baseline is the
             first group of the sweep's `compare.baseline`, then the first group with parallel SGD,
-            then the first group.
+            then the first group. A method or one of the `variants` stands for its first group.
+        variants: Each group's label without its conditions, as the report shows it.
 
     Raises:
         UserError: If `wanted` matches no group or several groups.
@@ -450,6 +451,10 @@ def choose_baseline(groups: Sequence[Group], wanted: str | None) -> Group:
     matches = exact or [g for g in groups if wanted in g.label]
     matches = matches or [g for g in groups if wanted in g.legend]
     if len(matches) != 1:
+        named = [g for g, variant in zip(groups, variants, strict=False) if variant == wanted]
+        named += [g for g in groups if g.method == wanted]
+        if named:
+            return named[0]
         labels = "; ".join(g.label for g in (matches or groups)[:20])
         what = "is part of several labels" if matches else "is not a label"
         raise UserError(f"{wanted!r} {what}; use one of: {labels}", "--baseline")

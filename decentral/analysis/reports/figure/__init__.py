@@ -34,7 +34,7 @@ from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.curves import Curve
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import Run, listed_methods
-from decentral.analysis.results.scores import Column
+from decentral.analysis.results.scores import Column, bound_notes
 from decentral.config.options import choose
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
@@ -109,7 +109,7 @@ def figure(
     only: str | Sequence[str] = (),
     where: str | Sequence[str] = (),
     target: str | None = None,
-    labels: Mapping[str, str] | Sequence[str] = (),
+    labels: Mapping[str, str] | str | Sequence[str] = (),
     spread: Spread = "range",
     log_x: bool | None = None,
     log_y: bool | None = None,
@@ -161,10 +161,7 @@ def figure(
         raise UserError(f"must be {', '.join(get_args(Spread))}; got {spread!r}", "--spread")
     inches = _inches(size or "page") if size or panels else None
     styles = plot.with_style(style)
-    directories = [directories] if isinstance(directories, str | Path) else directories
-    by, only, where = (
-        [words] if isinstance(words, str) else list(words) for words in (group, only, where)
-    )
+    directories, by, only, where = map(choice.as_list, (directories, group, only, where))
     if y_limits is not None and not (len(y_limits) == 2 and y_limits[0] < y_limits[1]):
         raise UserError(f"must be two numbers, the lower one first; got {y_limits}", "--y-limits")
     with sent_to(say) as receiver:
@@ -194,6 +191,7 @@ def figure(
     x_key = x if x in keys else None
     if isinstance(labels, Mapping):
         labels = [f"{text}={new}" for text, new in labels.items()]
+    labels = choice.as_list(labels)
     arranged = []
     if panels is None:
         arranged = parts.by_condition(run_groups, by, x_key, selection.picked, labels)
@@ -225,6 +223,8 @@ def figure(
         x_scale, coordinates = _scale_of_key(x, places, log_x)
         kind = "names" if any(isinstance(place, str) for place in places) else "points"
         result = result_of(y_axis, target, run_groups)
+        for note in bound_notes([result], run_groups, "the figure shows upper bounds"):
+            say(note)
         y_axis = Axis(y, result.name, result.title, result.unit)
 
         def points(curve_parts: Sequence[CurvePart], column: str) -> Points:
@@ -303,7 +303,6 @@ def figure(
 
 
 def _check_formulas(text: str) -> str:
-    """Return `text`, or raise UserError if matplotlib cannot render a formula in it."""
     try:
         for line in text.split("\n"):
             if cbook.is_math_text(line):
@@ -345,13 +344,7 @@ def _scale_of_key(
 def _points_over_records(
     curve_parts: Sequence[CurvePart], column: str, x: str, messages: dict[str, None]
 ) -> Points:
-    """Return one curve of the metric `column` against the column `x` during training.
-
-    `curve_parts` holds the curve's runs. Messages about omitted runs are added to `messages`.
-
-    Returns:
-        Pairs of x (the mean over seeds) and the y values of all seeds.
-    """
+    """Return one curve of the metric `column` against the mean of `x` over the seeds."""
     group = parts.group_at(curve_parts, None)
     if group is None:
         return []
@@ -371,17 +364,7 @@ def _points_over_key(
     result: Column,
     messages: dict[str, None],
 ) -> Points:
-    """Return one curve of a final result against the values of a config key.
-
-    Args:
-        curve_parts: The curve's runs, grouped by config.
-        coordinates: The x coordinate of each value of the key.
-        result: The result to plot.
-        messages: Collects a message for each omitted run or point.
-
-    Returns:
-        Pairs of x and the y values of all seeds.
-    """
+    """Return one curve of a final result, at the `coordinates` of a config key's values."""
     points = []
     for place, where in coordinates.items():
         group = parts.group_at(curve_parts, place)
