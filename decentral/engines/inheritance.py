@@ -7,8 +7,7 @@ state is lost, because the process imports the user's modules afresh. lost_setti
 import multiprocessing
 import os
 import sys
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import Any
@@ -99,18 +98,3 @@ class Inheritance:
                     name,
                     folder,
                 )
-
-
-@contextmanager
-def with_variable(name: str, value: str | None) -> Iterator[None]:
-    """Set an environment variable for the processes that start in the context, unless None."""
-    before = os.environ.get(name)
-    if value is not None:
-        os.environ[name] = value
-    try:
-        yield
-    finally:
-        if before is None:
-            os.environ.pop(name, None)
-        else:
-            os.environ[name] = before

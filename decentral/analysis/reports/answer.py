@@ -19,7 +19,7 @@ from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group, by_method
 from decentral.analysis.results.scores import Column
 from decentral.analysis.results.verdicts import OPEN, Answer, Standing, Verdict
-from decentral.utils.units import written
+from decentral.utils.units import first_few, written
 
 MAX_SETTINGS = 12  # rows of a single method under one condition
 MAX_NAMED = 3  # groups in one sentence
@@ -38,8 +38,7 @@ def _best(results: Results) -> Iterator[str]:
         return
 
     def named(rows: Sequence[int]) -> str:
-        rest = [f"{len(rows) - MAX_NAMED} more"] if len(rows) > MAX_NAMED else []
-        return "; ".join([*map(results.legend, rows[:MAX_NAMED]), *rest])
+        return first_few([*map(results.legend, rows)], MAX_NAMED, "; ")
 
     best = answer.rows_with(Verdict.BEST, Verdict.EQUAL)
     subject = f"{results.criterion.title} {held_equal([answer])}"

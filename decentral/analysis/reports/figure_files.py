@@ -1,7 +1,6 @@
 """Write the charts and topologies of a report as PNG and SVG files."""
 
 import io
-import os
 import re
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
@@ -12,7 +11,6 @@ from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 import matplotlib
 from joblib import Parallel, delayed
@@ -30,6 +28,7 @@ from decentral.analysis.results.groups import by_method, picked_words
 from decentral.records.progress import SafeConsole, print_line
 from decentral.records.run_directory import write_atomically
 from decentral.topology.draw import draw as draw_network
+from decentral.utils.environment import with_variables
 from decentral.utils.resources import allowed_cores
 
 LINES = 4  # progress lines, if stderr is not a terminal
@@ -96,7 +95,7 @@ def _rendered(
     # directory, which may be someone else's run.
     if processes > 1 and sys.version_info >= (3, 11):
         parallel = Parallel(processes, backend="loky", return_as="generator_unordered")
-        with suppress(BrokenExecutor, OSError), patch.dict(os.environ, PYTHONSAFEPATH="1"):
+        with suppress(BrokenExecutor, OSError), with_variables({"PYTHONSAFEPATH": "1"}):
             drawn: Any = parallel(delayed(_files)(settings, *job) for job in figures.items())
             for name, files in drawn:
                 del waiting[name]

@@ -20,9 +20,10 @@ import torch
 
 from decentral.analysis.sweeps.job import Job, Outcome, record_failure, run
 from decentral.config.given import ConfigObject
-from decentral.engines.inheritance import Inheritance, with_variable
+from decentral.engines.inheritance import Inheritance
 from decentral.records.signals import ignoring_interrupts
 from decentral.training.freed_memory import keep_freed_memory
+from decentral.utils.environment import with_variables
 from decentral.utils.resources import allowed_cores
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
@@ -112,7 +113,7 @@ class _Process:
             target=_serve, args=(child_connection, inheritance, threads), daemon=True
         )
         # The variable must be inherited, because importing the user's script may start CUDA.
-        with ignoring_interrupts(), with_variable(VISIBLE, gpu):
+        with ignoring_interrupts(), with_variables({VISIBLE: gpu}):
             self._process.start()
         child_connection.close()
 

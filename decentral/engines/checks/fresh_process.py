@@ -7,7 +7,8 @@ from contextlib import suppress
 from multiprocessing.connection import Connection
 from typing import TypeVar
 
-from decentral.engines.inheritance import Inheritance, with_variable
+from decentral.engines.inheritance import Inheritance
+from decentral.utils.environment import with_variables
 from decentral.utils.messages import muted
 
 T = TypeVar("T")
@@ -26,7 +27,7 @@ def in_fresh_process(function: Callable[[], T], hash_seed: int, timeout_s: float
         arguments = writer, Inheritance.of_this_process(), dumps(function)
         process = context.Process(target=_answer, args=arguments)
         # Many programs set this variable, which fixes the order of sets only in their children.
-        with with_variable("PYTHONHASHSEED", str(hash_seed)):
+        with with_variables({"PYTHONHASHSEED": str(hash_seed)}):
             process.start()
         try:
             writer.close()

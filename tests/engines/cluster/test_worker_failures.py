@@ -387,6 +387,7 @@ def evaluate_slowly(worker, began, may_end):
     worker._evaluation.averaged = hooked
 
 
+@pytest.mark.nightly
 def test_a_run_whose_workers_all_hang_ends(cluster, quick):
     clock = ManualClock()
     with running(quick, clock, workers=2) as run:

@@ -38,7 +38,7 @@ from decentral.analysis.results.scores import Column, bound_notes
 from decentral.config.options import choose
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.records.run_directory import atomic
+from decentral.utils.files import atomic
 from decentral.utils.imports import install_command
 from decentral.utils.messages import sent_to
 from decentral.utils.units import without_folders

@@ -12,7 +12,7 @@ import socket
 import sys
 import tempfile
 import time
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from types import ModuleType
 from typing import Any
@@ -30,6 +30,7 @@ from decentral.engines.cluster.processes.fork_server import (
     signals_blocked,
 )
 from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
+from decentral.utils.environment import with_variables
 from decentral.utils.messages import warn
 
 MAX_SOCKET_PATH_BYTES = 107 if sys.platform == "linux" else 103  # limit of Unix sockets
@@ -115,7 +116,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                 workers_from(address),
                 _waiting_for_node(is_retry=attempt > 1),
                 # By default, Ray frees objects once a second, so a model's pieces fill the store.
-                _environment({FREE_BATCH: os.environ.get(FREE_BATCH, "1")}),
+                with_variables({FREE_BATCH: os.environ.get(FREE_BATCH, "1")}),
                 signals_blocked(signal.SIGHUP, signal.SIGTSTP),
             ):
                 ray.init(
@@ -175,7 +176,7 @@ def _waiting_for_node(is_retry: bool) -> Iterator[None]:
 
     name = "RAY_gcs_server_port_wait_time_s"
     timeout = {name: os.environ.get(name, str(START_TIMEOUT_S))} if is_retry else {}
-    with _patched(Node, start_ray_processes=start_and_wait), _environment(timeout):
+    with _patched(Node, start_ray_processes=start_and_wait), with_variables(timeout):
         yield
 
 
@@ -230,7 +231,7 @@ def private_token() -> Iterator[None]:
         # The user does not know this token, but must be able to read the metrics.
         values[METRICS] = os.environ.get(METRICS, "1")
     try:
-        with _environment(values):
+        with with_variables(values):
             reread_token()
             yield
     finally:
@@ -260,25 +261,10 @@ def workers_from(address: str | None) -> Iterator[None]:
         return
     name = "RAY_prestart_worker_first_driver"  # whether Ray starts workers before it needs them
     with (
-        _environment({name: os.environ.get(name, "0"), worker_script.ADDRESS: address}),
+        with_variables({name: os.environ.get(name, "0"), worker_script.ADDRESS: address}),
         _patched(ray_constants, SETUP_WORKER_FILENAME=worker_script.__file__),
     ):
         yield
-
-
-@contextmanager
-def _environment(values: Mapping[str, str]) -> Iterator[None]:
-    """Set environment variables until the end of the block, for the processes started in it."""
-    before = {name: os.environ.get(name) for name in values}
-    os.environ.update(values)
-    try:
-        yield
-    finally:
-        for name, value in before.items():
-            if value is None:
-                os.environ.pop(name, None)
-            else:
-                os.environ[name] = value
 
 
 @contextmanager
