@@ -38,7 +38,7 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
 
     Nodes named 0 to n - 1 keep these numbers. Otherwise the nodes are numbered from 0 in the order
     of the file, or of `parse_links`. A node's name becomes its attribute `label`. Self-loops are
-    dropped, and parallel links are merged. Lists of links and adjacency lists are undirected.
+    dropped, and parallel links are merged. Adjacency lists are undirected.
 
     Args:
         path: the file, with a suffix in `READERS` that may be followed by .gz.

@@ -36,3 +36,21 @@ def test_a_third_column_is_used_or_named_in_a_warning(name, text, is_used, tmp_p
     (tmp_path / name).write_text(text)
     topologies.read(tmp_path / name)
     assert (f"the third column of {name} has no name" in caplog.text) != is_used
+
+
+@pytest.mark.parametrize(
+    ("rows", "arcs"),
+    [
+        ("0,1,Directed 1,2,DIRECTED 2,0,directed", {(0, 1), (1, 2), (2, 0)}),
+        ("0,1,Directed 1,2,Undirected 2,0,", {(0, 1), (1, 2), (2, 1), (2, 0), (0, 2)}),
+        ("0,1,Undirected 1,2,fibre", None),
+        ("0,1,Directed 1,0,Directed 1,2,Undirected", None),
+    ],
+)
+@pytest.mark.parametrize("column", ["Type", "TYPE"])
+def test_gephis_column_type_says_which_links_go_one_way(column, rows, arcs, tmp_path):
+    lines = [f"{row},{number},1.0" for number, row in enumerate(rows.split())]
+    file = tmp_path / "edges.csv"
+    file.write_text("\n".join([f"Source,Target,{column},Id,Weight", *lines]))
+    graph = topologies.read(file)
+    assert ({*graph.edges} if graph.is_directed() else None) == arcs
