@@ -1,7 +1,7 @@
 """Measure a cluster: how fast its workers compute, and how fast the links between them are.
 
 The workers of a config start as for a run, and exchange messages as in a run: through PeerComm, in
-both directions at the same time. The result is a graph file for `topology.file` and the clock.
+both directions at the same time. The result is a graph file for `network.file`.
 """
 
 import datetime
@@ -19,6 +19,7 @@ import networkx as nx
 import torch
 from rich.table import Table
 
+from decentral.cli.tools.profile.link import duration_s, time_large_message
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.engines.cluster.worker import ClusterWorker
@@ -38,8 +39,6 @@ COMPUTE_S = 1.0  # all workers compute for this long
 MAX_PINGS = 20  # small messages per pair
 # A large message takes at least this many latencies, because of TCP's slow start.
 MIN_LATENCY_MULTIPLE = 8
-MIN_MESSAGE_BYTES = 2**18  # the large message is doubled until it takes long enough
-MAX_MESSAGE_BYTES = 2**26
 
 
 def measure(config: Config, seconds: float = 60) -> nx.Graph:
@@ -88,7 +87,7 @@ def measure(config: Config, seconds: float = 60) -> nx.Graph:
     graph.graph.update(
         compute_ms=_rounded(fastest * 1e3),
         all_reduce_gbps=_gbps(mean_bandwidth),
-        parameters=sum(p.numel() for p in experiment.task.model.parameters() if p.requires_grad),
+        parameters=experiment.parameters,
         task=config.task.name,
         batch_size=config.task.batch_size,
         backend=config.ray.peer_backend,
@@ -144,11 +143,7 @@ def measure_command(config: Config, out: Path, seconds: float = 60, used: bool =
 
 
 def measure_for_plan(config: Path, out: Path | None) -> None:
-    """Measure the cluster for `decentral plan --measure`, and write its graph file to `out`.
-
-    `config` is the config file that defines the workers. Raises UserError if `out` is None or
-    exists.
-    """
+    """Measure the workers of `config` for `decentral plan --measure`, into the new file `out`."""
     if out is None:
         raise UserError("needs a graph file to write to; add --cluster FILE.gml", "--measure")
     if out.exists():
@@ -160,13 +155,10 @@ def measure_for_plan(config: Path, out: Path | None) -> None:
 
 
 def overrides(cluster: nx.Graph, out: Path) -> list[str]:
-    """Return the KEY=VALUE config overrides that make a run use a measured cluster.
-
-    `cluster` is the measured graph, and `out` is the file that it was written to.
-    """
+    """Return the KEY=VALUE overrides that give a run's clock the `cluster` in the file `out`."""
     keys = ("compute_ms", "all_reduce_gbps")
     measured = [f"network.{key}={cluster.graph[key]}" for key in keys]
-    return ["topology.name=null", f"topology.file={out}", *measured]
+    return [f"network.file={out}", *measured]
 
 
 def cluster_table(cluster: nx.Graph) -> Table:
@@ -247,17 +239,12 @@ def _distances(worker: ClusterWorker) -> dict[str, tuple[float, float]]:
 
 
 def _links(worker: ClusterWorker, pairs: Pairs, seconds: float) -> dict[Pair, tuple[float, float]]:
-    """Measure this worker's links among `pairs`, for about `seconds` each.
-
-    Returns:
-        (latency in seconds, bytes per second) for each pair that includes this worker.
-    """
+    """Return the results of `link` for this worker's links among `pairs`."""
     comm = worker.new_comm()  # a new one, because it keeps buffers of all sizes that it received
     return {pair: link(comm, sum(pair) - comm.rank, seconds) for pair in pairs if comm.rank in pair}
 
 
 def _all_reduce(worker: ClusterWorker, seconds: float) -> float:
-    """Measure the all-reduce bandwidth in bytes per second, for about `seconds`."""
     return all_reduce(worker.new_comm(), seconds)
 
 
@@ -269,7 +256,7 @@ def link(comm: PeerComm, peer: int, seconds: float) -> tuple[float, float]:
     device = comm.transport.device
 
     def trade_s(message: torch.Tensor) -> float:
-        value = _seconds(lambda: comm.trade(message, peer, 0), device)
+        value = duration_s(lambda: comm.trade(message, peer, 0), device)
         local = torch.tensor([value], dtype=torch.float64, device=device)
         return (value + comm.trade(local, peer, 0).item()) / 2
 
@@ -290,7 +277,7 @@ def all_reduce(comm: PeerComm, seconds: float) -> float:
     device = comm.transport.device
 
     def mean_s(message: torch.Tensor) -> float:
-        value = _seconds(lambda: comm.mean(message, 0, counted=False), device)
+        value = duration_s(lambda: comm.mean(message, 0, counted=False), device)
         local = torch.tensor([value], dtype=torch.float64, device=device)
         return comm.mean(local, 0, counted=False).item()
 
@@ -305,35 +292,11 @@ def _bandwidth(
     device: torch.device,
     seconds: float,
 ) -> float:
-    """Measure a bandwidth in bytes per second, with messages of increasing size.
-
-    The size doubles until an exchange takes an eighth of `seconds` and several latencies, or until
-    MAX_MESSAGE_BYTES. The fastest of three exchanges of that size is used, because other programs
-    can only slow an exchange down.
-
-    Args:
-        exchange_s: Exchanges a tensor and returns the duration in seconds. It must return the same
-            value on all workers, so that they agree on the next size.
-        latency_s: The duration of a tiny exchange, which is subtracted.
-        device: The device of the messages.
-        seconds: The approximate duration of the measurement.
-    """
-    size = MIN_MESSAGE_BYTES
+    """Measure bytes per second for about `seconds`. A tiny exchange takes `latency_s`."""
     enough_s = max(seconds / 8, MIN_LATENCY_MULTIPLE * latency_s)
-    while exchange_s(torch.zeros(size // 4, device=device)) < enough_s and size < MAX_MESSAGE_BYTES:
-        size *= 2
-    message = torch.zeros(size // 4, device=device)
-    taken_s = min(exchange_s(message) for _ in range(3))
+    size, durations = time_large_message(exchange_s, device, enough_s)
+    taken_s = min(durations)  # other programs can only slow an exchange down
     return size / max(taken_s - latency_s, 0.01 * taken_s)
-
-
-def _seconds(function: Callable[[], object], device: torch.device) -> float:
-    """Return the duration of a call of `function`, including its work on `device`."""
-    start = time.perf_counter()
-    function()
-    if device.type == "cuda":
-        torch.cuda.synchronize()
-    return time.perf_counter() - start
 
 
 def _gbps(bytes_per_second: float) -> float:

@@ -18,6 +18,7 @@ import decentral
 from decentral import topology as topologies
 from decentral.cli.tools import measure as measuring
 from decentral.cli.tools.measure import measure, measure_command, rounds_of, thin, tournament
+from decentral.cli.tools.profile.link import MAX_BYTES
 from decentral.config.reading import dump, load
 from tests.helpers import hosts
 from tests.helpers.distance import far_hosts
@@ -53,7 +54,7 @@ class Wire:
     def __init__(self, monkeypatch, latency_s, bandwidth, passes=1.0):
         self.latency_s, self.bandwidth, self.passes = latency_s, bandwidth, passes
         self.sizes: list[int] = []
-        monkeypatch.setattr(measuring, "_seconds", self.seconds)
+        monkeypatch.setattr(measuring, "duration_s", self.seconds)
 
     def trade(self, x, peer, step):
         assert peer == 3
@@ -83,7 +84,7 @@ def test_a_link_has_the_latency_and_bandwidth_of_its_wire(monkeypatch, latency_s
     np.testing.assert_allclose(seen, (few, expected), rtol=1e-9)
     if (taken_s - few) > 0.02 * taken_s:
         assert seen[1] == pytest.approx(bandwidth, rel=1e-4)
-    assert max(wire.sizes) == measuring.MAX_MESSAGE_BYTES or taken_s >= 2 / 8
+    assert max(wire.sizes) == MAX_BYTES or taken_s >= 2 / 8
 
 
 def test_links_take_about_the_time_that_they_may(monkeypatch):
@@ -185,7 +186,7 @@ def test_what_cannot_be_measured_is_refused_at_once(
 @pytest.mark.nightly
 def test_this_machine_measured_is_a_file_that_a_run_reads(alone, quick, tmp_path, said):
     out = tmp_path / "cluster.gml"
-    config = load(quick, {"workers": 3})
+    config = load(quick, {"workers": 3, "topology": "path"})  # a ring of three is complete
     measure_command(config, out, seconds=3)
     assert not ray.is_initialized()  # its cluster is gone
     assert said[0].startswith("3 workers on 1 node")
@@ -205,6 +206,8 @@ def test_this_machine_measured_is_a_file_that_a_run_reads(alone, quick, tmp_path
     # 24 steps, all wait for the slowest, and each exchanges at least once.
     least = 24e-3 * cluster.graph["compute_ms"] * max(scales)
     assert result.summary["final"]["sim_time_s"] > least
+    plain = decentral.run(config).summary["final"]
+    assert result.summary["final"]["bytes_sent"] == plain["bytes_sent"]
 
 
 @pytest.mark.system

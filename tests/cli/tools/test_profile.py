@@ -81,13 +81,12 @@ def test_the_advice_is_in_time_to_the_same_loss(monkeypatch):
     for text in (
         "waiting 200 ms, 62% of the step",
         "the link 200 Mbit/s",
+        "time to reach the same loss step time (DDP = 100%) (one machine = 100%)",
         "DDP 320 ms 100% 160 to 230%",
         "4 bits 150 ms 47 to 53% 76 to 110%",
         "estimates come from small models",
     ):
         assert text in said(SLOW)
-    assert "as fast as" not in said(SLOW)
-    assert "samples a second" not in said(SLOW)
 
 
 @pytest.mark.parametrize(

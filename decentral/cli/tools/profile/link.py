@@ -1,6 +1,8 @@
 """Measures the network between workers, with the same global average that `wrap` uses."""
 
 import time
+from collections.abc import Callable
+from statistics import median
 
 import torch
 import torch.distributed as dist
@@ -28,41 +30,46 @@ def measure_link(
     )
     comm = create_comm(replica_groups, None, Transport(group, str(device), FixedTimeout(timeout_s)))
 
-    def seconds(probe: int) -> float:
-        """Return the slowest process's median time to average `probe` bytes, on all processes."""
-        x = torch.zeros(max(1, probe // 4), dtype=torch.float32, device=device)
-        durations = []
-        for _ in range(TRIES):
-            dist.barrier()
-            began = now(device)
-            comm.start_mean(x, 0, counted=False)(x)
-            durations.append(now(device) - began)
-        slowest = torch.tensor(durations, dtype=torch.float32, device=device)
+    def mean_s(x: torch.Tensor) -> float:
+        dist.barrier()
+        seconds = duration_s(lambda: comm.start_mean(x, 0, counted=False)(x), device)
+        slowest = torch.tensor([seconds], dtype=torch.float32, device=device)
         dist.all_reduce(slowest, dist.ReduceOp.MAX)
-        return float(slowest.median())
+        return slowest.item()
 
-    empty_s = seconds(0)
-    largest = min(size, MAX_BYTES)
-    probe = min(FIRST_BYTES, largest)
-    while (probe_s := seconds(probe)) < empty_s + MIN_PROBE_S and probe < largest:
-        probe = min(4 * probe, largest)
+    empty_s = median(mean_s(_message(0, device)) for _ in range(TRIES))
+    probe, durations = time_large_message(mean_s, device, empty_s + MIN_PROBE_S, size)
     is_far = comm.transport.is_far
     comm.close()
-    return link_of(len(replica_groups.workers), empty_s, probe, probe_s, is_far)
+    return link_of(len(replica_groups.workers), empty_s, probe, median(durations), is_far)
+
+
+def time_large_message(
+    exchange_s: Callable[[torch.Tensor], float],
+    device: torch.device,
+    enough_s: float,
+    max_bytes: int = MAX_BYTES,
+) -> tuple[int, list[float]]:
+    """Double a message until it takes `enough_s`. Return its size, and the seconds of more tries.
+
+    `exchange_s` must return the same duration on all workers, so that they agree on the next size.
+    """
+    largest = min(max_bytes, MAX_BYTES)
+    size = min(FIRST_BYTES, largest)
+    while exchange_s(message := _message(size, device)) < enough_s and size < largest:
+        size = min(2 * size, largest)
+    return size, [exchange_s(message) for _ in range(TRIES)]
+
+
+def _message(size: int, device: torch.device) -> torch.Tensor:
+    return torch.zeros(max(1, size // 4), dtype=torch.float32, device=device)
 
 
 def link_of(workers: int, empty_s: float, size: int, size_s: float, is_far: bool = False) -> Link:
-    """Fit a link's latency and bandwidth to the measured times of two averages.
+    """Fit a link's latency and bandwidth to the times of an empty average and one of `size`.
 
     The clock's ring all-reduce has 2 (n-1) hops, each with 1/n of the bytes. Distant workers wait
     only for one round trip, or for half a round trip if the message is large.
-
-    Args:
-        workers: The number of workers, n.
-        empty_s: The duration of an average of one number.
-        size: The size of the large message, in bytes.
-        size_s: The duration of an average of the large message.
-        is_far: Whether the transport treats the workers as distant.
     """
     hops = 2 * (workers - 1)
     if is_far:
@@ -71,6 +78,13 @@ def link_of(workers: int, empty_s: float, size: int, size_s: float, is_far: bool
         waiting_s = min(empty_s, size_s / 2)  # for few bytes, the difference is noise
         latency_s = waiting_s / hops
     return Link(latency_s * 1e3, hops * size / workers / (size_s - waiting_s) * 8e-9)
+
+
+def duration_s(function: Callable[[], object], device: torch.device) -> float:
+    """Return the duration of a call of `function`, including its work on `device`."""
+    began = now(device)
+    function()
+    return now(device) - began
 
 
 def now(device: torch.device) -> float:
