@@ -29,7 +29,6 @@ from decentral.topology.theory import (
     d_beta,
     effective_neighbours,
     momentum_growth,
-    step_cost_s,
     transient_steps,
 )
 from decentral.topology.weights import WEIGHTS, default_weights
@@ -86,6 +85,11 @@ def build(
     topology = Topology(name, tuple(graphs), tuple(map(rule, graphs)), weights)
     check(topology)
     return topology
+
+
+def name_or_file(source: str) -> dict[str, str]:
+    """Return the argument of `build`, or the config section, for a topology on the command line."""
+    return {"file" if "." in source or "/" in source else "name": source}
 
 
 def _from_file(file: str | Path, n: int | None, options: dict[str, Any]) -> nx.Graph:

@@ -14,13 +14,12 @@ from decentral.topology.theory import (
     c_beta,
     d_beta,
     effective_neighbours,
-    step_cost_s,
     transient_steps,
 )
 from decentral.utils.messages import warn_once
 
 GAMMAS = (0.9, 0.99)  # the values of gamma at which effective neighbours are reported
-SCALAR_BITS = 32  # of a float32 parameter
+PARAMETER_BYTES = 4  # float32
 
 
 def describe(
@@ -53,10 +52,17 @@ def describe(
           expectation, which suits a long random sequence.
         - `transient_steps`: a worst-case bound on the steps before linear speed-up, without its
           constant factor. It compares methods, and is no prediction.
-        - `step_cost_s`: the communication time per step at the maximum degree, if all links have
-          the highest latency and the lowest bandwidth.
+        - `step_cost_s`: the seconds that each method's communication adds to a step on the
+          simulated clock, if workers compute for 100 ms and then send.
+        - `tcp_limited`: the methods whose time is limited by TCP's window, and not by the links.
+        - `latency_ms`, `bandwidth_gbps`: the highest latency and the lowest bandwidth of a link.
         - `transient_s`: the product of `transient_steps` and `step_cost_s`.
     """
+    # The clock is built on this package, and imports torch.
+    from decentral.engines.clock.step_times import communication_s
+
+    size = PARAMETER_BYTES * parameters
+    cost, tcp_limited = communication_s(topology, period, size, latency_ms, bandwidth_gbps)
     degrees = degrees_of(topology)
     links = {
         (u, v) if graph.is_directed() else (min(u, v), max(u, v))
@@ -87,14 +93,12 @@ def describe(
     latency_ms = max((e.get("latency_ms", latency_ms) for e in edges), default=latency_ms)
     rates = (e.get("bandwidth_gbps", bandwidth_gbps) for e in edges)
     bandwidth_gbps = min(rates, default=bandwidth_gbps)
-    theta = seconds_per_scalar(bandwidth_gbps)
-    cost = step_cost_s(parameters, int(degrees.max()), topology.n, theta, latency_ms * 1e-3, period)
     metrics |= {
         "parameters": parameters,
         "latency_ms": latency_ms,
         "bandwidth_gbps": bandwidth_gbps,
     }
-    metrics |= {"period": period, "step_cost_s": cost}
+    metrics |= {"period": period, "step_cost_s": cost, "tcp_limited": tcp_limited}
     if not doubly:
         theory = "spectral_gap effective_neighbours c_beta d_beta transient_steps transient_s"
         return metrics | dict.fromkeys(theory.split())
@@ -117,11 +121,6 @@ def degrees_of(topology: Topology) -> np.ndarray:
     return np.concatenate([np.diff(W.indptr) - 1 for W in topology.matrices])
 
 
-def seconds_per_scalar(bandwidth_gbps: float) -> float:
-    """Return the time in which a link sends one float32 parameter."""
-    return SCALAR_BITS / (bandwidth_gbps * 1e9)
-
-
 def warn_of_unknown_columns(topology: Topology) -> None:
     """Warn if the topology's links have unused attributes that seem meant for the clock."""
     if columns := topology.graphs[0].graph.get("unknown_columns"):
@@ -138,5 +137,4 @@ def _scaled(order: Transient, factor: float) -> dict[str, float | None]:
 
 
 def _finite(value: float) -> float | None:
-    """Return `value`, or None if it is infinite or NaN."""
     return value if math.isfinite(value) else None

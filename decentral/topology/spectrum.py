@@ -15,6 +15,8 @@ from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigsh
 
 MAX_DENSE_WORKERS = 1500  # a dense singular value decomposition of this size takes a second
 ZERO = 1e-12  # a smaller norm of P - J is round-off
+MIN_PRECISE_NORM = 1e-9  # round-off distorts a smaller norm of a product
+POWER_ITERATIONS = 10  # few suffice, because the root of a long product shrinks the error
 ROUND_OFF = 1e-14  # tolerance for equal weights that were summed in a different order
 MAX_RESTARTS = 200  # Lanczos restarts before it counts as stalled
 ABOVE_1 = 1e-10  # shifts just past the eigenvalue 1, so that the shifted matrix is invertible
@@ -34,6 +36,24 @@ def product_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
     if _size(matrices[0]) <= MAX_DENSE_WORKERS:
         return _dense_norm(matrices)
     return _sparse_norm(matrices, doubly_stochastic)
+
+
+def rate_of_small_product(matrices: Matrices) -> float:
+    """Return ||P - J||_2^(1/tau) for tau doubly stochastic matrices, however small the norm is.
+
+    The power iteration rescales after each matrix. That distinguishes a gradual decay, such as
+    0.7^100, from an exact average, in which a single step leaves only round-off.
+    """
+    there_and_back = [*matrices, *(W.T for W in reversed(matrices))]
+    x = _start_vector(_size(matrices[0]))
+    factors = []
+    for W in there_and_back * POWER_ITERATIONS:
+        x = W @ (x - x.mean())
+        factors.append(np.linalg.norm(x))
+        if factors[-1] < MIN_PRECISE_NORM:
+            return 0.0
+        x /= factors[-1]
+    return math.exp(np.log(factors[-len(there_and_back) :]).mean())
 
 
 def random_norm(matrices: Matrices) -> float:
@@ -139,12 +159,10 @@ def _sparse_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
 
 
 def _size(W: csr_array) -> int:
-    """Return the number of rows of `W`."""
     return len(W.indptr) - 1
 
 
 def _start_vector(n: int) -> np.ndarray:
-    """Return a fixed pseudo-random vector [n] from which the eigenvalue solvers start."""
     return np.random.default_rng(0).standard_normal(n)  # fixed: the same result at every call
 
 

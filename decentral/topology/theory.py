@@ -1,4 +1,4 @@
-"""Mixing rates and cost estimates that follow from the spectrum of the mixing matrices.
+"""Mixing rates and bounds that follow from the spectrum of the mixing matrices.
 
 The notation is that of Chen et al., "Accelerating gossip SGD with periodic global averaging", ICML
 2021, arXiv 2105.09080: W is doubly stochastic, J = 11'/n, and H is the number of steps between
@@ -35,6 +35,8 @@ def beta(topology: Topology) -> float:
         0 for exact averaging and 1 for no mixing. It may exceed 1 if W is not doubly stochastic.
     """
     norm = spectrum.product_norm(topology.matrices, topology.is_doubly_stochastic)
+    if norm < spectrum.MIN_PRECISE_NORM and topology.is_doubly_stochastic:
+        return spectrum.rate_of_small_product(topology.matrices)
     # The root would make round-off visible: (1e-17)^(1/4) = 6e-5.
     return 0.0 if norm < spectrum.ZERO else norm ** (1 / topology.period)
 
@@ -97,11 +99,7 @@ def c_beta(beta: float, period: int | None, graphs: int = 1) -> float:
 def d_beta(beta: float, period: int | None, graphs: int = 1) -> float:
     """Return D_beta = min(H, 1 / (1 - beta)), a constant in the bounds of Chen et al. 2021.
 
-    Args:
-        beta: the mixing rate, in [0, 1].
-        period: H, the steps between global averages, or None for never.
-        graphs: tau, the number of mixing matrices that the topology cycles through. The second term
-            is then tau / (1 - beta^tau).
+    The arguments are those of `c_beta`. With tau `graphs`, the second term is tau / (1 - beta^tau).
     """
     by_mixing = c_beta(beta, None, graphs)
     return by_mixing if period is None else min(float(period), by_mixing)
@@ -184,38 +182,6 @@ def transient_steps(
         "gossip_sgd": gossip(None),
         "local_sgd": Transient(n**3 * H**2, n**3 * H**4),
         "gossip_pga": gossip(period),
-    }
-
-
-def step_cost_s(
-    d: int, degree: int, n: int, theta: float, alpha: float, period: int | None
-) -> dict[str, float]:
-    """Return each method's mean communication time per step, in seconds, by method name.
-
-        parallel_sgd   2 (n-1) (theta d / n + alpha)  a ring all-reduce
-        gossip_sgd     degree theta d + alpha
-        local_sgd      all-reduce / H
-        gossip_pga     (1 - 1/H) gossip + all-reduce / H
-
-    After Chen et al. 2021, section 3, who use 2 theta d + n alpha for the all-reduce, and gossip +
-    all-reduce / H for gossip_pga.
-
-    Args:
-        d: the number of scalars in the model.
-        degree: the number of neighbours of one worker.
-        n: the number of workers.
-        theta: the seconds to send one scalar over a link.
-        alpha: the latency, in seconds.
-        period: H, the steps between global averages, or None for never.
-    """
-    all_reduce = 2 * (n - 1) * (theta * d / n + alpha)
-    gossip = degree * theta * d + alpha if degree else 0.0
-    share = 0.0 if period is None else 1 / period
-    return {
-        "parallel_sgd": all_reduce,
-        "gossip_sgd": gossip,
-        "local_sgd": share * all_reduce,
-        "gossip_pga": (1 - share) * gossip + share * all_reduce,
     }
 
 

@@ -406,8 +406,8 @@ def test_topology_says_what_each_method_costs_and_how_long_its_transient_stage_i
     asked += ["--latency-ms", "1", "--bandwidth-gbps", "3.2"]
     rows = [[cell.strip() for cell in line.split("│")] for line in call(capsys, *asked).split("\n")]
     shown = {row[1]: row[2:7] for row in rows if len(row) == 8}
-    # 10 ns a scalar: gossip 2 * 0.01 + 0.001, every eighth step 30 * (0.01 / 16 + 0.001)
-    cost = 7 / 8 * 0.021 + 0.04875 / 8
+    # 10 ns a scalar: gossip 2 * 0.01 + 0.001, every eighth step 30 * 0.01 / 16 + 0.002
+    cost = 7 / 8 * 0.021 + 0.02075 / 8
     beta = 1 / 3 + 2 / 3 * math.cos(math.pi / 8)
     iid = 16**3 * beta**4 * ((1 - beta**8) / (1 - beta)) ** 2
     facts = json.loads(call(capsys, *asked, "--json"))
@@ -434,6 +434,9 @@ def test_topology_without_a_name_lists_the_graphs_with_their_cost(capsys, place)
     assert "hypercube" in listed["unavailable"]
     gap = 2 / 3 - 2 / 3 * math.cos(math.pi / 6)
     ring = {"graphs": 1, "neighbours": 2, "spectral_gap": gap, "step_bytes": 8e6, "step_s": 0.021}
+    powers = [(1 / 3 + 2 / 3 * math.cos(math.pi * k / 6)) ** 2 for k in range(12)]
+    effective = 10 * 12 / sum(power / (1 - 0.9 * power) for power in powers)
+    ring |= {"effective_neighbours": effective, "tcp_limited": False}
     assert rows["ring"] == pytest.approx(ring)
     assert listed["all_reduce"]["step_bytes"] == pytest.approx(2 * 11 / 12 * 4e6)
     with_period = json.loads(call(capsys, *asked, "--period", "4", "--json"))["topologies"]
@@ -441,7 +444,7 @@ def test_topology_without_a_name_lists_the_graphs_with_their_cost(capsys, place)
     assert ring["step_bytes"] == pytest.approx(3 / 4 * 8e6 + 2 * 11 / 12 * 1e6)
     lines = call(capsys, *asked).splitlines()
     cells = [[cell.strip() for cell in line.split("│")[1:-1]] for line in lines]
-    assert ["ring", "2", "", "0.089", "8 MB", "21 ms"] in cells
+    assert ["ring", f"2  ({effective:.1f})", "", "0.089", "8 MB", "21 ms"] in cells
 
 
 @pytest.mark.parametrize(

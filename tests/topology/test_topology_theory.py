@@ -20,7 +20,6 @@ from decentral.topology import (
     momentum_growth,
     require,
     spectrum,
-    step_cost_s,
     transient_steps,
 )
 from decentral.topology import theory as theory_module
@@ -32,6 +31,17 @@ def matrix_topology(*matrices: np.ndarray) -> Topology:
 
 
 # --- beta ---
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("rounds", [100, 400])
+def test_a_long_sequence_does_not_pass_for_an_exact_average(rounds):
+    topology = build(32, "random_matchings", rounds=rounds)
+    product = np.eye(32)
+    for W in topology.matrices:  # removing the mean at each step keeps the round-off relative
+        product = (W.toarray() - 1 / 32) @ product
+    assert beta(topology) == pytest.approx(np.linalg.norm(product, 2) ** (1 / rounds))
+    assert 0.65 < beta(topology) < 0.75
 
 
 def test_beta_by_fourier_rejects_other_matrices():
@@ -101,17 +111,14 @@ def test_transient_stage_of_an_exact_sequence_is_that_of_its_length():
 
 
 def test_costs_of_a_step_by_hand():
-    # a million scalars at 10 ns and 1 ms of latency, two neighbours, ten workers, H = 4
-    cost = step_cost_s(d=10**6, degree=2, n=10, theta=1e-8, alpha=1e-3, period=4)
-    assert cost == pytest.approx(
-        {
-            "parallel_sgd": 0.036,
-            "gossip_sgd": 0.021,
-            "local_sgd": 0.009,
-            "gossip_pga": 0.75 * 0.021 + 0.009,
-        }
-    )
-    assert set(step_cost_s(10, 0, 1, 1e-8, 1e-3, None).values()) == {0.0}
+    # a million scalars at 10 ns and 0.1 ms of latency, two neighbours, ten workers
+    for period in 2, 10**6:
+        cost = describe(build(10, "ring"), period, 10**6, 0.1, 3.2)["step_cost_s"]
+        assert (cost["parallel_sgd"], cost["gossip_sgd"]) == pytest.approx((0.0198, 0.0201))
+        assert cost["gossip_pga"] == pytest.approx(0.0201 - 0.0003 / period)
+    cost = describe(build(10, "ring"), 2, 10**6, 0.1, 3.2)["step_cost_s"]
+    assert cost["local_sgd"] == pytest.approx(0.0198 / 2)
+    assert set(describe(build(1, "ring"))["step_cost_s"].values()) == {0.0}
 
 
 # --- effective neighbours ---
@@ -250,18 +257,20 @@ def test_describe_holds_the_theory_and_is_plain_json():
     assert (figures["c_beta"], figures["d_beta"]) == (4, 4)
     # 32 bits over 3.2 Gbit/s: 10 ns a scalar, and 1 ms of latency
     assert figures["step_cost_s"]["gossip_sgd"] == pytest.approx(0.011)
-    assert figures["step_cost_s"]["parallel_sgd"] == pytest.approx(30 * (0.01 / 16 + 0.001))
+    assert figures["step_cost_s"]["parallel_sgd"] == pytest.approx(
+        30 * 0.01 / 16 + 0.002
+    )  # pipelined
     assert figures["transient_steps"]["gossip_sgd"] == {"iid": 16**4, "non_iid": 16**5}
     assert figures["transient_s"]["gossip_sgd"]["iid"] == pytest.approx(16**4 * 0.011)
 
 
-def test_the_slowest_link_of_a_file_sets_the_time_of_a_step(tmp_path):
+def test_the_links_of_a_file_set_the_time_of_a_step(tmp_path):
     links = "from,to,latency_ms,bandwidth_gbps\n0,1,5,0.32\n1,2,40,1\n2,0,,\n"
     (tmp_path / "links.csv").write_text(links)
     figures = describe(build(file=tmp_path / "links.csv"), parameters=10**6, latency_ms=7)
     assert (figures["latency_ms"], figures["bandwidth_gbps"]) == (40, 0.32)
-    # two neighbours, 0.1 us a scalar
-    assert figures["step_cost_s"]["gossip_sgd"] == pytest.approx(2 * 0.1 + 0.04)
+    # The link with 0.1 us a scalar takes longest, and its latency is 5 ms.
+    assert figures["step_cost_s"]["gossip_sgd"] == pytest.approx(0.1 + 0.005)
 
 
 @pytest.mark.slow

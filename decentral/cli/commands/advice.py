@@ -1,9 +1,10 @@
 """Commands that help to choose a setup: topology, measure, doctor, profile, plan, methods."""
 
 import io
+import math
+import shlex
 import sys
 from contextlib import nullcontext, redirect_stdout
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -43,13 +44,14 @@ def topology(
         ),
     ] = None,
     workers: Annotated[
-        int | None, Option("-n", help="Number of workers. Not needed with a graph file.")
+        int | None,
+        Option("--workers", "-n", help="Number of workers. Not needed with a graph file."),
     ] = None,
     period: Annotated[
         int | None, Option(min=1, help="Steps between global averages; by default there are none.")
     ] = None,
     parameters: Annotated[
-        int, Option(min=1, help="Number of the model's parameters; by default ResNet-50's.")
+        float, Option(min=1, help="Number of parameters, such as 25.5e6; by default ResNet-50's.")
     ] = 25_557_032,
     latency_ms: Annotated[
         float, Option(min=0, help="Latency of links for which no graph file gives a value.")
@@ -66,29 +68,29 @@ def topology(
 ) -> None:
     """Compare topologies, or show one's speed of consensus and its cost for each method."""
     from decentral import topology as topologies
-    from decentral.cli.tools.topology import facts_table, methods_table, overview_table
+    from decentral.cli.tools.topology import facts_table, methods_table, overview, overview_table
     from decentral.config.reading import parse_overrides
-    from decentral.topology.overview import overview
 
+    for option, value in ("--parameters", parameters), ("--latency-ms", latency_ms):
+        if not math.isfinite(value):
+            raise UserError(f"must be a finite number; got {value}", option)
+    link = {"latency_ms": latency_ms, "bandwidth_gbps": bandwidth_gbps}
     if not words:
         if workers is None:
             raise UserError("is required to list the topologies; write -n 16, or name one", "-n")
         if plot is not None:
             raise UserError(f"draws one topology; name it, as in ring -n {workers}", "--plot")
-        build = partial(topologies.build, workers, weights=weights)
-        listed = overview(build, period, parameters, latency_ms, bandwidth_gbps)
+        listed = overview(workers, weights, period, round(parameters), **link)
         print_result(as_json, listed, overview_table(listed))
         return
     find_user_code()
     source, *options = words
-    is_file = source not in topologies.GENERATORS and ("." in source or "/" in source)
-    name, file = (None, source) if is_file else (source, None)
     given = parse_overrides(options)
     for key, flag in {"n": "-n ", "weights": "--weights ", "name": "", "file": ""}.items():
         if key in given:
             raise UserError(f"is not an option of a topology; write {flag}{given[key]}", key)
-    graph = topologies.build(workers, name, file, weights, **given)
-    facts = topologies.describe(graph, period, parameters, latency_ms, bandwidth_gbps)
+    graph = topologies.build(workers, weights=weights, **topologies.name_or_file(source), **given)
+    facts = topologies.describe(graph, period, round(parameters), **link)
     print_result(as_json, facts, facts_table(facts), methods_table(facts))
     if plot is not None:
         topologies.plot(graph, plot)
@@ -118,7 +120,7 @@ def measure(
         cluster = tool.measure_command(config, out, seconds, used)
     console.print(tool.cluster_table(cluster))
     print_line(console, f"written to {out}; to use it in a run, add")
-    print_line(console, " ".join(tool.overrides(cluster, out)))
+    print_line(console, shlex.join(tool.overrides(cluster, out)))
 
 
 @app.command(epilog="Example: decentral doctor quickstart")

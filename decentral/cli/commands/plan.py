@@ -30,8 +30,7 @@ def plan(
         Path | None,
         Option(
             callback=expanded,
-            help="A graph file of the cluster: its workers, and its links with latency and"
-            " bandwidth.",
+            help="A graph file of the workers and their links, or a name such as abilene.",
         ),
     ] = None,
     workers: Annotated[
@@ -146,13 +145,13 @@ def plan(
         int | None, Option(help="Number of training steps. Adds the total time to the table.")
     ] = None,
     data: Annotated[
-        str, Option(help="Whether the workers' data are similar (iid) or differ (non_iid).")
-    ] = "iid",
+        str | None, Option(help="The workers' data: iid or non_iid; by default the task's, or iid.")
+    ] = None,
     epochs: Annotated[
         list[str],
         Option(
             help="METHOD=NUMBER: epochs that a method needs to reach the target, if known. May"
-            " be repeated; needs --samples and --batch."
+            " be repeated; needs --task, or --samples and --batch."
         ),
     ] = [],
     samples: Annotated[int | None, Option(help="Samples in an epoch.")] = None,
@@ -184,8 +183,11 @@ def plan(
     ] = None,
     lr: Annotated[
         list[float],
-        Option(help="Learning rate to try in the search. May be repeated.", rich_help_panel=SEARCH),
-    ] = [0.1, 0.3, 1.0],
+        Option(
+            help="Learning rate; by default optimizer.lr, or 0.1, 0.3 and 1. May be repeated.",
+            rich_help_panel=SEARCH,
+        ),
+    ] = [],
     seeds: Annotated[
         int, Option(help="Number of seeds to try in the search.", rich_help_panel=SEARCH)
     ] = 3,
@@ -236,7 +238,10 @@ def plan(
     from decentral.cli.tools.plan import planning, show_hosts, show_plan
     from decentral.cli.tools.plan.options import checked_options
     from decentral.config.reading import parse_overrides
+    from decentral.config.shipped import shipped_graph
 
+    if cluster is not None and measure_config is None:
+        values["cluster"] = shipped_graph(str(cluster)) or cluster
     options = checked_options(changes=parse_overrides(words or []), **values)
     find_user_code()
     if measure_config is not None:

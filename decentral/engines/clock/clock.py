@@ -58,8 +58,10 @@ class Clock:
         participation: Selects the workers that train in a round. They average together with one
             idle worker, which stands for the server.
         codec_s: Seconds of encoding and decoding after each exchange, by `Event.kind`.
+        has_tcp_window: False removes TCP's limit on the throughput, to find out what it costs.
 
     Attributes:
+        window_may_limit: False if TCP's window certainly allows the bandwidth of all links.
         serial_exchanges: Whether to time exchanges as releases before 0.5 sent them: one after the
             other, and around a ring unless workers need several connections. A run of such a
             release is resumed with this setting, so that all its steps have the same cost.
@@ -90,6 +92,7 @@ class Clock:
         faults: Faults | None = None,
         participation: Participation | None = None,
         codec_s: Mapping[str, float] | None = None,
+        has_tcp_window: bool = True,
     ):
         self.now = np.zeros(len(compute_s))
         self._everyone = np.arange(len(compute_s))
@@ -123,6 +126,9 @@ class Clock:
             if attributes & {"latency_ms", "bandwidth_gbps"}:
                 cluster = graphs[0]
         self._links = Links(len(self.now), (latency_s, bandwidth), cluster, nodes)
+        self._links.has_tcp_window &= has_tcp_window
+        tcp_byte_s = self._links.tcp_byte_s(self._links.round_trip_s)
+        self.window_may_limit = tcp_byte_s > (1 / bandwidth if cluster is None else 0)
         self._connect(self._everyone, topology)
 
     def _connect(self, members: np.ndarray, topology: Topology | None) -> None:
@@ -404,13 +410,8 @@ class Clock:
     ) -> None:
         """Add an activity of each active worker to the timeline, if it records the event's step.
 
-        Args:
-            event: The computation or exchange that the activity belongs to.
-            kind: "compute", "wait", "exchange" or "all-reduce".
-            start: The start time for each worker, [n].
-            end: The end time for each worker, [n].
-            hidden: Whether the activity overlaps with computation, and so gets a separate track.
-            waits_for: For "wait", the worker that each worker waits for, [n].
+        `start`, `end` and `waits_for` (the awaited worker) are [n]. A `hidden` activity overlaps
+        with computation, and so gets a separate track.
         """
         if self.timeline is None or not self.timeline.covers(event.step):
             return

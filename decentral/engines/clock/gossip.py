@@ -102,13 +102,7 @@ class GossipStep:
     def last(
         self, began: np.ndarray, size: float, idle_from: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray]:
-        """Return when each worker's last-finishing message started, and its peer, [n] each.
-
-        Args:
-            began: When each worker is ready to exchange, [n].
-            size: Bytes per message.
-            idle_from: Since when each worker's connections have been idle, [n].
-        """
+        """Return when each worker's last-finishing message started, and its peer, [n] each."""
         start, sent, received = self._times(began, size, idle_from)
         worker = np.concatenate([self.senders, self.receivers])
         peer = np.concatenate([self.receivers, self.senders])
@@ -121,10 +115,7 @@ class GossipStep:
     def _times(
         self, began: np.ndarray, size: float, idle_from: np.ndarray
     ) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
-        """Return the times at which each message of `size` bytes starts, is sent, and arrives.
-
-        `began` is when each worker is ready, and `idle_from` when its connections became idle.
-        """
+        """Return the times at which each message of `size` bytes starts, is sent, and arrives."""
         start = np.maximum(began[self.senders], began[self.receivers])
         sent = start + size * self._byte_s
         if start.max(initial=0.0) - idle_from.min() > IDLE_S:  # otherwise no TCP window has shrunk

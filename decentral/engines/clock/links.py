@@ -78,6 +78,9 @@ class Links:
     Between nodes, TCP limits the bytes per round trip: see network/tcp/distance.py. That limit is
     not applied to a measured graph (one with `all_reduce_gbps`), whose bandwidths include it.
 
+    In all methods, `halved` is how often TCP has halved its congestion window in the preceding idle
+    time. `measured` is the measured bytes per second between nodes, or None to use the links' own.
+
     Args:
         n: Number of workers.
         default: The link between any two workers, unless `cluster` or `nodes` gives another.
@@ -104,7 +107,7 @@ class Links:
         self.round_trip_s = self.latencies * farthest_s
         self.connections = connections_for(self.round_trip_s)
         self._min_round_trip_s = self.latencies * nearest_s  # between different nodes
-        self._is_measured = is_measured
+        self.has_tcp_window = not is_measured
         self._is_routed = cluster is not None and n <= MAX_ROUTED
         self.may_share = nodes is not None or self._is_routed  # cards or cables, between workers
         self._direct_hops: dict[tuple[Hashable, ...], list[Hop]] = {}
@@ -116,7 +119,7 @@ class Links:
 
     def tcp_byte_s(self, round_trip_s: float, peers: int = 1) -> float:
         """Return TCP's minimum seconds per byte, to each of `peers` at once."""
-        return 0.0 if self._is_measured else tcp_byte_s(round_trip_s, peers)
+        return tcp_byte_s(round_trip_s, peers) if self.has_tcp_window else 0.0
 
     def shared_byte_s(self, pairs: Sequence[Pair], prefers_cable: bool = True) -> list[float]:
         """Return each message's seconds per byte on the busiest node's card or cable that it uses.
@@ -153,7 +156,6 @@ class Links:
         return self.connections > 1
 
     def share_node(self, i: int, j: int) -> bool:
-        """Return whether workers `i` and `j` are on the same node."""
         return self._nodes is not None and self._nodes.of[i] == self._nodes.of[j]
 
     def _edge(self, graph: nx.Graph, u: int, v: int) -> Link:
@@ -228,9 +230,7 @@ class Links:
     ) -> float:
         """Return the seconds of an all-reduce of `size` bytes over the workers `members`.
 
-        `chosen` selects the algorithm: ring, tree or hierarchical. `halved` is how often TCP has
-        halved its congestion window in the preceding idle time. `may_pipeline` lets distant workers
-        replace the ring by the pipelined all-reduce.
+        `may_pipeline` lets distant workers replace the ring by the pipelined all-reduce.
         """
         groups = self._nodes.groups(members) if self._nodes else [[i] for i in members]
         if chosen.kind == "tree":
@@ -254,10 +254,7 @@ class Links:
         return inside + over + back
 
     def direct_s(self, size: float, members: list[int], halved: int = 0) -> float:
-        """Return the seconds in which all `members` send `size` bytes to each other at once.
-
-        `halved` is how often TCP has halved its congestion window in the preceding idle time.
-        """
+        """Return the seconds in which all `members` send `size` bytes to each other at once."""
         n = len(members)
         if n == 1:
             return 0.0
@@ -276,13 +273,8 @@ class Links:
     ) -> float:
         """Return the seconds of a ring all-reduce, which has 2 (n-1) rounds of size / n bytes.
 
-        Args:
-            size: Bytes to reduce.
-            ring: The n workers, in ring order.
-            measured: The measured bytes per second between nodes, or None to use the links' own.
-            halved: How often TCP has halved its congestion window in the preceding idle time.
-            distance: A factor on the latencies between nodes.
-            rings: All rings that reduce at the same time, if there are several.
+        `distance` multiplies the latencies between nodes. `rings` lists all rings that reduce at
+        the same time, if there are several.
         """
         n = len(ring)
         if n == 1:
@@ -301,13 +293,8 @@ class Links:
         Each piece of the message is forwarded as soon as it arrives. The result is the longer of
         the time to send all bytes, and the time until the last piece has passed all stages.
 
-        Args:
-            size: Bytes to reduce.
-            ring: The workers, in ring order.
-            measured: The measured bytes per second between nodes, or None to use the links' own.
-            is_direct: If True, there are two stages, each with a message to all other workers.
-                Otherwise there are 2 (n-1) stages around `ring`.
-            halved: How often TCP has halved its congestion window in the preceding idle time.
+        If `is_direct`, there are two stages, each with a message to all other workers. Otherwise
+        there are 2 (n-1) stages around `ring`.
         """
         n = len(ring)
         stages = 2 if is_direct else 2 * (n - 1)
@@ -326,14 +313,7 @@ class Links:
     def _tree_s(
         self, size: float, measured: float | None, members: list[int], halved: int
     ) -> float:
-        """Return the seconds of an all-reduce up a binomial tree and down again.
-
-        Args:
-            size: Bytes to reduce.
-            measured: The measured bytes per second between nodes, or None to use the links' own.
-            members: The workers. The first is the root.
-            halved: How often TCP has halved its congestion window in the preceding idle time.
-        """
+        """Return the seconds of an all-reduce up a binomial tree to `members[0]`, and down."""
         seconds = 0.0
         stride = 1
         while stride < len(members):
@@ -358,11 +338,7 @@ class Links:
     ) -> list[Hop]:
         """Return the latency, time per byte and round trip of simultaneous messages.
 
-        Args:
-            pairs: The senders and receivers.
-            measured: The measured bytes per second between nodes, or None to use the links' own.
-            at_once: Number of messages that share a worker's link.
-            distance: A factor on the latencies between nodes.
+        `at_once` messages share a worker's link. `distance` multiplies the latencies between nodes.
         """
         hops = []
         links = zip(pairs, self.between(pairs), self.shared_byte_s(pairs, False), strict=True)
@@ -390,10 +366,7 @@ class Links:
         return self._direct_hops[key]
 
     def _slow_start_s(self, size: float, hops: Sequence[Hop], halved: int) -> float:
-        """Return the longest delay that TCP slow start adds to `size` bytes on any of `hops`.
-
-        `halved` is how often TCP has halved its congestion window in the preceding idle time.
-        """
+        """Return the longest delay that TCP slow start adds to `size` bytes on any of `hops`."""
         _, byte_s, round_trip_s = np.array(hops).T
         return float(slow_start_s(size, byte_s, round_trip_s, halved, self.connections).max())
 

@@ -63,7 +63,7 @@ def clock_options(
         "participation": participation_of(config, algorithm),
         "turn_steps": algorithm.gossip_period,
         "cluster": cluster if network.file is not None else None,
-        "compute_scale": _compute_scale(cluster, config.workers),
+        "compute_scale": compute_scale(cluster, config.workers),
         "codec_s": _codec_s(config, algorithm),
     }
 
@@ -222,7 +222,7 @@ def _cluster(config: Config, topology: Topology | None, resumes: bool) -> nx.Gra
     return graph
 
 
-def _compute_scale(cluster: nx.Graph | None, n: int) -> np.ndarray:
+def compute_scale(cluster: nx.Graph | None, n: int) -> np.ndarray:
     """Return each worker's factor on compute time, from the graph's `compute_scale`, [n]."""
     if cluster is None:
         return np.ones(n)

@@ -417,7 +417,7 @@ QUADRATIC = {
 
 def searching(lr, **options):
     """A search for a loss of 0.01 on the toy cluster."""
-    base = QUADRATIC | {"network": toy().section}
+    base = QUADRATIC | {"network": toy().section, "optimizer": "sgd", "steps": options["max_steps"]}
     return Search(base, Target("loss", 0.01), PlanOptions(lr=lr, jobs=1, **options))
 
 
@@ -452,6 +452,14 @@ def test_a_search_says_who_never_gets_there(here):
     assert not found[0].dropped
     assert steps == found[0].steps == 20
     assert found[0].shortfall == pytest.approx(0.99**40 / 2 - 0.01, rel=1e-6)
+
+
+@pytest.mark.slow
+def test_a_search_stops_a_longer_training_at_its_last_evaluation(here):
+    made = searching([0.01], max_steps=23, every=5, steps=1000)
+    made.base.update(steps=1000)
+    (found,), _ = made.fastest([estimate(Candidate("parallel_sgd"), toy(), 8)])
+    assert (found.steps, found.dropped) == (20, False)
 
 
 @pytest.mark.slow
@@ -599,7 +607,7 @@ def test_a_search_from_the_command_line_writes_what_it_found(capsys, place):
     found = json.loads(said)["search"]["found"][0]
     config = load("best.yaml")
     assert config.algorithm.name == found["method"]
-    metrics = decentral.run(config.model_dump(exclude_none=True)).metrics
+    metrics = decentral.run(config, record={"every": 5, "evaluate_every": 5}).metrics
     there = metrics[metrics.eval_accuracy >= 0.5].iloc[0]
     assert there["sim_time_s"] == found["times_s"][0]
 
@@ -616,7 +624,7 @@ WRONG = {
     "--parameters: remove it: --task has a model": [*SIZED, "--task", "digits"],
     "--target: must be like accuracy=0.95": [*CLUSTER, *DIGITS, "--target", "f1=0.9"],
     "algorithm.name: cannot be set here; use --method": [*CLUSTER, *DIGITS, "algorithm.name=d2"],
-    "optimizer.lr: cannot be set here; use --lr": [*CLUSTER, *DIGITS, "optimizer.lr=1"],
+    "--steps: is 9, but the config has 12 steps": [*CLUSTER, *DIGITS, "epochs=1", "--steps", "9"],
     "--write: good.yaml exists": [*CLUSTER, *DIGITS, "--write", "good.yaml"],
     "--method: there is no method to plan with 'd2'": [*SIZED, "--method", "d2"],
     "--cluster: give a graph file": ["--parameters", "9", "--compute-ms", "1"],

@@ -15,7 +15,7 @@ from decentral.config.options import choose
 from decentral.errors import UserError
 from decentral.network.codecs.chunks import encoded_size, split_into_chunks
 from decentral.network.codecs.quantization import BITS, Bits
-from decentral.topology import GENERATORS
+from decentral.topology import GENERATORS, name_or_file
 
 PERIODS = (2, 4, 8, 16, 32)
 DILOCO_PERIODS = (32, 128)
@@ -97,8 +97,7 @@ class Candidate:
         """The `algorithm` and `topology` sections of the candidate's config."""
         sections: dict[str, Any] = {"algorithm": {"name": self.method, **self.options}}
         if self.topology is not None:
-            kind = "name" if self.topology in GENERATORS else "file"
-            sections["topology"] = {kind: self.topology}
+            sections["topology"] = name_or_file(self.topology)
         return sections
 
     @property
@@ -246,10 +245,7 @@ def candidates_for_hosts(
 
 
 def _check(methods: Sequence[str], known: Sequence[str], kind: str, periods: Sequence[int]) -> None:
-    """Raise UserError if a method is not in `known`, or if a period is below 1.
-
-    `kind` is the phrase for "method" in the error message.
-    """
+    """Raise UserError if a method is not in `known`, or if a period is below 1."""
     for method in methods:
         choose(dict.fromkeys(known), method, "--method", kind)
     if any(period < 1 for period in periods):
@@ -257,11 +253,7 @@ def _check(methods: Sequence[str], known: Sequence[str], kind: str, periods: Seq
 
 
 def _topologies(n: int, file: str | None) -> list[str]:
-    """List the topologies to try for `n` workers by default.
-
-    The entries are names of built-in topologies. If the cluster is described by a graph file, its
-    path `file` is the first entry.
-    """
+    """List the default topologies for `n` workers, beginning with the cluster's graph `file`."""
     names = [] if file is None else [file]
     names += ["ring", "one_peer_exponential", "exponential"]
     if any(n % side == 0 for side in range(3, math.isqrt(n) + 1)):

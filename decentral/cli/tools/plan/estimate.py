@@ -5,8 +5,8 @@ A real run uses the same clock, so it takes the same simulated time.
 """
 
 import math
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field, replace
 from functools import cache, partial
 
 import numpy as np
@@ -21,8 +21,9 @@ from decentral.config.reading import load
 from decentral.engines.clock.backward import early_sending
 from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.event_queue import EventQueue
+from decentral.engines.clock.step_times import MIN_TCP_SLOWDOWN, steady_step_s
 from decentral.engines.coordinator.simulated_time import tensor_bytes_of
-from decentral.engines.experiment import Experiment, build
+from decentral.engines.experiment import DTYPES, Experiment, build
 from decentral.network.comm import Event, all_reduce_bytes
 from decentral.network.matchings import Matchings, rounds
 from decentral.topology import Topology
@@ -31,11 +32,10 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.model.gradient_buckets import equal_buckets
 
 AGA_MEAN_PERIOD = 11  # 9% of steps global: Chen et al. 2021 on ImageNet, with a first period of 4
-# The clock reaches a steady pace after this many steps, or after n if that is fewer.
-SETTLING_STEPS = 64
 # Minimum numbers of gradients and steps over which the time of asynchronous methods is averaged.
 PAIR_GRADIENTS, PAIR_STEPS = 1000, 16
 UNKNOWN_WORK = Work()
+ALL_PARTS = "compute", "latency", "neighbours", "everyone", "direct"
 
 StepTime = Callable[..., float]  # names of the cost terms to include -> mean seconds per step
 
@@ -58,6 +58,7 @@ class Estimate:
         extra_steps: The factor by which `bits` and `overlap` increase the number of steps.
         drift_steps: The factor by which drift between the workers' models increases the number of
             steps; None if it was never measured for the method.
+        is_tcp_limited: Simulates whether TCP's window, and not the links, limits the step time.
     """
 
     candidate: Candidate
@@ -69,6 +70,7 @@ class Estimate:
     work: Work
     extra_steps: float = 1.0
     drift_steps: float | None = 1.0
+    is_tcp_limited: Callable[[], bool] = field(default=lambda: False, compare=False)
 
     @property
     def progress_s(self) -> float:
@@ -148,6 +150,7 @@ def estimate(
     work: Work = UNKNOWN_WORK,
     codec_s: float = 0.0,
     planned: Experiment | int | None = None,
+    dtype: str = "float32",
 ) -> Estimate:
     """Estimate the cost of a candidate on a cluster.
 
@@ -156,18 +159,19 @@ def estimate(
     Args:
         candidate: The method and its options.
         cluster: The workers and their links.
-        size: The size of the model as the candidate sends it, in bytes.
+        size: The size of the parameters as the candidate sends them, in bytes.
         work: The length of the training and the kind of data.
         codec_s: The codec's time for each average. It applies only if the candidate has `bits`.
         planned: The user's task and settings, with any method. They determine what is sent during
             the backward pass. An integer stands for a model of that many bytes before
             quantization, with equal buckets and default settings. Defaults to `size`.
+        dtype: The precision of the model.
 
     Raises:
         UserError: If the method cannot use the topology.
     """
     n = cluster.workers
-    topology = _topology(candidate.topology, n)
+    topology = topology_of(candidate.topology, n)
     config = {
         "workers": n,
         "steps": 1,
@@ -177,15 +181,19 @@ def estimate(
         **candidate.config,
     }
     experiment = build(load(config, candidate.network), topology)
-    clock = _clock(experiment, cluster, size if planned is None else planned)
+    make_clock = _clock_factory(experiment, cluster, size if planned is None else planned)
     name = "gossip_pga" if candidate.method == "gossip_aga" else candidate.method
     period = AGA_MEAN_PERIOD if candidate.method == "gossip_aga" else candidate.period
+    itemsize, buffers = DTYPES[dtype].itemsize, 0
+    if isinstance(planned, Experiment):
+        buffers = planned.message_size // itemsize - planned.parameters
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
-        step_s, sent = _asynchronous(experiment, clock, size)
+        cost_on = partial(_asynchronous, experiment, size=size + buffers * itemsize)
     else:
-        step_s, sent = _synchronous(
-            replace(candidate, method=name, period=period), topology, clock, size
-        )
+        traced = replace(candidate, method=name, period=period)
+        events_at = partial(events_of, traced, workers=n, size=size, dtype=dtype, buffers=buffers)
+        cost_on = partial(_synchronous, events_at, period, topology)
+    step_s, sent = cost_on(make_clock())
     latency_s = step_s("latency")  # with the time of the codec, which each exchange brings
     encoding_s = 0.0
     if codec_s and candidate.bits:
@@ -201,7 +209,13 @@ def estimate(
         transient = Transient(0.0, 0.0)
     else:
         transient = topologies.transient_steps(norm, n, period, graphs).get(name)
-    total_s = step_s("compute", "latency", "neighbours", "everyone", "direct")
+    total_s = step_s(*ALL_PARTS)
+
+    @cache
+    def is_limited() -> bool:
+        unlimited_s, _ = cost_on(make_clock(has_tcp_window=False))
+        return total_s > MIN_TCP_SLOWDOWN * unlimited_s(*ALL_PARTS)
+
     extra, drift = 1.0, None
     if not experiment.algorithm.rule.asynchronous:
         drift, total = (
@@ -209,11 +223,15 @@ def estimate(
             for each in (replace(candidate, bits=None, overlap=False), candidate)
         )
         extra = total / drift
-    return Estimate(candidate, total_s, sent, terms, beta, transient, work, extra, drift)
+    return Estimate(
+        candidate, total_s, sent, terms, beta, transient, work, extra, drift, is_limited
+    )
 
 
-def _clock(experiment: Experiment, cluster: Cluster, planned: Experiment | int) -> Clock:
-    """Build the clock of a candidate's `experiment`, with the buckets of the planned model."""
+def _clock_factory(
+    experiment: Experiment, cluster: Cluster, planned: Experiment | int
+) -> Callable[..., Clock]:
+    """Prepare the clock of a candidate's `experiment`, with the buckets of the planned model."""
     if isinstance(planned, int):
         config, tensor_bytes = experiment.config, equal_buckets(planned)
     else:
@@ -223,55 +241,32 @@ def _clock(experiment: Experiment, cluster: Cluster, planned: Experiment | int) 
         early_sending(config, experiment.algorithm, tensor_bytes) if cluster.send_early else None
     )
     compute_s = np.full(cluster.workers, cluster.compute_s)
-    return Clock(compute_s, topology=experiment.topology, early=early, **experiment.clock)
-
-
-def mean_step_s(
-    clock: Clock, events: Callable[[int], Iterable[Event]], first: int, steps: int
-) -> float:
-    """Return the mean duration of `steps` simulated steps, after `first` warm-up steps.
-
-    `events(step)` yields the clock events of a step.
-    """
-    clock.restart()
-    began = 0.0
-    for step in range(first + steps):
-        if step == first:
-            began = clock.time_s
-        for event in events(step):
-            clock.advance(event)
-    return (clock.time_s - began) / steps
+    return partial(Clock, compute_s, topology=experiment.topology, early=early, **experiment.clock)
 
 
 def _synchronous(
-    candidate: Candidate, topology: Topology | None, clock: Clock, size: int
+    events_at: Callable[[int], Iterator[Event]],
+    period: int | None,
+    topology: Topology | None,
+    clock: Clock,
 ) -> tuple[StepTime, float]:
-    """Estimate the step time and traffic of a synchronous method for a model of `size` bytes.
-
-    Returns:
-        A function `step_s(*parts)` that gives the mean seconds per step, counting only the named
-        parts (such as "compute" and "latency"), and the mean bytes that a worker sends per step.
-    """
+    """Return a synchronous method's step time, and the mean bytes per worker and step."""
     n = len(clock.now)
-    cycle = math.lcm(candidate.period or 1, topology.period if topology else 1)  # events repeat
-    steps = cycle * math.ceil(min(n, SETTLING_STEPS) / cycle)
+    cycle = math.lcm(period or 1, topology.period if topology else 1)  # events repeat
 
     def step_s(*parts: str) -> float:
         def events(step: int) -> Iterator[Event]:
-            for event in events_of(candidate, step, n, size):
+            for event in events_at(step):
                 if event.kind in parts:
                     yield event
                 elif event.kind != "compute" and "latency" in parts:
                     yield event._replace(size=0)
 
-        return mean_step_s(clock, events, steps, steps)
+        return steady_step_s(clock, events, cycle)
 
     sent = 0
-    for event in (
-        event
-        for step in range(steps, steps + cycle)
-        for event in events_of(candidate, step, n, size)
-    ):
+    steps = range(2 * cycle, 3 * cycle)  # nothing is in flight when the first cycle begins
+    for event in (event for step in steps for event in events_at(step)):
         if event.kind == "everyone":
             sent += all_reduce_bytes(event.size, n)
         elif event.kind == "direct":
@@ -284,12 +279,7 @@ def _synchronous(
 
 
 def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[StepTime, float]:
-    """Estimate the step time and traffic of asynchronous gossip for a model of `size` bytes.
-
-    Returns:
-        A function `step_s(*parts)` that gives the mean seconds per step, counting only the named
-        parts (such as "compute" and "latency"), and the mean bytes that a worker sends per step.
-    """
+    """Return the step time of asynchronous gossip, and the mean bytes per worker and step."""
     rule, topology, n = experiment.algorithm.rule, experiment.topology, experiment.config.workers
     assert isinstance(rule, AsynchronousRule)
     assert topology is not None
@@ -331,23 +321,15 @@ def _asynchronous(experiment: Experiment, clock: Clock, size: int) -> tuple[Step
 
 
 @cache
-def _topology(topology: str | None, n: int) -> Topology | None:
-    """Build a topology for `n` workers from its name or the path of its graph file."""
+def topology_of(topology: str | None, n: int) -> Topology | None:
     if topology is None:
         return None
-    named = topology in topologies.GENERATORS
-    return topologies.build(n, topology if named else None, None if named else topology)
+    return topologies.build(n, **topologies.name_or_file(topology))
 
 
 @cache
 def _mixing(topology: Topology) -> tuple[float, float, int]:
-    """Compute how fast gossip on `topology` reduces the disagreement between workers.
-
-    Returns:
-        `(beta, rate, graphs)`. `beta` is the fraction of the disagreement left after a step. `rate`
-        is the better of `beta` and its value for graphs in random order, and holds on average over
-        `graphs` consecutive steps.
-    """
+    """Return the topology's beta, followed by the results of `better_rate`."""
     beta = topologies.beta(topology)
     at_random = topologies.beta_random(topology) if topology.period > 1 else None
     return beta, *topologies.better_rate(topology, beta, at_random)

@@ -16,7 +16,6 @@ import torch
 from decentral.algorithms import COMPRESSORS, PRESETS
 from decentral.cli.tools.plan.candidates import CODECS, Candidate
 from decentral.cli.tools.plan.cluster import Cluster
-from decentral.cli.tools.plan.estimate import mean_step_s
 from decentral.cli.tools.plan.options import PlanOptions
 from decentral.cli.tools.plan.quality import Reported, reported
 from decentral.cli.tools.plan.traffic import events_of
@@ -24,6 +23,7 @@ from decentral.cli.tools.plan.worth import TIME_TOLERANCE, Range, extra_steps
 from decentral.engines.clock.backward import BACKWARD
 from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.links import bytes_per_second
+from decentral.engines.clock.step_times import mean_step_s
 from decentral.engines.experiment import DTYPES
 from decentral.network.codecs.quantization import Bits, Quantizer
 

@@ -75,7 +75,7 @@ class Work(_Options):
 class PlanOptions(Work, HostOptions, ClusterOptions):
     """All options of a plan."""
 
-    parameters: float | None = Field(default=None, ge=1)
+    parameters: float | None = Field(default=None, ge=1, allow_inf_nan=False)
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
     codec_ms: float = Field(default=0, ge=0)
     ddp_overlap: bool = False
@@ -96,7 +96,7 @@ class PlanOptions(Work, HostOptions, ClusterOptions):
 def checked_options(**values: Any) -> PlanOptions:
     """Validate `values` as `PlanOptions`, and raise a UserError that names an invalid option."""
     try:
-        return PlanOptions(**values)
+        return PlanOptions(**{key: each for key, each in values.items() if each not in (None, [])})
     except ValidationError as error:
         key, rule = next(iter(broken_rules(error).items()))
         raise UserError(rule, "--" + key.partition(".")[0].replace("_", "-")) from None

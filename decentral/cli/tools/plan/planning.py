@@ -1,11 +1,14 @@
 """Make a plan from the options of `decentral plan`."""
 
 import math
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
 from decentral.algorithms.outer_advice import MAX_ROUNDS
+from decentral.algorithms.selection import choose_algorithm
+from decentral.algorithms.validation import check_method, check_optimizers, config_errors, refuse
 from decentral.cli.tools.plan.buckets import (
     BucketEstimate,
     distinct,
@@ -19,7 +22,7 @@ from decentral.cli.tools.plan.candidates import (
     faster_forms,
 )
 from decentral.cli.tools.plan.cluster import Cluster, count_workers, option_of
-from decentral.cli.tools.plan.estimate import Estimate, estimate, rank
+from decentral.cli.tools.plan.estimate import Estimate, estimate, rank, topology_of
 from decentral.cli.tools.plan.language_models import (
     HostEstimate,
     bytes_of_number,
@@ -31,11 +34,15 @@ from decentral.cli.tools.plan.language_models import (
 from decentral.cli.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
 from decentral.cli.tools.plan.search import Found, Search, Target, config_of
 from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, mildest
-from decentral.config.reading import dump, override
+from decentral.config.epochs import steps_for_samples
+from decentral.config.reading import find_files, load, override, to_yaml
 from decentral.config.schema import Config
-from decentral.engines.experiment import DTYPES, build
+from decentral.engines.experiment import DTYPES, Experiment, build
 from decentral.errors import UserError
+from decentral.topology import Topology
 from decentral.training.model.flat_model import trained_parts
+from decentral.training.optim.optimizers import factories
+from decentral.utils.messages import warn
 
 # Config keys that a plan sets itself, and the options that control them.
 RESERVED_KEYS = {
@@ -43,12 +50,10 @@ RESERVED_KEYS = {
     "topology": "--topology",
     "workers": "--workers or --cluster",
     "network": "--cluster, or the options for links",
-    "steps": "--max-steps",
-    "seed": "--seeds",
-    "record": "--every",
-    "optimizer.lr": "--lr",
     "dtype": "--dtype",
 }
+# Config keys that change a run's time or traffic in ways that only a search simulates.
+UNESTIMATED_KEYS = "pace", "faults", "norm_test"
 # Options that apply both with and without --hosts.
 SHARED_OPTIONS = {
     "hosts",
@@ -74,7 +79,7 @@ class Plan:
         codec_s: The time that a worker spends on the codec for each average.
         work: The length of the training and the kind of data.
         estimates: The estimates of all candidates, the best first.
-        best: The config of the best candidate, if there is a task.
+        best: The user's config with the keys of the best candidate, if there is a task.
         target: The target of the search, if there is one.
         found: The results of the search, the best first.
         worker_steps: The steps that the search simulated, summed over all workers.
@@ -85,7 +90,7 @@ class Plan:
     codec_s: float
     work: Work
     estimates: list[Estimate]
-    best: Config | None = None
+    best: dict[str, Any] | None = None
     target: Target | None = None
     found: list[Found] | None = None
     worker_steps: int = 0
@@ -98,7 +103,13 @@ class Plan:
                 " --max-steps, another --lr or an easier target",
                 "--write",
             )
-        path.write_text(dump(self.best))
+        if self.work.steps is None:
+            warn(f"{path} trains for {self.best['steps']} steps; set --steps or epochs=N to choose")
+        lr = self.best["optimizer"].get("lr")
+        if lr and self.found is None and "lr" not in self.work.model_fields_set:
+            warn(f"{path} has the untuned learning rate {lr}; set --lr, or search with --target")
+        find_files(self.best, Path())
+        path.write_text(to_yaml(self.best))
 
     def json(self) -> dict[str, Any]:
         """Return the whole plan in JSON types."""
@@ -119,7 +130,7 @@ class Plan:
                 _pick(e.candidate, *candidate) | _pick(e, *names) for e in self.estimates
             ],
             "search": search,
-            "best": self.best.model_dump(exclude_none=True) if self.best is not None else None,
+            "best": None if self.best is None else load(self.best).known(),
         }
 
 
@@ -168,78 +179,120 @@ def _pick(source: object, *names: str) -> dict[str, Any]:
 
 
 def plan(options: PlanOptions) -> Plan | HostPlan:
-    """Rank training methods by their estimated time on the cluster that `options` describe.
-
-    With `options.target`, also train in the simulator to find the method that reaches this accuracy
-    or loss first.
-
-    Raises:
-        UserError: If options are missing or contradict each other.
-    """
+    """Rank methods by their time on a cluster. Raises UserError for inconsistent `options`."""
     check(options)
     return _plan(options) if options.hosts is None else _plan_for_hosts(options)
 
 
 def _plan(options: PlanOptions) -> Plan:
-    """Rank methods, topologies and periods for a cluster of workers (the mode without --hosts).
-
-    With a target, also search by training in the simulator.
-    """
+    """Rank methods, topologies and periods for a cluster of workers (the mode without --hosts)."""
     target = None if options.target is None else Target.parse(options.target)
     workers = count_workers(options)
-    base = {"workers": workers, "task": {"name": options.task}, "dtype": options.dtype}
-    if not options.send_early:
-        base["ray"] = {"send_early": False}
-    base = override(base, options.changes)
-
-    def config(candidate: Candidate, lr: float, steps: int) -> Config:
-        return config_of(base, candidate, lr, steps, 0, options.every)
-
-    lr = options.lr[0]
-    steps = options.steps or options.max_steps
-    experiment = None
+    base, experiment = {}, None
     if options.parameters is not None:
         size = round(options.parameters * DTYPES[options.dtype].itemsize)
         shapes, scale = ((workers, 1024),), options.parameters / (workers * 1024)
     else:
-        experiment = build(config(Candidate("parallel_sgd"), lr, steps))
+        base, experiment, options = _read_task(options, workers)
         size = experiment.message_size
         shapes = tuple(part.shape for part in trained_parts(experiment.task.model).values())
         scale = 1.0
     cluster = Cluster.build(options, size)
     codec_s = options.codec_ms * 1e-3
+    base["network"] = cluster.section | ({"codec_ms": options.codec_ms} if codec_s else {})
     considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
     if options.ddp_overlap:
         considered = [replace(each, ddp_overlap=each.is_ddp) for each in considered]
+    refused: dict[str, tuple[Candidate, UserError]] = {}  # the first of each method
 
-    def estimate_of(candidate: Candidate) -> Estimate:
-        sent = size
-        if candidate.bits is not None:
+    def estimates_of(these: list[Candidate]) -> Iterator[Estimate]:
+        """Estimate the candidates that can run with their topology and the user's config."""
+        for candidate in these:
             sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
-        return estimate(candidate, cluster, sent, options, codec_s, experiment or size)
+            topology = topology_of(candidate.topology, workers)
+            try:
+                if experiment is not None:
+                    _check_config(load(experiment.config, candidate.config), topology)
+                yield estimate(
+                    candidate, cluster, sent, options, codec_s, experiment or size, options.dtype
+                )
+            except UserError as error:
+                refused.setdefault(candidate.method, (candidate, error))
 
-    estimates = [estimate_of(each.tuned(options.steps, workers)) for each in considered]
+    estimates = [*estimates_of([each.tuned(options.steps, workers) for each in considered])]
+    for candidate, error in refused.values():
+        if not estimates:
+            raise error
+        warn(f"candidates such as {candidate} are left out: {error}")
     waiting = [each for each in estimates if each.step_s > (1 + MAX_SLOWDOWN) * cluster.compute_s]
     for plain in waiting:
-        forms = [plain, *map(estimate_of, faster_forms(plain.candidate))]
+        forms = [plain, *estimates_of(faster_forms(plain.candidate))]
         if chosen := mildest({n: each.discounted_step_s for n, each in enumerate(forms)}):
             estimates.append(forms[chosen])
     ranked = rank(estimates)
+    result = Plan(cluster, size, codec_s, options, ranked)
     if options.task is None:
-        return Plan(cluster, size, codec_s, options, ranked)
-    base["network"] = cluster.section | ({"codec_ms": options.codec_ms} if codec_s else {})
+        return result
     if target is None:
-        best = config(ranked[0].candidate, lr, steps)
-        return Plan(cluster, size, codec_s, options, ranked, best)
+        return replace(result, best=config_of(base, ranked[0].candidate))
     found, run_steps = Search(base, target, options).fastest(ranked)
     best = None
     if found[0].time_s is not None:
-        best = config(found[0].candidate, found[0].lr, options.max_steps)
-    return Plan(cluster, size, codec_s, options, ranked, best, target, found, run_steps * workers)
+        best = override(config_of(base, found[0].candidate), {"optimizer.lr": found[0].lr})
+    return replace(result, best=best, target=target, found=found, worker_steps=run_steps * workers)
+
+
+def _read_task(
+    options: PlanOptions, workers: int
+) -> tuple[dict[str, Any], Experiment, PlanOptions]:
+    """Return the user's config, its experiment, and `options` completed by what both specify."""
+    base = {"workers": workers, "task": {"name": options.task}, "dtype": options.dtype}
+    base = override(base, options.changes)
+    if not options.send_early:
+        base = override(base, {"ray.send_early": False})
+    has_length = base.get("steps") is not None or base.get("epochs") is not None
+    if not has_length:
+        base["steps"] = options.steps or options.max_steps
+    known: dict[str, Any] = {}
+    optimizer = base.get("optimizer") or {}
+    if not isinstance(optimizer, dict):
+        optimizer = {"name": optimizer}
+    if "lr" in optimizer and "lr" not in options.model_fields_set:
+        known["lr"] = [optimizer["lr"]]
+    if "matrices" not in optimizer or "lr" in options.model_fields_set:
+        base["optimizer"] = {"name": "sgd", **optimizer, "lr": known.get("lr", options.lr)[0]}
+    experiment = build(load(config_of(base, Candidate("parallel_sgd"))))
+    config = experiment.config
+    if has_length:
+        if options.steps not in (None, config.steps):
+            message = f"is {options.steps}, but the config has {config.steps} steps; remove one"
+            raise UserError(message, "--steps")
+        known["steps"] = config.steps
+    partition = config.task.partition
+    is_skewed = partition is not None and partition.kind != "iid"
+    if "data" not in options.model_fields_set and (is_skewed or experiment.task.shards is not None):
+        known["data"] = "non_iid"
+    if options.epochs:
+        batch = workers * config.task.batch_size * config.gradient.accumulate
+        known["batch"] = options.batch or batch
+        epoch = config.steps_per_epoch or steps_for_samples(config, experiment.split.samples)
+        known["samples"] = options.samples or batch * (epoch or 0)
+        if not known["samples"]:
+            raise UserError("is needed with --epochs for this task; set it", "--samples")
+    for key in config.model_dump(include={*UNESTIMATED_KEYS}, exclude_defaults=True):
+        warn(f"the estimates ignore {key}; only a search with --target simulates it")
+    return base, experiment, options.model_copy(update=known)
+
+
+def _check_config(config: Config, topology: Topology | None) -> None:
+    """Raise UserError if a run would refuse the method of `config`, without building its task."""
+    algorithm = choose_algorithm(config)
+    check_method(config, algorithm)
+    refuse(config_errors(config, algorithm, topology))
+    check_optimizers(config, algorithm, factories(config.optimizer))
 
 
 def _plan_for_hosts(options: PlanOptions) -> HostPlan:
-    """Rank methods for training a language model on several machines (the --hosts mode)."""
     hosts, parameters = options.hosts, options.parameters
     assert hosts is not None
     assert parameters is not None
@@ -290,6 +343,7 @@ def check(options: PlanOptions) -> None:
     add_task = "needs a task to train; add --task digits, or your own"
     key = next(iter(options.changes), None)
     unknown = [method for method in epochs if method not in METHODS]
+    needs_epoch = epochs and task is None
     rules = [
         (is_for_hosts and size is None, "--parameters", size_of_model),
         (is_for_hosts and options.wan_gbps is None, "--wan-gbps", bandwidth),
@@ -300,8 +354,8 @@ def check(options: PlanOptions) -> None:
         (task is None and size is None, "--parameters", "give 25.5e6, for example, or a --task"),
         (task is not None and size is not None, "--parameters", "remove it: --task has a model"),
         (unknown, "--epochs", f"unknown method {unknown}; allowed: {', '.join(METHODS)}"),
-        (epochs and options.samples is None, "--samples", "is needed with --epochs; set it"),
-        (epochs and options.batch is None, "--batch", "is needed with --epochs; set it"),
+        (needs_epoch and options.samples is None, "--samples", "is needed with --epochs; set it"),
+        (needs_epoch and options.batch is None, "--batch", "is needed with --epochs; set it"),
         (write is not None and write.exists(), "--write", f"{write} exists; choose another name"),
         (not all(0 < lr < math.inf for lr in options.lr), "--lr", "must be positive"),
     ]
@@ -309,6 +363,5 @@ def check(options: PlanOptions) -> None:
         if is_wrong:
             raise UserError(message, option)
     for key in options.changes:
-        for reserved, options_to_use in RESERVED_KEYS.items():
-            if f"{key}.".startswith(f"{reserved}."):
-                raise UserError(f"cannot be set here; use {options_to_use}", key)
+        if instead := RESERVED_KEYS.get(key.partition(".")[0]):
+            raise UserError(f"cannot be set here; use {instead}", key)

@@ -21,8 +21,8 @@ from decentral.analysis.sweeps.spec import Point
 from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.estimate import Estimate
 from decentral.cli.tools.plan.options import PlanOptions
-from decentral.config.reading import load
-from decentral.config.schema import CheckpointConfig, Config
+from decentral.config.reading import load, override
+from decentral.config.schema import CheckpointConfig
 from decentral.errors import RunError, UserError
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record, read_summary
@@ -185,7 +185,8 @@ class Search:
     """Trains with candidates until they reach a target.
 
     Attributes:
-        base: A config without algorithm and topology.
+        base: The user's config, without algorithm and topology. Runs keep its length, on which a
+            learning-rate schedule may depend, and are stopped at `max_steps`.
         target: The test result to reach.
         options: Provides the settings of the search, such as `lr` and `max_steps`.
     """
@@ -193,6 +194,13 @@ class Search:
     base: Mapping[str, Any]
     target: Target
     options: PlanOptions
+
+    @property
+    def max_steps(self) -> int:
+        """The last step of a run: the end of the training, or an evaluation near --max-steps."""
+        limit, every = self.options.max_steps, self.options.every
+        steps = self.options.steps or limit
+        return steps if steps <= limit else min(steps, max(every, limit - limit % every))
 
     def fastest(self, estimates: Sequence[Estimate]) -> tuple[list[Found], int]:
         """Train the candidates in the simulator to find which reaches the target first.
@@ -205,7 +213,7 @@ class Search:
         kept = undominated(estimates)
         say(f"{len(kept)} of {len(estimates)} candidates, {len(lrs)} learning rates each")
         arms = [Arm(e.candidate, lr, 0, e.step_s) for e in kept for lr in lrs]
-        first_steps = max(FIRST_SHARE * self.options.max_steps, every)
+        first_steps = max(FIRST_SHARE * self.max_steps, every)
         first_s = first_steps * min(arm.step_s for arm in arms)
         with self.runs() as advance:
             latest = race(arms, advance, first_s)
@@ -226,7 +234,7 @@ class Search:
         The function trains each arm (a candidate, learning rate and seed) up to `budget_s`
         simulated seconds, resuming from the arm's checkpoint. It returns the progress of each arm.
         """
-        max_steps, every = self.options.max_steps, self.options.every
+        max_steps, every = self.max_steps, self.options.every
         directories: dict[Arm, Path] = {}
         runner = Processes(self.options.jobs, threads=1)
         with tempfile.TemporaryDirectory() as folder, closing(runner):
@@ -251,9 +259,14 @@ class Search:
             yield advance
 
     def _point(self, arm: Arm) -> Point:
-        """Build the simulator run for `arm` (a candidate, learning rate and seed)."""
-        steps, every = self.options.max_steps, self.options.every
-        config = config_of(self.base, arm.candidate, arm.lr, steps, arm.seed, every)
+        trial = {
+            "optimizer.lr": arm.lr,
+            "seed": (self.base.get("seed") or 0) + arm.seed,
+            "record.every": self.options.every,
+            "record.evaluate_every": self.options.every,
+            "record.early_stopping_patience": None,
+        }
+        config = load(config_of(self.base, arm.candidate), trial)
         # The user's values for these keys apply only to the config that the plan writes.
         overrides = {"engine": "sim", "on_not_finite": "warn", "loggers": []}
         config = config.model_copy(update={**overrides, "checkpoint": CheckpointConfig()})
@@ -272,16 +285,14 @@ class Search:
         shortfall = self.target.shortfall(last)
         if shortfall <= 0:
             return ArmProgress(shortfall, last["sim_time_s"], True, last["step"])
-        return ArmProgress(
-            shortfall, None, has_diverged or summary["status"] == "done", last["step"]
-        )
+        is_over = has_diverged or summary["status"] == "done" or last["step"] >= self.max_steps
+        return ArmProgress(shortfall, None, is_over, last["step"])
 
 
 class AbortOnFailure(Observer):
     """Ends a search when one of its runs fails."""
 
     def failure(self, point: Point, error: str) -> None:
-        """Raise RunError for the failed run `point`, which aborts the search."""
         raise RunError(f"the run {point.label} has failed: {error}")
 
 
@@ -292,13 +303,11 @@ class StopAtTarget(Watcher):
         self._target, self._step, self._stops = target, step, False
 
     def advance(self, step: int, record: Record | None) -> None:
-        """Request a stop if `step` has reached the limit or `record` has reached the target."""
         self._stops = step >= self._step
         if record is not None and f"eval_{self._target.metric}" in record:
             self._stops |= self._target.shortfall(record) <= 0
 
     def wants_stop(self) -> bool:
-        """Return whether the latest step has reached the step limit or the target."""
         return self._stops
 
 
@@ -341,17 +350,6 @@ def results(latest: Mapping[Arm, ArmProgress]) -> tuple[list[Found], int]:
     return sorted(best.values(), key=lambda one: one.rank), steps
 
 
-def config_of(
-    base: Mapping[str, Any], candidate: Candidate, lr: float, steps: int, seed: int, every: int
-) -> Config:
-    """Build the config of a candidate's run, with an evaluation every `every` steps."""
-    optimizer = {"name": "sgd", **base.get("optimizer", {}), "lr": lr}
-    record = {**base.get("record", {}), "every": every, "evaluate_every": every}
-    overrides = {
-        "steps": steps,
-        "epochs": None,
-        "seed": seed,
-        "optimizer": optimizer,
-        "record": record,
-    }
-    return load({"name": "plan", **base, **overrides, **candidate.config}, candidate.network)
+def config_of(base: Mapping[str, Any], candidate: Candidate) -> dict[str, Any]:
+    """Return the user's config `base` with the keys that a candidate chooses."""
+    return override(base, candidate.config | candidate.network)

@@ -40,7 +40,6 @@ def tables(plan: Plan, top: int) -> list[RenderableType]:
 
 
 def prefers_one_machine(plan: Plan) -> bool:
-    """Return whether a plan recommends training on a single machine."""
     return one_machine_is_as_good(_best_over_one(plan))
 
 
@@ -99,7 +98,6 @@ def wrapped(text: str, indent: str = "", hanging: str = "") -> list[str]:
 
 
 def _estimates_table(plan: Plan, top: int) -> Table:
-    """Tabulate the `top` best estimates, with step times and steps before linear speed-up."""
     work, rows = plan.work, plan.estimates
     n = plan.cluster.workers
     data = {"iid": "similar", "non_iid": "different"}[work.data]
@@ -110,6 +108,8 @@ def _estimates_table(plan: Plan, top: int) -> Table:
     shown = _distinct(rows, top)
     if any(e.too_short for e in shown):
         caption += f"\n* more than the {work.steps:,} steps of this training, or unknown"
+    if any(e.is_tcp_limited() for e in shown):
+        caption += "\n(TCP): limited by TCP's window at this latency, not by the link"
     if len(rows) > len(shown):
         caption += f"\n{len(rows) - len(shown)} similar or slower candidates: --top {len(rows)}"
     timed = any(e.seconds is not None for e in rows)
@@ -126,7 +126,7 @@ def _estimates_table(plan: Plan, top: int) -> Table:
         mark = "*" if e.too_short else ""
         table.add_row(
             *_names(e.candidate),
-            _time(e.step_s),
+            _time(e.step_s) + ("\n(TCP)" if e.is_tcp_limited() else ""),
             _time(e.seconds_to_loss) if timed else written(e.bytes_per_worker_and_step, "bytes", 3),
             SPENT_ON[e.dominated_by],
             ("unknown" if e.transient_steps is None else _order(e.transient_stage)) + mark,
@@ -144,17 +144,12 @@ def _distinct(estimates: Sequence[Estimate], top: int) -> Sequence[Estimate]:
             other.progress_s for other in shown if other.candidate.method == e.candidate.method
         ]
         is_similar = any(math.isclose(e.progress_s, time, rel_tol=SIMILAR) for time in times)
-        if _is_ddp(e.candidate) or (len(shown) < top and not is_similar):
+        if e.candidate.is_ddp or (len(shown) < top and not is_similar):
             shown.append(e)
     return shown
 
 
-def _is_ddp(candidate: Candidate) -> bool:
-    return candidate.method == "parallel_sgd" and not candidate.precision
-
-
 def _search_table(plan: Plan, top: int) -> Table:
-    """Build the table of the `top` best search results, with simulated times to the target."""
     assert plan.found is not None
     assert plan.target is not None
     metric, value = plan.target
@@ -190,7 +185,7 @@ def _names(candidate: Candidate) -> tuple[str, str, str]:
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
     options = ", ".join(filter(None, (candidate.precision, "overlap" * candidate.overlap)))
-    options = "exact, as in DDP" if _is_ddp(candidate) else options
+    options = "exact, as in DDP" if candidate.is_ddp else options
     return candidate.method, "\n".join(filter(None, (candidate.topology_name, options))), every
 
 
@@ -203,5 +198,4 @@ def _order(value: float) -> str:
 
 
 def _time(seconds: float | None) -> str:
-    """Format a duration with a suitable unit, or return a dash for None."""
     return "-" if seconds is None else written(seconds, "seconds", 3)

@@ -9,7 +9,7 @@ import torch
 from decentral.algorithms.segments import next_segment
 from decentral.cli.tools.plan.candidates import FRAGMENTS, Candidate
 from decentral.config.reading import load
-from decentral.engines.experiment import Experiment, build
+from decentral.engines.experiment import DTYPES, Experiment, build
 from decentral.engines.simulator.engine import Simulator
 from decentral.network.comm import Event
 from decentral.tasks import Task
@@ -43,35 +43,49 @@ class Traffic:
         return [event._replace(step=event.step + shift) for event in self._steps[step - shift]]
 
 
-def events_of(candidate: Candidate, step: int, workers: int, size: float) -> Iterator[Event]:
+def events_of(
+    candidate: Candidate,
+    step: int,
+    workers: int,
+    size: float,
+    dtype: str = "float32",
+    buffers: int = 0,
+) -> Iterator[Event]:
     """Yield the events of a candidate at `step`, for the simulated clock.
 
-    `size` is the size of the model as the method sends it, in bytes.
+    `size` is the size of the parameters as the method sends them, in bytes. `buffers` counts the
+    numbers that are averaged beside them, such as the statistics of BatchNorm.
     """
     traced = min(workers, MAX_WORKERS)
-    traffic, whole = _traffic(candidate, traced)
+    traffic, whole = _traffic(candidate, traced, dtype, buffers > 0)
     for event in traffic.at(step):
         share = traced / workers if event.kind == "direct" else 1
-        yield event._replace(size=round(size * event.size / whole * share))
+        scaled = buffers * event.size if event.beside else size * event.size / whole * share
+        yield event._replace(size=round(scaled))
 
 
 @cache
-def _traffic(candidate: Candidate, workers: int) -> tuple[Traffic, int]:
+def _traffic(
+    candidate: Candidate, workers: int, dtype: str, has_buffer: bool
+) -> tuple[Traffic, int]:
     """Return the traffic of a tiny model, and the size in which that model is sent."""
     if candidate.topology not in (None, "ring"):  # the clock knows who the neighbours are
-        return _traffic(replace(candidate, topology="ring"), workers)
+        return _traffic(replace(candidate, topology="ring"), workers, dtype, has_buffer)
     config = {
         "workers": workers,
         "steps": 1,
+        "dtype": dtype,
+        "buffers": "average" if has_buffer else "local",
         "task": {"name": _tiny_task, "batch_size": 1},
         "optimizer": {"name": "sgd", "lr": 0.1},
         **candidate.config,
     }
     traffic = Traffic(build(load(config), check=False), candidate.period or 1)
-    return traffic, candidate.sent_bytes((SHAPE,), torch.float32, workers)
+    return traffic, candidate.sent_bytes((SHAPE,), DTYPES[dtype], workers)
 
 
 def _tiny_task(workers: int, seed: int) -> Task:
     model = torch.nn.Linear(SHAPE[1], SHAPE[0], bias=False)
+    model.register_buffer("statistic", torch.zeros(1))
     data = torch.zeros(workers, SHAPE[1]), torch.zeros(workers, SHAPE[0])
     return Task(model, torch.nn.functional.mse_loss, data)
