@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Annotated
 
-from typer import Argument, Option
+from typer import Argument, Context, Option
 
 from decentral.cli.commands.shared import (
     AsJson,
@@ -19,6 +19,7 @@ OVERLAP, HOSTS, SEARCH = "Overlap", "Language models", "Search"  # the panels of
 
 
 def plan(
+    context: Context,
     words: Annotated[
         list[str] | None,
         Argument(
@@ -145,8 +146,8 @@ def plan(
         int | None, Option(help="Number of training steps. Adds the total time to the table.")
     ] = None,
     data: Annotated[
-        str | None, Option(help="The workers' data: iid or non_iid; by default the task's, or iid.")
-    ] = None,
+        str, Option(help="The workers' data: iid or non_iid. A --task sets the default.")
+    ] = "iid",
     epochs: Annotated[
         list[str],
         Option(
@@ -183,11 +184,8 @@ def plan(
     ] = None,
     lr: Annotated[
         list[float],
-        Option(
-            help="Learning rate; by default optimizer.lr, or 0.1, 0.3 and 1. May be repeated.",
-            rich_help_panel=SEARCH,
-        ),
-    ] = [],
+        Option(help="Learning rate to try in the search. May be repeated.", rich_help_panel=SEARCH),
+    ] = [0.1, 0.3, 1.0],
     seeds: Annotated[
         int, Option(help="Number of seeds to try in the search.", rich_help_panel=SEARCH)
     ] = 3,
@@ -234,7 +232,11 @@ def plan(
     With --hosts, it plans the training of a language model on machines with slow links, such as
     decentral plan --hosts 8 --gpus-per-host 8 --wan-gbps 1 --parameters 1.3e9
     """
-    values = {name: value for name, value in locals().items() if name not in COMMAND_ONLY_OPTIONS}
+    values = dict(locals())
+    for name in [*values]:  # only options that were given take precedence over the task's config
+        source = context.get_parameter_source(name)
+        if source is None or source.name == "DEFAULT" or name in COMMAND_ONLY_OPTIONS:
+            del values[name]
     from decentral.cli.tools.plan import planning, show_hosts, show_plan
     from decentral.cli.tools.plan.options import checked_options
     from decentral.config.reading import parse_overrides

@@ -96,7 +96,7 @@ class PlanOptions(Work, HostOptions, ClusterOptions):
 def checked_options(**values: Any) -> PlanOptions:
     """Validate `values` as `PlanOptions`, and raise a UserError that names an invalid option."""
     try:
-        return PlanOptions(**{key: each for key, each in values.items() if each not in (None, [])})
+        return PlanOptions(**values)
     except ValidationError as error:
         key, rule = next(iter(broken_rules(error).items()))
         raise UserError(rule, "--" + key.partition(".")[0].replace("_", "-")) from None
