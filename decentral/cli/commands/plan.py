@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Annotated
 
-from typer import Argument, Option
+from typer import Argument, Context, Option
 
 from decentral.cli.commands.shared import (
     AsJson,
@@ -19,6 +19,7 @@ OVERLAP, HOSTS, SEARCH = "Overlap", "Language models", "Search"  # the panels of
 
 
 def plan(
+    context: Context,
     words: Annotated[
         list[str] | None,
         Argument(
@@ -30,8 +31,7 @@ def plan(
         Path | None,
         Option(
             callback=expanded,
-            help="A graph file of the cluster: its workers, and its links with latency and"
-            " bandwidth.",
+            help="A graph file of the workers and their links, or a name such as abilene.",
         ),
     ] = None,
     workers: Annotated[
@@ -146,13 +146,13 @@ def plan(
         int | None, Option(help="Number of training steps. Adds the total time to the table.")
     ] = None,
     data: Annotated[
-        str, Option(help="Whether the workers' data are similar (iid) or differ (non_iid).")
+        str, Option(help="The workers' data: iid or non_iid. A --task sets the default.")
     ] = "iid",
     epochs: Annotated[
         list[str],
         Option(
             help="METHOD=NUMBER: epochs that a method needs to reach the target, if known. May"
-            " be repeated; needs --samples and --batch."
+            " be repeated; needs --task, or --samples and --batch."
         ),
     ] = [],
     samples: Annotated[int | None, Option(help="Samples in an epoch.")] = None,
@@ -232,11 +232,18 @@ def plan(
     With --hosts, it plans the training of a language model on machines with slow links, such as
     decentral plan --hosts 8 --gpus-per-host 8 --wan-gbps 1 --parameters 1.3e9
     """
-    values = {name: value for name, value in locals().items() if name not in COMMAND_ONLY_OPTIONS}
+    values = dict(locals())
+    for name in [*values]:  # only options that were given take precedence over the task's config
+        source = context.get_parameter_source(name)
+        if source is None or source.name == "DEFAULT" or name in COMMAND_ONLY_OPTIONS:
+            del values[name]
     from decentral.cli.tools.plan import planning, show_hosts, show_plan
     from decentral.cli.tools.plan.options import checked_options
     from decentral.config.reading import parse_overrides
+    from decentral.config.shipped import shipped_graph
 
+    if cluster is not None and measure_config is None:
+        values["cluster"] = shipped_graph(str(cluster)) or cluster
     options = checked_options(changes=parse_overrides(words or []), **values)
     find_user_code()
     if measure_config is not None:

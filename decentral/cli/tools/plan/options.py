@@ -75,7 +75,7 @@ class Work(_Options):
 class PlanOptions(Work, HostOptions, ClusterOptions):
     """All options of a plan."""
 
-    parameters: float | None = Field(default=None, ge=1)
+    parameters: float | None = Field(default=None, ge=1, allow_inf_nan=False)
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
     codec_ms: float = Field(default=0, ge=0)
     ddp_overlap: bool = False
