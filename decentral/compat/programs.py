@@ -79,3 +79,21 @@ def resize(watcher: Any, steps: int) -> None:
 def evaluate_of(watcher: Any) -> Callable[[], None]:
     """Return `watcher.evaluate`, or a no-op for older watchers that lack the method."""
     return getattr(watcher, "evaluate", lambda: None)
+
+
+def step_cost_s(
+    d: int, degree: int, n: int, theta: float, alpha: float, period: int | None
+) -> dict[str, float]:
+    """Return the costs of a step after Chen et al. 2021, section 3. Only the clock predicts time.
+
+    The model has `d` scalars, each of which takes `theta` seconds; `alpha` is the latency.
+    """
+    all_reduce = 2 * (n - 1) * (theta * d / n + alpha)
+    gossip = degree * theta * d + alpha if degree else 0.0
+    share = 0.0 if period is None else 1 / period
+    return {
+        "parallel_sgd": all_reduce,
+        "gossip_sgd": gossip,
+        "local_sgd": share * all_reduce,
+        "gossip_pga": (1 - share) * gossip + share * all_reduce,
+    }

@@ -9,6 +9,7 @@ from typing import Any
 
 import networkx as nx
 
+from decentral.compat.programs import step_cost_s
 from decentral.config.options import call, choose
 from decentral.config.schema import MAX_WORKERS
 from decentral.config.shipped import shipped_graph

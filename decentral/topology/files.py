@@ -38,7 +38,7 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
 
     Nodes named 0 to n - 1 keep these numbers. Otherwise the nodes are numbered from 0 in the order
     of the file, or of `parse_links`. A node's name becomes its attribute `label`. Self-loops are
-    dropped, and parallel links are merged. Adjacency lists are undirected.
+    dropped, and parallel links are merged. Lists of links and adjacency lists are undirected.
 
     Args:
         path: the file, with a suffix in `READERS` that may be followed by .gz.
@@ -90,6 +90,12 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
         warn_once(
             f"the third column of {path.name} has no name, so it is not used; begin the file with a"
             " line such as source,target,latency_ms"
+        )
+    # Stored runs were trained with both directions, and must resume with the same graph.
+    if graph.graph.pop("one_way_links", False):
+        warn_once(
+            f"the column Type of {path.name} says Directed, but the links of a table go both ways;"
+            " for a directed graph, export it as .gexf, .graphml or .gml, or else remove the column"
         )
     return graph
 

@@ -21,17 +21,15 @@ FAILED_FORMULA = re.compile(r"#(N/A|REF!|NAME\?|VALUE!|DIV/0!|NUM!|NULL!)")
 NUMPY_SCALAR = re.compile(r"\bnp\.(?:(?:float\d+|u?int\d+|str_)\(([^()]*)\)|(True|False)_)")
 
 Row = tuple[int, list[str], dict[str, Any]]  # line, columns, and attributes in braces
-Link = tuple[Any, Any, dict[str, Any]]
 
 
 def parse_links(text: str, spaces: bool = True) -> nx.Graph:
-    """Parse a text with one link per line into a multigraph.
+    """Parse a text with one link per line into an undirected multigraph.
 
     A line has two node names, optionally followed by a weight or by attributes as a Python
     dictionary. A header such as source,target,latency_ms may name the columns. Without a header,
     the first line may be the number of nodes, as in decentralizepy. A square table of numbers is
-    read as a matrix instead; see `_matrix_graph`. Links go both ways, unless their column `Type`
-    says `Directed`, as in the tables of Gephi.
+    read as a matrix instead; see `_matrix_graph`.
 
     Args:
         text: the lines, with columns separated by tabs, semicolons, commas or whitespace.
@@ -78,21 +76,14 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     if None not in numbers.values():
         graph.add_nodes_from(sorted({*numbers.values()}))
         links = [(numbers[u], numbers[v], data) for u, v, data in links]
-    if (arcs := _directed_links(links)) is not None:
-        graph = graph.to_directed()
-    graph.add_edges_from(arcs or links)
+    graph.add_edges_from(links)
+    pairs = {(u, v) for u, v, _ in links}
+    directed = [(u, v) for u, v, data in links if str(data.get("type")).lower() == "directed"]
+    if any((v, u) not in pairs for u, v in directed):
+        graph.graph["one_way_links"] = True
     if count not in (None, len(graph)):
         raise ValueError(f"its first line declares {count} nodes, but its links have {len(graph)}")
     return graph
-
-
-def _directed_links(links: list[Link]) -> list[Link] | None:
-    """Return a link for each direction in use, or None if both directions are always equal."""
-    back = [(v, u, data) for u, v, data in links if str(data.get("type")).lower() != "directed"]
-    if len(back) == len(links):
-        return None
-    values = {(u, v): [*map(data.get, KNOWN_COLUMNS)] for u, v, data in links + back}
-    return None if all(values.get((v, u)) == values[u, v] for u, v in values) else links + back
 
 
 def _matrix_graph(rows: list[Row]) -> nx.Graph | None:
@@ -211,7 +202,7 @@ def other_spellings(graph: nx.Graph) -> dict[str, str]:
     for name in graph:
         if isinstance(name, str):
             earlier = first.setdefault(" ".join(name.casefold().split()), name)
-            if earlier != name and earlier not in nx.all_neighbors(graph, name):
+            if earlier != name and not graph.has_edge(earlier, name):
                 spellings[name] = earlier
     return spellings
 

@@ -51,6 +51,8 @@ assert decentral.api.run is decentral.run and decentral.sweep.driver.compare is 
 assert decentral.replica.Replica is Replica
 assert isinstance(gossip_sgd().rule, AdaptThenCombine)
 assert load(QUICK).workers == 4
+from decentral.topology import step_cost_s
+assert step_cost_s(8, 2, 4, 1.0, 3.0, 2)["gossip_pga"] == (19 + 30) / 2
 """,
     "hooks that were pickled with a wrapped model": """
 import pickle

@@ -1,5 +1,6 @@
 """Slips in tables of links: names that are written in two ways, and a column without a name."""
 
+import networkx as nx
 import pytest
 
 from decentral import topology as topologies
@@ -39,18 +40,26 @@ def test_a_third_column_is_used_or_named_in_a_warning(name, text, is_used, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("rows", "arcs"),
+    ("rows", "warns"),
     [
-        ("0,1,Directed 1,2,DIRECTED 2,0,directed", {(0, 1), (1, 2), (2, 0)}),
-        ("0,1,Directed 1,2,Undirected 2,0,", {(0, 1), (1, 2), (2, 1), (2, 0), (0, 2)}),
-        ("0,1,Undirected 1,2,fibre", None),
-        ("0,1,Directed 1,0,Directed 1,2,Undirected", None),
+        ("0,1,Directed 1,2,DIRECTED 2,0,directed", True),
+        ("0,1,Directed 1,2,Undirected 2,0,", True),
+        ("0,1,Undirected 1,2,fibre", False),
+        ("0,1,Directed 1,0,Directed 1,2,Undirected", False),
     ],
 )
 @pytest.mark.parametrize("column", ["Type", "TYPE"])
-def test_gephis_column_type_says_which_links_go_one_way(column, rows, arcs, tmp_path):
+def test_one_way_links_in_gephis_table_cause_a_warning(column, rows, warns, tmp_path, said):
     lines = [f"{row},{number},1.0" for number, row in enumerate(rows.split())]
     file = tmp_path / "edges.csv"
     file.write_text("\n".join([f"Source,Target,{column},Id,Weight", *lines]))
     graph = topologies.read(file)
-    assert ({*graph.edges} if graph.is_directed() else None) == arcs
+    assert not graph.is_directed()
+    assert any("says Directed" in line for line in said) == warns
+
+
+@pytest.mark.parametrize("suffix", ["gexf", "graphml", "gml"])
+def test_the_advised_formats_keep_the_direction(suffix, tmp_path):
+    ring = nx.cycle_graph(3, nx.DiGraph)
+    getattr(nx, f"write_{suffix}")(ring, file := tmp_path / f"ring.{suffix}")
+    assert {*topologies.read(file).to_directed().edges} == {*ring.edges}

@@ -155,6 +155,7 @@ def _search_table(plan: Plan, top: int) -> Table:
     metric, value = plan.target
     caption = (
         "time: mean over seeds, ± standard deviation; seeds: how many reached the target\n"
+        "times end at the next evaluation; to order close rows, lower --every\n"
         f"all runs together simulated {plan.worker_steps:,} steps of a worker"
     )
     columns = [*CANDIDATE_COLUMNS, "best\nlr", "time to\ntarget", "±", "seeds"]
