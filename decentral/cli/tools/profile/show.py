@@ -14,7 +14,7 @@ from decentral.cli.tools.plan.worth import one_machine_is_as_good
 from decentral.cli.tools.profile.loops import changes, name_of_wrapped
 from decentral.cli.tools.profile.measurements import Loop, Measurements
 from decentral.cli.tools.profile.verdict import MIN_WAITING_SHARE, Option, Verdict
-from decentral.utils.units import written
+from decentral.utils.units import first_few, written
 
 WIDTH = 80
 MAX_PATHS = 6  # in one list
@@ -253,8 +253,7 @@ def _listed(paths: Sequence[Path]) -> str:
     names = [_short(path) for path in paths]
     if len(names) > MAX_PATHS:
         names = [*dict.fromkeys(f"files in {_short(path.parent)}" for path in paths)]
-    more = [f"{len(names) - MAX_PATHS} more"] if len(names) > MAX_PATHS else []
-    return ", ".join(names[:MAX_PATHS] + more)
+    return first_few(names, MAX_PATHS)
 
 
 def _short(path: Path) -> str:
