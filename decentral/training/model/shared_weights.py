@@ -21,7 +21,7 @@ from decentral.utils.messages import say_once
 
 GPU_ALIGNMENT = 16  # bytes; kernels with vectorized loads may assume it
 OPAQUE_NODES = ("CppFunction", "CopySlices")  # they do not show the tensors that they have saved
-SHOWS_SAVED_TENSORS = hasattr(torch._C._autograd.SavedTensor, "unpack_hook")  # not in torch 2.9
+SHOWS_SAVED_TENSORS = hasattr(torch.autograd.SavedTensor, "unpack_hook")  # not in torch 2.9
 
 
 class SharedWeights:
