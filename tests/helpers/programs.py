@@ -254,6 +254,26 @@ def critic_with_gradient_penalty():
     return {"model": model, "loss": loss}
 
 
+class ActNorm(nn.Module):
+    """Centers its first batch, as in normalizing flows."""
+
+    def __init__(self):
+        super().__init__()
+        self.shift = nn.Parameter(torch.zeros(4))
+        self.register_buffer("is_ready", torch.tensor(False))
+
+    def forward(self, x):
+        if not self.is_ready:
+            self.shift.data.copy_(-x.mean(0))
+            self.is_ready.fill_(True)
+        return x + self.shift
+
+
+@program()
+def initialized_by_first_batch():
+    return {"model": nn.Sequential(ActNorm(), mlp())}
+
+
 # Vision.
 
 
@@ -410,6 +430,48 @@ def loss_of_shape_one():
     return {"model": mlp(), "loss": loss}
 
 
+@program()
+def penalty_on_trainable_parameters():
+    def loss(model, batch):
+        penalty = sum(p.square().sum() for p in model.parameters() if p.requires_grad)
+        return F.cross_entropy(model(batch[0]), batch[1]) + 0.1 * penalty
+
+    return {"model": mlp(), "loss": loss}
+
+
+@program()
+def meta_learning():
+    @torch.enable_grad()
+    def loss(model, batch):
+        (x, y), slow = batch, dict(model.named_parameters())
+        total = 0
+        for task in zip(x.split(1), y.split(1), strict=True):
+            inner = F.cross_entropy(model(task[0].sin()), task[1])
+            slopes = torch.autograd.grad(inner, [*slow.values()], create_graph=True)
+            fast = {name: slow[name] - 0.1 * g for name, g in zip(slow, slopes, strict=True)}
+            total += F.cross_entropy(torch.func.functional_call(model, fast, task[0]), task[1])
+        return total / len(x)
+
+    return {"model": mlp(), "loss": loss}
+
+
+class Annealed(nn.Linear):
+    """Counts all its passes, in either mode."""
+
+    def __init__(self):
+        super().__init__(4, 3)
+        self.register_buffer("calls", torch.tensor(0))
+
+    def forward(self, x):
+        self.calls += 1
+        return super().forward(x) * (self.calls if self.training else 1)
+
+
+@program()
+def counter_in_a_buffer():
+    return {"model": Annealed()}
+
+
 MODEL = mlp()  # each process draws other weights
 MODEL.register_forward_hook(lambda layer, inputs, output: output + MODEL[2].bias)
 
@@ -445,3 +507,9 @@ def recommender():
     rows = [{"user": n % 7, "item": n % 5, "y": x[0]} for n, (x, _) in enumerate(points())]
     metrics = {"rmse": lambda output, target: F.mse_loss(output, target).sqrt()}
     return {"model": Factorization(), "loss": F.mse_loss, "data": rows, "metrics": metrics}
+
+
+@program()
+def embedding_with_max_norm():
+    model = nn.Sequential(nn.EmbeddingBag(9, 4, max_norm=0.8), mlp())
+    return {"model": model, "data": [((3 * x).long() % 9, y) for x, y in points()]}

@@ -1,8 +1,8 @@
 """Builds the model, sampler, gradient function and replica of one worker on a cluster."""
 
 import socket
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 
 import torch
@@ -26,11 +26,11 @@ from decentral.network.codecs.compilation import GET_COMPILER, has_compiler
 from decentral.network.peer import PeerComm
 from decentral.tasks import Sampler
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.model.flat_model import FlatModel, copy_tensors
+from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.model.module_gradient import ModuleGradient
+from decentral.training.model.trials import restoring_module
 from decentral.training.optim.optimizers import factories, needs_whole_parameters
 from decentral.training.optim.parameter_groups import for_model
 from decentral.training.step_sender import StepSender
@@ -168,15 +168,6 @@ class WorkerParts:
             gradient(0)
         gradient.free()
 
-    @contextmanager
-    def restoring_state(self) -> Iterator[None]:
+    def restoring_state(self) -> AbstractContextManager[None]:
         """On exit, undo the changes that forward and backward passes made to module and loss."""
-        counters = [*self.model.counters().values()]
-        before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
-        module = self.model.module
-        trained = [p for p in module.parameters() if p.requires_grad]  # each pass loads them from x
-        with restoring(
-            trained, model=module, loss=self.experiment.task.loss, caches=self.model.caches
-        ):
-            yield
-        copy_tensors(before, counters)
+        return restoring_module(self.model, self.experiment.task.loss)

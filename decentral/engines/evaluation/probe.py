@@ -46,6 +46,7 @@ from decentral.engines.evaluation.scoring import (
 from decentral.engines.evaluation.single_process import checking_collectives, single_process
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
+from decentral.network.checksums import digest
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.collation import Batch, Collated, require_target, size_of, target_of
 from decentral.tasks.batches.nests import moved, tensors_in
@@ -115,6 +116,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     count = max(
         (len(indices) for _, indices in experiment.evaluation_data.held_out.values()), default=0
     )
+    counters = [*map(digest, model.counters().values())]
     with checking_collectives(), single_process():
         with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
             seed_generators(0)
@@ -132,7 +134,9 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         is_in_batch = trial.try_joining(
             lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
         )
-    plan = trial.plan(size)
+    changes_counters = counters != [*map(digest, model.counters().values())]
+    changes_state = changes_counters or _has_changed_parameters(model, task)
+    plan = replace(trial.plan(size), changes_state=changes_state)
     check_distinct(plan.names)
     trial_samples = (
         samples
@@ -185,6 +189,17 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     messages += augmentation_warnings(task, data, samples) if count else ()
     messages += [*trial.warnings(), *validation_warnings(experiment)]
     return replace(plan, warnings=(*plan.warnings, *messages), notes=tuple(notes))
+
+
+def _has_changed_parameters(model: FlatModel, task: Task) -> bool:
+    """Return whether the passes of a trial have written to the parameters of its `model`."""
+    if model.has_collective_passes:  # FSDP evaluates a copy in any case
+        return False
+    for name in model.parameters.shapes:
+        parameter = model.module.get_parameter(name)
+        if not parameter.equal(task.model.get_parameter(name).to(parameter)):
+            return True
+    return False
 
 
 def _depends_on_batch(

@@ -7,6 +7,7 @@ any batch, and the result does not depend on how the batches are dealt out.
 import copy
 import math
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from typing import Any, NamedTuple
@@ -33,6 +34,7 @@ from decentral.tasks.metrics import numbers_of
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
 from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.trials import restoring_module
 from decentral.utils.generators import seed_generators
 from decentral.utils.messages import receiver, say_once, warn_once
 
@@ -205,28 +207,33 @@ class Scoring:
         If `is_shared`, all models use the same batch. Otherwise `batch` stacks one batch per model.
         `skip_metric` gets the name and the error of each metric that fails.
         """
-        needs_grad = self._plan.needs_grad
+        needs_grad, changes_state = self._plan.needs_grad, self._plan.changes_state
 
-        def evaluate_one(
-            x: Tensor,
+        def call(
+            parameters: dict[str, Tensor],
             buffers: Tensor,
             batch: tuple[Tensor, ...],
-            on_error: Callable[[str, Exception], None] | None = skip_metric,
+            on_error: Callable[[str, Exception], None] | None = None,
         ) -> Tensor:
-            parameters = model.parameters.views(x)
-            if needs_grad:
-                parameters = {name: p.detach().requires_grad_() for name, p in parameters.items()}
             # A copy, so that a pass that writes to a buffer affects no other batch.
             views = model.buffers.views(buffers.clone())
             function = partial(evaluate, batch=batch, on_error=on_error)
             return model(parameters, views, function).detach()
 
+        def evaluate_one(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
+            views = model.parameters.views(x.clone() if changes_state else x)
+            # As in a plain module: a loss may select or differentiate the trainable parameters.
+            parameters = {name: view.detach().requires_grad_() for name, view in views.items()}
+            with restoring_module(model) if changes_state else nullcontext():
+                return call(parameters, buffers, batch, skip_metric)
+
+        may_stack = model.takes_vmap and model.evaluates_stacked and len(x) > 1
         with torch.set_grad_enabled(needs_grad), model.precision():
-            if model.takes_vmap and model.evaluates_stacked and len(x) > 1 and not needs_grad:
+            if may_stack and not (needs_grad or changes_state):
                 try:
                     in_dims = 0, 0, None if is_shared else 0
-                    stacked = vmap(evaluate_one, in_dims, out_dims=2, randomness="different")
-                    return stacked(x, buffers, batch, on_error=None)
+                    stacked = vmap(call, in_dims, out_dims=2, randomness="different")
+                    return stacked(model.parameters.views(x), buffers, batch)
                 except (RuntimeError, NotImplementedError):
                     say_once("models are evaluated one by one, because a metric cannot be stacked")
                     model.evaluates_stacked = False

@@ -22,7 +22,7 @@ from decentral.tasks import Task, fetch
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.snapshot import DataSnapshot, restoring
-from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.flat_model import FlatModel, copy_tensors
 from decentral.training.model.gradients import autograd_nodes, parameters_of
 from decentral.training.model.module_copies import copy_module
 from decentral.utils.generators import forked_generators, seed_generators
@@ -70,6 +70,17 @@ def optional(task: Task, data: DataSnapshot | None = None) -> Iterator[None]:
     except Exception as error:
         if is_device_fault(error):
             raise
+
+
+@contextmanager
+def restoring_module(model: FlatModel, loss: object = None) -> Iterator[None]:
+    """On exit, undo the changes of passes to the module and `loss`, except to flat tensors."""
+    counters = [*model.counters().values()]
+    before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
+    trained = [p for p in model.module.parameters() if p.requires_grad]
+    with restoring(trained, model=model.module, loss=loss, caches=model.caches):
+        yield
+    copy_tensors(before, counters)
 
 
 @contextmanager
