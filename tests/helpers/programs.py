@@ -293,6 +293,23 @@ def resnet():
     return {"model": Residual(), "data": points(2, 4, 4)}
 
 
+class Spectral(nn.Linear):
+    """A filter with complex weights, which follow an odd number of other parameters."""
+
+    def __init__(self):
+        super().__init__(4, 3)
+        self.filter = nn.Parameter(torch.randn(3, 2))
+
+    def forward(self, x):
+        spectrum = torch.fft.rfft(x) * torch.view_as_complex(self.filter)
+        return super().forward(torch.fft.irfft(spectrum))
+
+
+@program()
+def fourier_operator():
+    return {"model": Spectral()}
+
+
 class Attention(nn.Linear):
     def forward(self, x):
         x = super().forward(x).view(-1, 1, 2, 2)
@@ -433,7 +450,8 @@ def loss_of_shape_one():
 @program()
 def penalty_on_trainable_parameters():
     def loss(model, batch):
-        penalty = sum(p.square().sum() for p in model.parameters() if p.requires_grad)
+        trained = [p for p in model.parameters() if isinstance(p, nn.Parameter) and p.requires_grad]
+        penalty = sum(p.square().sum() for p in trained)
         return F.cross_entropy(model(batch[0]), batch[1]) + 0.1 * penalty
 
     return {"model": mlp(), "loss": loss}

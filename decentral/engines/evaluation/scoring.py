@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 from torch.func import vmap
-from torch.nn import Module
+from torch.nn import Module, Parameter
 
 from decentral.config.user_code import error_with_line
 from decentral.engines.evaluation.outputs import (
@@ -33,7 +33,7 @@ from decentral.tasks.data import is_collated
 from decentral.tasks.metrics import numbers_of
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
-from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.flat_model import FlatModel, is_misaligned_pair
 from decentral.training.model.trials import restoring_module
 from decentral.utils.generators import seed_generators
 from decentral.utils.messages import receiver, say_once, warn_once
@@ -221,9 +221,11 @@ class Scoring:
             return model(parameters, views, function).detach()
 
         def evaluate_one(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
-            views = model.parameters.views(x.clone() if changes_state else x)
             # As in a plain module: a loss may select or differentiate the trainable parameters.
-            parameters = {name: view.detach().requires_grad_() for name, view in views.items()}
+            parameters: dict[str, Tensor] = {
+                name: Parameter(view.clone() if changes_state or is_misaligned_pair(view) else view)
+                for name, view in model.parameters.views(x).items()
+            }
             with restoring_module(model) if changes_state else nullcontext():
                 return call(parameters, buffers, batch, skip_metric)
 

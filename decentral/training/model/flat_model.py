@@ -303,6 +303,11 @@ def _shard(tensor: Tensor) -> Tensor:
     return tensor if shard is None else shard
 
 
+def is_misaligned_pair(view: Tensor) -> bool:
+    """Return whether `torch.view_as_complex` rejects `view` for its place in a flat vector."""
+    return view.shape[-1:] == (2,) and view.storage_offset() % 2 == 1
+
+
 @torch.no_grad()
 def copy_tensors(tensors: Sequence[Tensor], into: Sequence[Tensor]) -> None:
     """Copy `tensors` to `into`, pairwise. For sharded tensors, copy the local shards."""

@@ -15,7 +15,7 @@ from torch.autograd.graph import Node, increment_version
 from torch.utils.hooks import RemovableHandle
 
 from decentral.training.freed_memory import release_freed_memory
-from decentral.training.model.flat_model import copy_tensors
+from decentral.training.model.flat_model import copy_tensors, is_misaligned_pair
 from decentral.training.model.module_copies import hooks_of
 from decentral.utils.messages import say_once
 
@@ -44,6 +44,7 @@ class SharedWeights:
         for parameter, view in self._pairs:
             is_plain = type(parameter) is nn.Parameter and parameter.dtype == view.dtype
             is_aligned = view.is_cpu or view.data_ptr() % GPU_ALIGNMENT == 0
+            is_aligned &= not is_misaligned_pair(view)
             if is_plain and is_aligned and parameter.is_contiguous():
                 _move(parameter, view)
         release_freed_memory()
