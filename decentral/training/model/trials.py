@@ -74,7 +74,10 @@ def optional(task: Task, data: DataSnapshot | None = None) -> Iterator[None]:
 
 @contextmanager
 def restoring_module(model: FlatModel, loss: object = None) -> Iterator[None]:
-    """On exit, undo the changes of passes to the module and `loss`, except to flat tensors."""
+    """On exit, restore the state of the module and of `loss`.
+
+    Trained parameters are not restored, because each pass gets their values from a flat vector.
+    """
     counters = [*model.counters().values()]
     before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
     trained = [p for p in model.module.parameters() if p.requires_grad]
