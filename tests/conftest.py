@@ -310,6 +310,16 @@ def place(tmp_path, monkeypatch, quick):
 
 
 @pytest.fixture
+def runner(monkeypatch):
+    """Sweeps run their points in this process, because a new one takes seconds to import torch."""
+    from tests.helpers.in_process import InProcess  # here, because its imports take time
+
+    made = InProcess()
+    monkeypatch.setattr("decentral.analysis.sweeps.driver._runner", lambda sweep: made)
+    return made
+
+
+@pytest.fixture
 def launch(cluster):
     """`decentral.launch`, once the workers of the test before have given their CPUs back."""
     import ray

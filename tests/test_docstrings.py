@@ -21,6 +21,7 @@ def run_example(rank, name):
 
 
 @pytest.mark.parametrize("name", ["run", "Task", "compare"])
+@pytest.mark.nightly_except("run", "Task")
 def test_an_example_runs_in_the_simulator(name, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     run_example(0, name)

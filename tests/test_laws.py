@@ -224,7 +224,7 @@ def test_each_law_is_checked_on_most_configs_of_the_default_seeds(count):
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS[:8])
 @pytest.mark.parametrize("case", SENDING)
-@pytest.mark.nightly_except(*(f"{case}-{seed}" for case in SENDING for seed in SEEDS[1:2]))
+@pytest.mark.nightly_except(*(f"{case}-{seed}" for case in SENDING[2:] for seed in SEEDS[1:2]))
 def test_a_random_config_with_bits_or_overlap_keeps_all_laws(case, seed, tmp_path):
     method, *options = case.split()
     config = draw(f"{case} {seed}", (2, 3, 4, 5, 8), [method], options)

@@ -127,7 +127,7 @@ def test_the_simulator_trains_a_program(name, tmp_path, monkeypatch, recwarn):
 
 # Workers with different vocabularies would average different letters, so a run refuses that.
 @pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"vocabulary_from_set"}))
-@pytest.mark.nightly_except("gpt_with_lambda", "position_cache")
+@pytest.mark.nightly_except("gpt_with_lambda")
 def test_ray_trains_a_program(cluster, name, tmp_path, monkeypatch):
     config = config_of(name, engine="ray", workers=2, ray={"send_early": True, "ahead_s": 0})
     config["task"]["driver"] = os.getpid()

@@ -222,6 +222,7 @@ def test_shared_directions_are_those_of_the_seed():
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_zeroth_order_trains_a_network(quick):
     changes = {
         "steps": 75,

@@ -90,7 +90,7 @@ def test_a_report_separates_old_and_new_runs_only_if_the_rule_matters(tmp_path, 
     assert all(("clip_before_average" in each.label) == (groups == 2) for each in found)
 
 
-def test_a_stored_sweep_keeps_its_runs_and_gives_added_runs_the_same_rule(tmp_path):
+def test_a_stored_sweep_keeps_its_runs_and_gives_added_runs_the_same_rule(runner, tmp_path):
     # The method replaces the whole section, so that a key of the sweep itself would not reach it.
     methods = {"ddp": {"gradient": {"clip_norm": 0.1}}}
     sweep = PARALLEL | {"compare": {"methods": methods, "seeds": 1}}

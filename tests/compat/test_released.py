@@ -138,7 +138,7 @@ def test_a_program_for_an_earlier_release_works(program):
 
 
 @pytest.mark.slow
-def test_a_pickled_comparison_computes_its_results_again(tmp_path):
+def test_a_pickled_comparison_computes_its_results_again(runner, tmp_path):
     grid = {"algorithm.name": ["gossip_sgd", "parallel_sgd"]}
     comparison = decentral.compare(QUICK, out=tmp_path / "sweep", compare={"grid": grid})
     shutil.rmtree(comparison.directory)
@@ -206,7 +206,7 @@ def test_workers_of_several_processes_keep_the_fragments_of_their_release(cluste
 @pytest.mark.slow
 @pytest.mark.parametrize("name", elastic.RUNS)
 @pytest.mark.parametrize("release", ["789bbda", "f8347cf"])
-@pytest.mark.nightly_except("789bbda-halved", "f8347cf-halved", "f8347cf-two_of_five")
+@pytest.mark.nightly_except("789bbda-halved", "f8347cf-halved")
 def test_runs_with_absent_workers_keep_the_plan_of_their_release(request, tmp_path, release, name):
     """The second resume reads a checkpoint of this version, with the config of the first script."""
     unpack(Path(elastic.__file__).with_name(f"{release}.tar.xz"), tmp_path)
@@ -281,9 +281,9 @@ def test_a_method_given_as_an_object_keeps_the_name_that_its_runs_have_stored():
 
 @pytest.mark.slow
 def test_a_sweep_keeps_runs_for_which_an_earlier_release_derived_other_values(
-    tmp_path, monkeypatch, caplog
+    runner, tmp_path, monkeypatch, caplog
 ):
-    sweep = QUICK | {"compare": {"grid": {"gradient.accumulate": [1, 2]}, "processes": 1}}
+    sweep = QUICK | {"compare": {"grid": {"gradient.accumulate": [1, 2]}}}
     with monkeypatch.context() as earlier:
         earlier.setattr("decentral.analysis.sweeps.spec.with_step_time", lambda _, keys, __: keys)
         decentral.compare(sweep, out=tmp_path)

@@ -98,6 +98,7 @@ def with_dropout(workers, seed):
 
 
 @pytest.mark.usefixtures("cluster")
+@pytest.mark.nightly
 def test_ray_and_the_simulator_agree_with_a_collator_and_dropout():
     keys = {"algorithm": {"name": "gossip_pga", "period": 3}, "topology": "ring", "steps": 5}
     simulated, real = (run(with_dropout, engine=engine, **keys) for engine in ("sim", "ray"))

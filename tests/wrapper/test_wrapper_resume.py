@@ -376,6 +376,7 @@ def with_an_average_in_flight(rank):
     return distances
 
 
+@pytest.mark.nightly
 def test_a_script_may_average_restart_freeze_or_change_bits_with_an_average_in_flight():
     assert max(run_on_ranks(WORKERS, with_an_average_in_flight)[0]) < 1e-5
 

@@ -284,6 +284,7 @@ def test_a_style_file_changes_the_figure(sweep, tmp_path):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_report_draws_all_groups(quick, tmp_path):
     for number in range(11):
         rows = [record(10, 1.0), record(20, 0.5)]

@@ -9,11 +9,9 @@ import sys
 import pytest
 
 from decentral.analysis.reports import write
-from decentral.analysis.sweeps import driver
 from decentral.config.reading import dump, load
 from tests.helpers.command_line import call
 from tests.helpers.fake_runs import record, write_run
-from tests.helpers.in_process import InProcess
 from tests.helpers.pages import ROOT, blocks
 
 webdriver = pytest.importorskip("selenium.webdriver")
@@ -228,9 +226,9 @@ return Object.fromEntries([...document.querySelectorAll('.chart')].map((chart) =
 
 @pytest.mark.slow
 @pytest.mark.parametrize("evaluates_once", [False, True])
-@pytest.mark.nightly_except("True")
+@pytest.mark.nightly
 def test_every_chart_of_a_comparison_of_the_tutorials_model_shows_every_method(
-    browser, tmp_path, monkeypatch, capsys, evaluates_once
+    browser, runner, tmp_path, monkeypatch, capsys, evaluates_once
 ):
     for block in blocks(ROOT / "docs/tutorial.md"):
         if block.title:
@@ -238,7 +236,6 @@ def test_every_chart_of_a_comparison_of_the_tutorials_model_shows_every_method(
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.delitem(sys.modules, "mine", raising=False)
-    monkeypatch.setattr(driver, "_runner", lambda sweep: InProcess())
     grid = "compare.grid.algorithm.name=[gossip_pga, local_sgd, gossip_sgd, parallel_sgd]"
     words = "compare", "mine.yaml", grid, "compare.seeds=3", "--no-figures"
     call(capsys, *words, *["record.evaluations=1"] * evaluates_once)

@@ -16,13 +16,12 @@ from decentral.analysis.reports import answer, figure_files, tables, write
 from decentral.analysis.results import curves, transient
 from decentral.analysis.results.columns import AXES
 from decentral.analysis.results.statistics import comparable_means
-from decentral.analysis.sweeps import driver, job
+from decentral.analysis.sweeps import job
 from decentral.analysis.sweeps.observer import Observer
 from decentral.analysis.sweeps.spec import read_sweep
 from decentral.analysis.sweeps.winners import conclusion
 from decentral.config.reading import load
 from tests.helpers.fake_runs import record, results_in, write_run
-from tests.helpers.in_process import InProcess
 
 pytestmark = pytest.mark.slow
 
@@ -31,11 +30,8 @@ ENDS = np.array([10.0, 20.0, 30.0, 40.0])
 
 
 @pytest.fixture(autouse=True)
-def runner(monkeypatch, tmp_path):
-    made = InProcess()
-    monkeypatch.setattr(driver, "_runner", lambda sweep: made)
+def _in_this_process(runner, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
-    return made
 
 
 @pytest.fixture
@@ -258,6 +254,7 @@ class TestTransientStage:
             ["gossip_sgd, workers 8", 10],
         ]
 
+    @pytest.mark.nightly
     def test_gossip_pga_catches_up_first_in_the_shipped_experiment(self):
         smaller = {"compare.grid.workers": [40], "compare.seeds": 1, "steps": 960}
         found = decentral.compare("paper/transient", **smaller).results

@@ -61,13 +61,6 @@ def short_probes(monkeypatch):
     monkeypatch.setattr(budget, "MAX_PROBE_STEPS", 500)
 
 
-@pytest.fixture
-def runner(monkeypatch):
-    made = InProcess()
-    monkeypatch.setattr(driver, "_runner", lambda sweep: made)
-    return made
-
-
 def final_within(folder, changes, **amount):
     budget.run_within(load(RUN, changes), Budget(**amount), folder / "run", Watcher())
     assert summary_of(folder / "run")["status"] == "done"

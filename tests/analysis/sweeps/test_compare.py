@@ -28,7 +28,6 @@ from decentral.config.reading import dump, load
 from decentral.utils.units import without_folders
 from tests.helpers.command_line import call
 from tests.helpers.fake_runs import in_memory, record
-from tests.helpers.in_process import InProcess
 from tests.helpers.pages import one_block
 
 ROOT = Path(__file__).parents[3]
@@ -49,13 +48,6 @@ def sweep(quick):
     }}  # fmt: skip
     del quick["topology"]
     return quick
-
-
-@pytest.fixture
-def runner(monkeypatch):
-    made = InProcess()
-    monkeypatch.setattr(driver, "_runner", lambda sweep: made)
-    return made
 
 
 def compared(sweep, out, changes: dict[str, Any]):

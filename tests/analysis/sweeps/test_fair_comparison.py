@@ -21,7 +21,7 @@ import decentral
 from decentral import UserError
 from decentral.analysis.reports import figure_files, write
 from decentral.analysis.results import curves
-from decentral.analysis.sweeps import driver, spec
+from decentral.analysis.sweeps import spec
 from decentral.analysis.sweeps.observer import Observer
 from decentral.analysis.sweeps.show_results import result_lines
 from decentral.analysis.sweeps.spec import read_sweep
@@ -29,7 +29,6 @@ from decentral.analysis.sweeps.winners import conclusion
 from decentral.cli.tools.watch_sweep import watch_sweep
 from tests.helpers.command_line import call
 from tests.helpers.fake_runs import record, results_in, write_run
-from tests.helpers.in_process import InProcess
 
 METHODS = ["gossip_pga", "local_sgd", "gossip_sgd", "parallel_sgd"]
 
@@ -41,12 +40,9 @@ def base(quick):
 
 
 @pytest.fixture(autouse=True)
-def runner(monkeypatch, tmp_path):
-    made = InProcess()
-    monkeypatch.setattr(driver, "_runner", lambda sweep: made)
+def _in_this_process(runner, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    return made
 
 
 def evaluated_steps(directory):
@@ -202,6 +198,7 @@ class TestPick:
 
 @pytest.mark.slow
 class TestWinner:
+    @pytest.mark.nightly
     def test_the_command_trains_the_winner_and_keeps_its_epochs(self, base, capsys):
         del base["steps"]
         base |= {"epochs": 1, "record": {"evaluate_every": "epoch"}}
@@ -270,6 +267,7 @@ class TestFinalists:
 @pytest.mark.slow
 class TestPhaseOfThePeriod:
     @pytest.mark.parametrize("steps", [96, 100, 103])
+    @pytest.mark.nightly_except("103")
     def test_longer_periods_have_less_consensus_wherever_the_run_ends(self, base, steps):
         base["task"]["partition"] = {"kind": "by_class", "classes_per_worker": 3}
         base |= {"optimizer": {"name": "sgd", "lr": 0.1}, "algorithm": {"name": "local_sgd"}}

@@ -19,7 +19,6 @@ from decentral.records.progress import wrapped
 from decentral.utils.units import written
 from tests.helpers.command_line import call
 from tests.helpers.fake_runs import collected, record
-from tests.helpers.in_process import InProcess
 
 pytestmark = pytest.mark.slow
 
@@ -38,12 +37,9 @@ ORIGINAL = ["sweep.yaml", "--out", "my sweep"]
 
 
 @pytest.fixture(autouse=True)
-def runner(monkeypatch, tmp_path):
-    made = InProcess()
-    monkeypatch.setattr(driver, "_runner", lambda sweep: made)
+def _in_this_process(runner, monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     Path("sweep.yaml").write_text(yaml.safe_dump(SWEEP))
-    return made
 
 
 @pytest.fixture
@@ -62,6 +58,7 @@ def seeds_by_method():
 
 class TestAdviceChangesOnlyWhatItNames:
     @pytest.mark.parametrize("flags", [[], ["--ray", "local"]])
+    @pytest.mark.nightly_except("flags1")
     def test_commands_keep_the_flags_and_the_other_keys(self, compare, flags):
         def stored(folder):
             raw = yaml.safe_load(Path(folder, "compare.yaml").read_text())
@@ -120,6 +117,7 @@ class TestAdviceChangesOnlyWhatItNames:
 
 class TestRace:
     @pytest.mark.parametrize("changes", [[], ["compare.grid.steps=[8,12]"]])
+    @pytest.mark.nightly_except("changes0")
     def test_unequal_times_give_no_winner_but_a_race(self, compare, changes):
         text = compare(*ORIGINAL, *changes)
         assert re.search(r"^Parallel .* [\d.]+ s +[\d.]+ k?B +\w", text, re.M)
@@ -136,6 +134,7 @@ class TestRace:
         assert "Train the winner" in race
         assert "as a race" not in race
 
+    @pytest.mark.nightly
     def test_a_sweep_in_epochs_with_one_machine_becomes_a_race(self, compare):
         changes = ["task={name: digits, batch_size: 64}", "epochs=1", "compare.seeds=1"]
         text = compare(*ORIGINAL, *changes, "compare.one_machine=[0.5,1]")
@@ -208,6 +207,7 @@ class TestRefusals:
         compare(*advised)
         assert {*pandas.read_csv("my sweep-3/table.csv").step} == {16}
 
+    @pytest.mark.nightly
     def test_a_sweep_with_more_keys_names_the_command_that_continues_it(self, compare, runner):
         compare(*ORIGINAL)
         compare("--resume", "my sweep", "compare.grid.optimizer.lr=[0.05, 0.1]")

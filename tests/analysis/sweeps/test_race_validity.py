@@ -24,7 +24,6 @@ from decentral.training.optim.lr_schedules import (
     stretch_options,
 )
 from tests.helpers.fake_runs import in_memory, record
-from tests.helpers.in_process import InProcess
 
 PARALLEL = {"algorithm": {"name": "parallel_sgd"}}
 LOCAL = {"algorithm": {"name": "local_sgd", "period": 10}}
@@ -57,10 +56,7 @@ def test_a_grid_key_that_a_section_replaces_is_reported_where_it_would_matter():
 
 
 @pytest.mark.slow
-def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(
-    tmp_path, monkeypatch
-):
-    monkeypatch.setattr("decentral.analysis.sweeps.driver._runner", lambda sweep: InProcess())
+def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(tmp_path, runner):
     methods = {"fixed": LOCAL | {"optimizer.lr": 0.2}, "tuned": LOCAL}
     config = race(methods=methods, grid={"optimizer.lr": [0.1, 0.2]}, budget=None) | {"steps": 10}
     result = decentral.compare(config, out=tmp_path)

@@ -26,6 +26,7 @@ def hangs(workers, seed):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_check_that_hangs_fails_and_the_next_one_runs(cluster, monkeypatch):
     checks = gpus.GpuChecks(RayConfig())
     monkeypatch.setitem(gpus.CONFIG["task"], "name", f"{__name__}:hangs")

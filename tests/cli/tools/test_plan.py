@@ -661,6 +661,7 @@ def test_what_is_wrong_is_said_with_its_option(message, capsys, place):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_plan_may_measure_first(capsys, place, monkeypatch):
     """The file that is measured is the cluster of the plan; measuring itself has its own tests."""
     from decentral.cli.tools import measure
@@ -879,6 +880,7 @@ def test_a_run_with_quantized_gradients_takes_the_time_of_its_plan(workers, caps
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_a_plan_says_first_if_one_machine_is_likely_to_be_as_good(capsys):
     two = "plan", "--workers", "2", "--latency-ms", "0", "--compute-ms", "9", "--parameters", "1e7"
     assert call(capsys, *two, "--bandwidth-gbps", "0.01").startswith("One machine alone is likely")

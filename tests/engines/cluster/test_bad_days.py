@@ -110,6 +110,7 @@ def test_code_that_only_the_driver_has_is_named(launch, write_module, quick, com
     assert "\n" not in str(error.value)
 
 
+@pytest.mark.nightly
 def test_a_resumed_run_remembers_its_failures(launch, tmp_path):
     def dies(worker, step):
         if (worker.number, step) == (1, 3) and not (tmp_path / "died").exists():

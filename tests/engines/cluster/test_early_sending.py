@@ -113,7 +113,6 @@ CASES = {
     "forward changes parameters",
     "buffers",
     "lost messages",
-    "a window",
     "gradients",
     "nan in gossip",
     "nan in a mean",

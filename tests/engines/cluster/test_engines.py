@@ -67,6 +67,7 @@ def test_engines_agree_over_a_whole_run(cluster, method):
     assert_agree(QUICKSTART, **METHODS[method], **changes)
 
 
+@pytest.mark.nightly
 def test_engines_agree_on_a_model_with_python_state_whose_worker_is_replaced(cluster):
     assert_agree(
         QUICKSTART,
@@ -331,6 +332,7 @@ def test_one_worker_runs_on_ray(cluster):
     assert launched.metrics.consensus_distance.abs().max() == 0
 
 
+@pytest.mark.nightly
 def test_bfloat16_runs_on_both_engines(cluster):
     changes: dict[str, Any] = {"workers": 3, "steps": 24, "dtype": "bfloat16", "record.every": 8}
     sim, launched = (result.metrics.loss for result in on_both(QUICKSTART, **changes))

@@ -72,7 +72,7 @@ def dying_while_nccl_starts(workers, seed, folder: str, size: int):
 
 
 @pytest.mark.parametrize("size", [3, 2], ids=["everyone", "subgroup"])
-@pytest.mark.nightly_except("subgroup")
+@pytest.mark.nightly
 def test_the_others_continue_if_a_second_worker_dies_while_nccl_starts(tmp_path, size):
     changes = {
         "workers": 4,

@@ -80,6 +80,7 @@ def test_quantized_shards_give_the_same_result_during_and_after_the_backward_pas
     assert early.metrics.bytes_sent.equals(late.metrics.bytes_sent)
 
 
+@pytest.mark.nightly
 def test_batch_norm_treats_the_processes_as_ddp_does_and_a_resume_cannot_shard_it(tmp_path):
     """The norm sees the inputs, so its running mean is that of a single process."""
     config = load(TWO, {"task.feature": "batch_norm", "checkpoint.every": 8})
@@ -111,6 +112,7 @@ def test_machines_with_bits_stay_near_the_exact_run():
     assert 0 < (quantized - exact).norm() < 0.03 * (exact - initial).norm()
 
 
+@pytest.mark.nightly
 def test_a_machine_that_loses_a_process_in_its_backward_pass_is_replaced(tmp_path):
     config = load(TWO, {"optimizer": GROUPS | {"lr": 0.0, "param_groups": None}})
 

@@ -90,6 +90,7 @@ def test_a_death_in_the_middle_of_a_message_costs_no_timeout(cluster, quick, clo
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_replace_restores_the_number_of_workers(cluster, quick):
     """The others continue while the process of the new worker starts."""
     long = {"steps": 100_000, "record": {"every": 50}}
@@ -129,6 +130,7 @@ def test_a_worker_killed_before_an_evaluation_is_noticed_at_once(cluster, quick,
     assert [record["workers"] for record in run.records] == [*[4] * 4, *[3] * 4]
 
 
+@pytest.mark.nightly
 def test_workers_may_be_killed_at_the_measurements_before_an_average(cluster, quick, monkeypatch):
     """One is killed before the average of step 5, and one before the evaluation of step 19."""
     method = {"name": "local_sgd", "period": 5}
@@ -240,6 +242,7 @@ def test_a_worker_is_missed_at_its_step(cluster, quick, method, step, noticed):
                 assert other[key] == pytest.approx(one[key], rel=1e-9)
 
 
+@pytest.mark.nightly
 def test_a_worker_that_missed_an_average_rejoins_the_others(cluster, quick):
     """By then, the others are ahead by a whole period."""
     config = {"workers": 4, "on_worker_failure": "shrink", "record": {"every": 3}} | {
@@ -353,6 +356,7 @@ def set_timeout(worker, seconds):
     worker._timeout._min_s, worker._timeout._factor = seconds, 0.0
 
 
+@pytest.mark.nightly
 def test_a_long_evaluation_does_not_time_out(cluster, quick, tmp_path):
     """The first worker evaluates the averaged model for two minutes after the other is done."""
     clock, began, may_end = ManualClock(), tmp_path / "began", tmp_path / "may_end"
@@ -401,6 +405,7 @@ def test_a_run_whose_workers_all_hang_ends(cluster, quick):
             run.end()
 
 
+@pytest.mark.nightly
 def test_workers_reconnect_after_a_timeout(cluster, quick):
     with running(quick, workers=3, on_worker_failure="shrink") as run:
         run.until(6)
@@ -586,6 +591,7 @@ def test_a_run_on_ray_resumes_with_another_number_of_workers(cluster, quick, tmp
         np.testing.assert_allclose(a, b, rtol=1e-9, err_msg=column)
 
 
+@pytest.mark.nightly
 def test_records_from_before_a_failure_count_the_worker_that_failed_later(cluster, quick):
     """Workers are ahead of their reports, and those of the failed one are lost."""
     keys = {"workers": 3, "steps": 60, "on_worker_failure": "shrink", "ray": {"ahead_s": 1000}}
@@ -628,6 +634,7 @@ def test_workers_that_die_with_messages_in_flight_spoil_no_model_or_anchor(clust
     assert run.records[-1]["eval_loss"] < 1.3 * undisturbed
 
 
+@pytest.mark.nightly
 def test_ray_resumes_an_average_in_flight_and_agrees_with_the_simulator(cluster, quick, tmp_path):
     faults = [{"kind": "kill", "worker": 1, "step": 13}, {"kind": "join", "worker": 1, "step": 16}]
     method = {"name": "gossip_pga", "period": 4, "bits": 2, "overlap": True}

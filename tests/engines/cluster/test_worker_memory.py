@@ -16,7 +16,8 @@ from decentral.training.segment import Segment
 from tests.helpers import pretended_gpu
 from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
 
-pytestmark = [pytest.mark.slow, pretended_gpu.needs_compiler]
+# In this group, the tests share their processes with the other tests on a pretended GPU.
+pytestmark = [pytest.mark.slow, pretended_gpu.needs_compiler, pytest.mark.xdist_group("ranks")]
 
 WIDTH, LAYERS, WORKERS = 384, 24, 4
 MODEL_BYTES = 4 * LAYERS * WIDTH * (WIDTH + 1)

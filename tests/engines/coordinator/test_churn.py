@@ -29,6 +29,7 @@ def test_lost_exchanges_and_churn_keep_the_live_mean():
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_lost_messages_move_the_mean_as_far_as_their_variance_says():
     """The squared drift of ten coordinates, in units of its variance, is chi-squared with ten
     degrees of freedom. Divided by ten, it is between 0.2 and 2.6 in 99% of the cases.

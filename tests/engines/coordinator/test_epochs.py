@@ -206,6 +206,7 @@ def test_an_elastic_run_makes_its_passes_with_the_workers_that_fit(cluster):
     torch.testing.assert_close(reads.counts, fixed.counts)
 
 
+@pytest.mark.nightly
 def test_both_engines_read_the_same_samples(cluster):
     faults = [kill(1, 3), {"kind": "join", "worker": 1, "step": 14}]
     config = CONFIG | {"workers": 3, "steps": 30, "faults": faults}

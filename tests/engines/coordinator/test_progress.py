@@ -307,8 +307,8 @@ UNCHANGING = {
 }
 
 
-@pytest.mark.nightly_except("epochs, steps")
 @pytest.mark.parametrize("name", UNCHANGING)
+@pytest.mark.nightly
 def test_an_elastic_run_whose_workers_never_change_equals_the_fixed_run(cluster, tmp_path, name):
     """The names give the units of the run and of its schedule. The elastic run is resumed."""
     config = CONFIG | {
@@ -357,6 +357,7 @@ def test_an_elastic_run_on_a_busy_cluster_is_planned_for_the_free_resources(clus
     assert [*result.metrics.lr] == pytest.approx([*cosine(np.arange(24), 24)])
 
 
+@pytest.mark.nightly
 def test_a_failure_within_the_last_segment_postpones_the_end(cluster):
     config = CONFIG | {"workers": 2, "record": {"every": 100, "evaluate_every": "epoch"}}
     with running(config) as run:

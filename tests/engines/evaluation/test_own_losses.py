@@ -66,6 +66,7 @@ def squeezed(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.nightly
 def test_engines_agree_on_a_loss_that_calls_the_model(squeezed, cluster):
     sim, ray = (decentral.run(CONFIG | {"engine": engine}).metrics for engine in ("sim", "ray"))
     names = ["loss", "eval_loss", "eval_spread", "eval_spread_workers", "validation_spread"]

@@ -148,6 +148,7 @@ def noisy_spread(output, target):
     return output.var() * torch.rand(())
 
 
+@pytest.mark.nightly
 def test_a_random_loss_of_the_batch_is_the_same_for_any_number_of_workers(cluster):
     config = config_of(task_of(loss=noisy_spread), optimizer={"name": "sgd", "lr": 0})
     expected = decentral.run(config, workers=1).summary["final"]

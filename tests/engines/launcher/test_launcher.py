@@ -249,6 +249,7 @@ def test_a_run_says_what_it_lacks_for_another_worker(launch, tmp_path, capfd):
     assert "waiting for room for worker 2: each worker needs 4 CPU, and 2 are free" in said
 
 
+@pytest.mark.nightly
 def test_a_loss_during_the_last_checkpoint_leads_to_another(launch, tmp_path):
     loop = Loop(tmp_path, 8, deaths=[(1, 0, 8)])
     out = tmp_path / "run"
@@ -459,6 +460,7 @@ def test_a_hanging_worker_is_dropped_after_the_timeout_of_wrap(launch, tmp_path,
     assert "(see timeout_s of wrap)" in " ".join(capfd.readouterr().out.split())
 
 
+@pytest.mark.nightly
 def test_a_run_stops_if_too_few_workers_are_left(launch, tmp_path):
     loop = Loop(tmp_path, deaths=[(1, 0, 9)])
     with pytest.raises(WorkerError, match=r"worker 1 .* died; 2 workers are left"):

@@ -170,6 +170,7 @@ def slow_data(workers, seed):
 
 
 @pytest.mark.system
+@pytest.mark.nightly
 def test_a_slow_dataset_has_its_own_part_of_the_time(cluster, monkeypatch, capsys):
     monkeypatch.setattr(waiting_advice, "MIN_SECONDS", 0)
     task = {"name": f"{__name__}:slow_data", "batch_size": 1}

@@ -114,6 +114,7 @@ def with_options(rank):
 
 
 @pytest.mark.parametrize("processes", [2, 3])
+@pytest.mark.nightly_except("2")
 def test_all_processes_get_the_simulators_mean_with_each_option_of_ddp(processes):
     run_on_ranks(processes, with_options)
 

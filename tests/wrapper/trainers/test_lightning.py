@@ -213,7 +213,7 @@ CASES = {
     CASES.values(),
     ids=CASES,
 )
-@pytest.mark.nightly_except("after an epoch", "manual")
+@pytest.mark.nightly_except("after an epoch")
 def test_lightning_equals_a_plain_loop_also_after_a_stop(
     tmp_path, average, optimizers, options, saves, step
 ):

@@ -148,6 +148,7 @@ def test_a_forked_process_equals_one_that_python_started(look, tmp_path):
 
 @pytest.mark.system
 @pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[0] < 2048, reason="needs more files")
+@pytest.mark.nightly
 def test_a_driver_with_over_1024_open_files_has_a_fork_server(look, tmp_path):
     with ExitStack() as stack:
         for _ in range(1024):
