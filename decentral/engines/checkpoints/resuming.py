@@ -30,7 +30,7 @@ from decentral.config.reading import dump, load
 from decentral.config.scaling import has_scaled_lr, lr_factor, scale_learning_rate
 from decentral.config.schema import Config, ScaleConfig
 from decentral.config.storing import ObjectChanged, options_of, to_json, with_forms, with_objects
-from decentral.config.user_code import user_function
+from decentral.config.user_code import kept_integers, user_function
 from decentral.engines.checkpoints import run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import Checkpoint, Checkpoints, NotResumable
 from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
@@ -85,7 +85,7 @@ class Resumed(NamedTuple):
         self._check_workers(experiment)
         self._check_remaining_steps()
         with _as_not_resumable():
-            task_file.restore(self.directory, experiment, self.before.task.batch_size)
+            experiment = task_file.restore(self.directory, experiment, self.before.task.batch_size)
         kept = data.kept_extras(experiment, self.checkpoint.format)
         kept |= data.kept_fragments(experiment, self.checkpoint.format)
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
@@ -198,7 +198,8 @@ def resumed_run(directory: Path, config: Config, is_explicit: bool = False) -> R
 
     If `directory` lacks that checkpoint's records, restore them from `checkpoint.path`.
     Only a resume that `is_explicit` may change the settings in config/changes.py. With
-    `--auto-resume`, another learning rate more likely means another run.
+    `--auto-resume`, another learning rate more likely means another run, unless an explicit resume
+    has already chosen that rate.
     """
     checkpoints = Checkpoints.of(config.checkpoint, directory)
     storage = checkpoints.storage
@@ -211,11 +212,13 @@ def resumed_run(directory: Path, config: Config, is_explicit: bool = False) -> R
             return
         name = checkpoint.run.get("name")
         if name != directory.resolve().name and not run_archive.is_copy(directory, contents):
-            raise NotResumable(
+            message = (
                 f"{storage.url} holds checkpoints of a run in a directory named {name!r:.80}; use"
-                " one location for each run, or continue that run in a directory of the same name",
-                "checkpoint.path",
+                " one location for each run"
             )
+            if not is_of_last_step(checkpoint):
+                message += ", or continue that run in a directory of the same name"
+            raise NotResumable(message, "checkpoint.path")
         if run_archive.has_other_run(directory, contents, config.checkpoint.path):
             raise NotResumable(
                 f"{directory} holds another run, whose records differ from those in"
@@ -255,9 +258,7 @@ def _resumed_from(
     """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
     files = run_directory.check_format(directory)
     stored = newest.config
-    # Loading `scale_lr` would apply it again, so it is set aside until the end.
-    unscaled = {key: value for key, value in stored.items() if key != "scale_lr"}
-    before = clipping_rule.load_stored(unscaled or directory / "config.yaml")
+    before = clipping_rule.load_stored(_without_scale(stored) or directory / "config.yaml")
     scale = _stored_scale(stored)
     before = _with_given_objects(directory, before, config)
     config = with_forms(config, _stored_forms(newest, config))
@@ -272,13 +273,13 @@ def _resumed_from(
         changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
         config = load(config, changes)
-    if is_explicit:
-        if is_scaled_again and "optimizer.lr" in changed_values(before, config):
-            raise UserError(
-                "a resumed run keeps its scaling, which the stored learning rate includes; remove"
-                " scale_lr, and set optimizer.lr to the rate that you want",
-                "optimizer.lr",
-            )
+    if is_explicit and is_scaled_again and "optimizer.lr" in changed_values(before, config):
+        raise UserError(
+            "a resumed run keeps its scaling, which the stored learning rate includes; remove"
+            " scale_lr, and set optimizer.lr to the rate that you want",
+            "optimizer.lr",
+        )
+    if is_explicit or _repeats_changes(directory, newest, before, config):
         check_changes(before, config)
         changes |= {key: new for key, (_, new) in changed_values(before, config).items()}
     _check_same_keys(load(before, changes), config, data_files.check_unchanged(files, config))
@@ -289,13 +290,52 @@ def _resumed_from(
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
 
 
+def _without_scale(stored: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a checkpoint's config without `scale_lr`, which loading would apply again."""
+    return {key: value for key, value in stored.items() if key != "scale_lr"}
+
+
+def _repeats_changes(
+    directory: Path, checkpoint: Checkpoint, before: Config, config: Config
+) -> bool:
+    """Return whether `config` changes settings, and only to the values in the run's config.yaml.
+
+    A resume writes its settings to config.yaml at once, but they reach a checkpoint only later.
+    """
+    changes = changed_values(before, config)
+    if not changes or not os.path.isfile(directory / "config.yaml"):
+        return False
+    latest = clipping_rule.load_stored(directory / "config.yaml")
+    scale = _stored_scale(checkpoint.config)
+    latest = _with_stored_optimizer(before, latest, scale, _initial_workers(checkpoint, before))
+    values = adjustable_values(latest)
+    return all(
+        values.get(key) == new or _is_close(values.get(key), new)
+        for key, (_, new) in changes.items()
+    )
+
+
+def is_of_last_step(checkpoint: Checkpoint) -> bool:
+    """Return whether the run that wrote `checkpoint` is known to have no further steps."""
+    try:
+        config = clipping_rule.load_stored(_without_scale(checkpoint.config))
+        return _stored_progress(checkpoint, config).is_finished(checkpoint.step)
+    except Exception:  # another run's files may hold anything, and only messages need the answer
+        return False
+
+
 def _stored_forms(checkpoint: Checkpoint, config: Config) -> dict[str, str]:
     """Return the forms in which the user's functions have got their options, by key.
 
     Up to 0.11, these were plain data, and floats for unannotated parameters with numeric defaults.
+    Release 0.12 passed integers unchanged.
     """
+    stored = dict(checkpoint.state["option_forms"])
+    if not data.is_before_0_13(checkpoint.format):
+        return stored
     if not data.is_before_0_12(checkpoint.format):
-        return dict(checkpoint.state["option_forms"])
+        integers = kept_integers(config).items()
+        return stored | {key: form_of(value) for key, value in integers if not stored.get(key)}
     forms = {}
     for key in FUNCTION_SECTIONS:
         if (function := user_function(config, key)) is None:

@@ -9,7 +9,7 @@ from torch import nn
 
 import decentral
 from decentral.errors import UserError
-from tests.helpers.runs import Diary, same_model, stop_at
+from tests.helpers.runs import CrashAt, Diary, PowerCut, same_model, stop_at
 
 pytestmark = pytest.mark.slow
 
@@ -127,6 +127,32 @@ def test_a_new_rate_survives_a_damaged_checkpoint(tmp_path):
     result = decentral.resume(tmp_path, watcher=(diary := Diary()))
     assert "resuming from step 4" in diary.said
     assert_descended(result, RATES)
+
+
+GROUP = {"optimizer.param_groups": {"b": {"params": "bias", "lr": 0.05}}}
+ELASTIC = {"scale_lr": SCALE | {"rule": "sqrt"}, "min_workers": 1}
+REPEATED = {  # the keys of the run, of its resume, and the rate before scale_lr
+    "group": (GROUP, {"optimizer.param_groups.b.lr": 0.01}, {}),
+    "scaled": ({"scale_lr": SCALE}, {"optimizer.lr": 0.03}, {"optimizer.lr": 0.015}),
+    "elastic": (ELASTIC, {"optimizer.lr": 0.03, "workers": 3}, {"optimizer.lr": 0.03 / 2**0.5}),
+    "longer": ({"lr_schedule": "cosine"}, {"optimizer.lr": 0.03, "steps": 16} | HALVED, {}),
+}
+
+
+@pytest.mark.nightly_except("elastic")
+@pytest.mark.parametrize("name", REPEATED)
+def test_auto_resume_accepts_only_the_changes_of_a_killed_resume(name, tmp_path):
+    keys, changes, restart = REPEATED[name]
+    for out in "killed", "whole":
+        begin(tmp_path / out, keys)
+    with pytest.raises(PowerCut):
+        decentral.resume(tmp_path / "killed", watcher=CrashAt(6), **changes)
+    with pytest.raises(UserError, match=r"keeps its optimizer\.lr"):
+        begin(tmp_path / "killed", keys | {"optimizer.lr": 0.07})
+    result = begin(tmp_path / "killed", keys | changes | restart)
+    whole = resume(tmp_path / "whole", changes)
+    assert_close(result, whole)
+    assert len(result.summary["changes"]) == len(whole.summary["changes"])
 
 
 @pytest.mark.parametrize("rule", ["linear", "sqrt"])
