@@ -7,6 +7,7 @@ newer, complete and finite checkpoint of the same run exists.
 from collections.abc import Callable, Iterable
 from typing import TypeVar
 
+from decentral.records.disk_space import earlier_runs_note
 from decentral.records.storage import Storage, StorageError
 from decentral.utils.units import written
 
@@ -44,4 +45,5 @@ def check_room(
         raise StorageError(
             f"checkpoints and the model need {written(needed, 'bytes', 3)}, but"
             f" {storage.url} has only {written(free, 'bytes', 3)} free"
+            f"{earlier_runs_note(*storage.parents_of_earlier_runs)}"
         )

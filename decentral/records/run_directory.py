@@ -44,6 +44,7 @@ from decentral.config.schema import Config, as_name
 from decentral.errors import RunError, UserError
 from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
+from decentral.records.disk_space import DISK_FULL, note_if_full
 from decentral.utils.files import atomic
 from decentral.utils.messages import warn, warn_once
 from decentral.utils.version import VERSION
@@ -75,7 +76,6 @@ LOCK = ".lock"
 CODE = "code"
 OUTDATED = ".outdated"  # the folder in which a sweep keeps the runs that it has repeated
 MAX_FILES = 1000  # files of user code that are read
-DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
 MAX_BYTES = 2**24  # for small files, such as summary.json
 MAX_METRICS = 2**29  # bytes of metrics.jsonl: two million records
 MAX_LINE_BYTES = 2**18
@@ -86,9 +86,10 @@ NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has
 def check(path: Path) -> None:
     """Raise UserError if `path` already contains a run."""
     if (path / "config.yaml").exists() or (path / "metrics.jsonl").exists():
-        raise UserError(
-            f"{path} holds a run; use another folder, or continue it with --resume {path}", "--out"
-        )
+        message = f"{path} holds a run; use another folder"
+        if not has_finished(path):
+            message += f", or continue it with --resume {path}"
+        raise UserError(message, "--out")
 
 
 def write_format(
@@ -144,6 +145,11 @@ def read_summary(path: Path) -> dict[str, Any]:
         if isinstance(summary := json.loads(file.read()), dict):
             return summary
     return {}
+
+
+def has_finished(path: Path) -> bool:
+    """Return whether the run in `path` has ended with the status `done`."""
+    return read_summary(path).get("status") == "done"
 
 
 def is_run(path: Path) -> bool:
@@ -204,7 +210,7 @@ def locked(directory: Path) -> Iterator[None]:
             directory.mkdir(parents=True, exist_ok=True)
             file = _lock(path)
         except OSError as error:
-            reason = error.strerror or error
+            reason = f"{error.strerror or error}{note_if_full(error, directory)}"
             message = f"cannot write {directory}: {reason}; use another folder"
             raise UserError(message, "--out") from None
         try:
@@ -434,15 +440,15 @@ class RunDirectory:
                 if error.errno not in DISK_FULL:
                     raise
                 warn_once(
-                    f"the disk of {self.path} is full; training continues, and records are written"
-                    " when there is room"
+                    f"the disk of {self.path} is full{note_if_full(error, self.path)}; training"
+                    " continues, and records are written when there is room"
                 )
 
     def save_model(self, model: "Mapping[str, Tensor]", name: str = "model.pt") -> None:
         """Write any buffered records, then the state_dict `model`."""
         import torch  # slow to import, and only needed here
 
-        with self._writing():
+        with self._writing(f"Correct that. If the run has a checkpoint, a resume writes {name}"):
             self._write_lines()
             with atomic(self.path / name) as file:
                 torch.save(dict(model), file)
@@ -450,7 +456,10 @@ class RunDirectory:
     def finish(self, summary: Mapping[str, Any]) -> None:
         """Close the metrics files and write summary.json, the last file of a run."""
         text = json.dumps(_finite(summary), indent=2) + "\n"
-        with self._writing():
+        remedy = None
+        if summary.get("status") == "done":
+            remedy = "The run has finished, but has no summary.json"
+        with self._writing(remedy):
             with closing(self._workers), closing(self._metrics):
                 pass
             write_atomically(self.path / "summary.json", text.encode())
@@ -461,8 +470,8 @@ class RunDirectory:
         self._workers.write()
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
-        """Convert an OSError within the context into a RunError that explains how to resume."""
+    def _writing(self, remedy: str | None = None) -> Iterator[None]:
+        """Convert an OSError within the context into a RunError. The default remedy is a resume."""
         try:
             yield
         except (OSError, RuntimeError) as error:
@@ -470,10 +479,12 @@ class RunDirectory:
             reason = error if isinstance(error, OSError) else error.__context__
             if not isinstance(reason, OSError):
                 raise
-            raise RunError(
-                f"cannot write to {self.path}: {reason.strerror or reason}. Correct that, and"
-                f" continue from the newest checkpoint: decentral run --resume {self.path}"
-            ) from error
+            problem = f"{reason.strerror or reason}{note_if_full(reason, self.path)}"
+            remedy = remedy or (
+                "Correct that, and continue from the newest checkpoint:"
+                f" decentral run --resume {self.path}"
+            )
+            raise RunError(f"cannot write to {self.path}: {problem}. {remedy}") from error
 
 
 def changed_code(directory: Path, config: Config) -> list[str]:

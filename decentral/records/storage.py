@@ -30,6 +30,7 @@ import fsspec
 from fsspec.implementations.local import LocalFileSystem
 
 from decentral.errors import UserError
+from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import open_file
 from decentral.utils.messages import warn
 from decentral.utils.states import load_safely
@@ -268,6 +269,12 @@ class Storage:
         """Return the capacity of a local folder's disk, or None if it is unknown."""
         return self._disk_space()[0]
 
+    @property
+    def parents_of_earlier_runs(self) -> list[Path]:
+        """The local folders that may hold `earlier-N`: this folder, and the run directory above."""
+        root = Path(self._root)
+        return [root, root.parent] if self._is_local else []
+
     def _disk_space(self) -> tuple[int, int] | tuple[None, None]:
         """Return the total and the free bytes."""
         if not self._is_local:
@@ -298,13 +305,30 @@ class Storage:
         self._request("remove", name, attempt)
 
     def copy(self, name: str, target: str) -> None:
-        """Copy the file `name` to `target`. Raise StorageError if that fails."""
+        """Copy the file `name` to `target`, on the server if possible.
+
+        Raises:
+            StorageError: If the copy fails.
+        """
+        if not self._is_local and self._try_copy_on_server(name, target):
+            return
 
         def fill(file: IO[bytes]) -> None:
             with self._open(name) as source:
                 shutil.copyfileobj(source, file, BLOCK)
 
         self.write(target, fill)
+
+    def _try_copy_on_server(self, name: str, target: str) -> bool:
+        """Ask the server to copy a file, and return whether the copy is complete."""
+        paths = f"{self._root}/{name}", f"{self._root}/{target}"
+        try:
+            self._fs.cp_file(*paths)
+            self._fs.invalidate_cache()
+            # Azure may answer before it has copied the content, and the caller deletes the source.
+            return self._fs.size(paths[1]) == self._fs.size(paths[0])
+        except Exception:  # the file system, the server or the credentials may not allow a copy
+            return False
 
     def move(self, folder: str, target: str, marker: str) -> None:
         """Move a folder of files to `target`, so that at least one of the two is always complete.
@@ -387,7 +411,8 @@ class Storage:
         except Exception as error:  # each file system has exceptions of its own
             self._has_failed = True
             kind = Denied if isinstance(error, PermissionError) else StorageError
-            raise kind(f"cannot {verb} {self.at(name)}: {reason_of(error)}") from error
+            reason = reason_of(error) + note_if_full(error, *self.parents_of_earlier_runs)
+            raise kind(f"cannot {verb} {self.at(name)}: {reason}") from error
 
     def _delete(self, name: str) -> None:
         """Remove a file, a folder or a link if it exists, but nothing that a link points to."""

@@ -8,13 +8,13 @@ import decentral
 from decentral import RunError, UserError
 from decentral.config.reading import load
 from decentral.utils.script_advice import advising_scripts
-from tests.helpers.runs import command, small_config
+from tests.helpers.runs import command, small_config, stop_at
 
 
 @pytest.mark.slow
 def test_a_used_directory_gets_the_advice_that_fits_the_caller(tmp_path):
     out = tmp_path / "a run"
-    decentral.run(small_config(), out=out)
+    decentral.run(small_config(), out=out, callbacks=stop_at(3))
     with pytest.raises(UserError, match=r"^out: .* continue it with auto_resume=True$"):
         decentral.run(small_config(), out=out)
     assert f"with --resume {out}" in command("run", out / "config.yaml", "--out", out)[1]

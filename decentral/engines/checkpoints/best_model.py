@@ -22,6 +22,7 @@ from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError, first_line
 from decentral.records import run_directory
+from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import Record
 from decentral.utils.messages import say, warn
 
@@ -157,7 +158,7 @@ class BestModel:
             try:
                 self._save(self._directory)
             except (OSError, RuntimeError) as error:  # the next evaluation tries again
-                warn(f"cannot write the best model: {error}")
+                warn(f"cannot write the best model: {error}{note_if_full(error, self._directory)}")
 
     def evaluations_since(self, records: Sequence[Any], is_periodic: Callable[[int], bool]) -> int:
         """Count the evaluations after the best one, without extra ones such as that of a stop."""

@@ -28,6 +28,7 @@ from decentral.engines.checkpoints.checkpoints import (
     step_of,
 )
 from decentral.engines.checkpoints.lease import Lease
+from decentral.engines.checkpoints.resuming import is_of_last_step
 from decentral.errors import UserError
 from decentral.records.retention import remove_superseded
 from decentral.records.storage import KEY, StorageError, Written
@@ -91,11 +92,11 @@ class CheckpointFolders:
             foreign = [] if resumes else self._foreign_automatic()
             leftovers = set(folders) - self.found - set(foreign)
             if not all(map(self._is_abandoned, leftovers)):
-                raise UserError(
-                    f"{self._storage.url} holds checkpoints of a run; use one location for each"
-                    " run, or continue that run by repeating it with --auto-resume",
-                    KEY,
-                )
+                url = self._storage.url
+                message = f"{url} holds checkpoints of a run; use one location for each run"
+                if not self._is_of_finished_run(folders[0]):
+                    message += ", or continue that run by repeating it with --auto-resume"
+                raise UserError(message, KEY)
             with self._storage.probe():
                 pass
             if self._lease is not None and (is_needed or self._lease.is_taken()):
@@ -105,13 +106,13 @@ class CheckpointFolders:
             if self._is_exclusive:
                 self._set_aside(foreign)
             elif foreign:
-                warn(
-                    f"{self._storage.at(foreign[0])} is an automatic checkpoint of another run,"
-                    " which the first checkpoint of this run will set aside. To continue that run"
-                    " instead, kill this one, and repeat that one with --auto-resume"
-                )
+                self._warn_of_foreign(foreign[0])
             for folder in leftovers:
                 self._storage.remove_or_warn(folder)
+            if self._lease is not None and self._is_exclusive and not checkpoints.folders():
+                # Each attempt that was killed during its first upload may have left a best model.
+                for name in filter(run_archive.STORED_BEST_MODEL.fullmatch, self._storage.files()):
+                    self._storage.remove_or_warn(name)
 
     def clean_up(self, loaded_step: int) -> None:
         """Free the room that a killed process has left occupied, after loading a checkpoint."""
@@ -185,11 +186,32 @@ class CheckpointFolders:
         if not folders:
             return
         name = earlier_runs.unused_name(self._storage.files())
+        newest = folders[0]
+        message = f"the automatic checkpoint {newest} of another run is now in the folder {name}"
+        if not self._is_of_finished_run(newest):
+            url = self._storage.at(name)
+            message += f". To continue that run, repeat it with --auto-resume {KEY}={url}"
         earlier_runs.move_checkpoints(self._storage, folders, name)
-        warn(
-            f"the automatic checkpoint {folders[0]} of another run is now in the folder {name}. To"
-            f" continue that run, repeat it with --auto-resume {KEY}={self._storage.at(name)}"
+        warn(message)
+
+    def _warn_of_foreign(self, folder: str) -> None:
+        message = (
+            f"{self._storage.at(folder)} is an automatic checkpoint of another run, which the first"
+            " checkpoint of this run will set aside"
         )
+        if not self._is_of_finished_run(folder):
+            message += (
+                ". To continue that run instead, kill this one, and repeat that one with"
+                " --auto-resume"
+            )
+        warn(message)
+
+    def _is_of_finished_run(self, folder: str) -> bool:
+        """Return whether the checkpoint in `folder` is known to be that of its run's last step."""
+        try:
+            return is_of_last_step(self._checkpoints.read(folder))
+        except (StorageError, UserError):
+            return False
 
     def _complete(self, contents: Contents, worker_files: Sequence[Written]) -> set[str]:
         """Write the driver's files, with checksums.json last. Return the names of all files."""

@@ -2,17 +2,24 @@
 
 The old run can be resumed from there. Whatever its checkpoints need is copied before they move, so
 a process that is killed meanwhile leaves a whole run in one of the two places.
+
+Checkpoints are never deleted here. Of the unfinished attempts without a checkpoint, only the newest
+keeps its model, because a job that fails again and again would otherwise fill the disk.
 """
 
 import os
 import shutil
 from collections.abc import Collection, Iterable
+from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
+from decentral.config.reading import load
 from decentral.engines.checkpoints import run_archive
-from decentral.engines.checkpoints.checkpoints import CHECKSUMS
+from decentral.engines.checkpoints.checkpoints import CHECKSUMS, DEFAULT_FOLDER
+from decentral.errors import UserError
 from decentral.records import run_directory
+from decentral.records.disk_space import earlier_folders
 from decentral.records.storage import Storage
 
 # The user's own files stay. config.yaml is last, because it marks the directory as a run.
@@ -55,6 +62,33 @@ def copy_records(directory: Path, target: Path) -> None:
             os.link(path, target / path.name)  # a model then needs no further room
         except OSError:
             shutil.copyfile(path, target / path.name)
+
+
+def remove_older_models(newest: Path, checkpoint_path: str | None) -> list[Path]:
+    """Remove the models that the attempt in `newest` supersedes, and return their folders.
+
+    `checkpoint_path` is the `checkpoint.path` of that attempt, which has no checkpoint.
+    """
+    names = [name for name in run_archive.MODELS if (newest / name).exists()]
+    folders = []
+    for folder in earlier_folders(newest.parent):
+        with suppress(OSError, UserError):  # a folder that cannot be read keeps its models
+            models = [folder / name for name in names if (folder / name).exists()]
+            if models and folder != newest and _is_lost_attempt(folder, checkpoint_path):
+                for model in models:
+                    model.unlink()
+                folders.append(folder)
+    return folders
+
+
+def _is_lost_attempt(folder: Path, checkpoint_path: str | None) -> bool:
+    """Return whether the run in `folder` has ended unfinished, and has no checkpoint."""
+    if run_directory.has_finished(folder) or not run_directory.has_ended(folder):
+        return False
+    if os.path.lexists(folder / DEFAULT_FOLDER):
+        return False
+    # A run whose checkpoints were set aside at `checkpoint.path` names their new location.
+    return load(folder / "config.yaml").checkpoint.path == checkpoint_path
 
 
 def remove_records(directory: Path) -> None:

@@ -29,6 +29,7 @@ from decentral.engines.checkpoints.resuming import (
 )
 from decentral.errors import UserError
 from decentral.records import clipping_rule, run_directory
+from decentral.records.disk_space import note_if_full
 from decentral.records.storage import KEY, reason_of
 from decentral.utils.messages import say, warn
 
@@ -73,17 +74,18 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
         raise refusal or UserError(f"{message}; use another folder", "--out")
     try:
         if refusal is None or refusal.key == KEY:  # any checkpoints are those of another run
-            _set_records_aside(directory, refusal)
+            _set_records_aside(directory, config, refusal)
         else:
             _set_run_aside(directory, before, config, refusal)
         earlier_runs.remove_records(directory)
     except OSError as error:
-        message = f"cannot set the earlier run in {directory} aside: {reason_of(error)}"
+        reason = reason_of(error) + note_if_full(error, directory)
+        message = f"cannot set the earlier run in {directory} aside: {reason}"
         raise UserError(f"{message}; correct that, or use another folder", "--out") from None
     return None
 
 
-def _set_records_aside(directory: Path, refusal: NotResumable | None) -> None:
+def _set_records_aside(directory: Path, config: Config, refusal: NotResumable | None) -> None:
     """Copy the records of a run that has no checkpoint, unless there are none."""
     if refusal is not None:
         _warn_of_restart(refusal.message)
@@ -92,6 +94,8 @@ def _set_records_aside(directory: Path, refusal: NotResumable | None) -> None:
         target = directory / earlier_runs.unused_name(os.listdir(directory))
         earlier_runs.copy_records(directory, target)
         say(f"the earlier attempt has left no checkpoint; its records are now in {target}")
+        for folder in earlier_runs.remove_older_models(target, config.checkpoint.path):
+            say(f"removed the model of the older attempt in {folder}, whose records stay")
 
 
 def _set_run_aside(directory: Path, before: Config, config: Config, refusal: NotResumable) -> None:
@@ -113,10 +117,11 @@ def _set_run_aside(directory: Path, before: Config, config: Config, refusal: Not
             run_directory.write_atomically(target / "config.yaml", dump(moved).encode())
             earlier_runs.move_checkpoints(storage, checkpoints.folders(), name)
     reason = refusal.message.replace(str(directory / task_file.NAME), str(target / task_file.NAME))
-    _warn_of_restart(
-        f"{reason}. The earlier run is now in {target}. After correcting the cause, continue it"
-        f" with: {resume_command(target, config)}"
-    )
+    reason += f". The earlier run is now in {target}"
+    if not run_directory.has_finished(target):
+        command = resume_command(target, config)
+        reason += f". After correcting the cause, continue it with: {command}"
+    _warn_of_restart(reason)
 
 
 def _warn_of_restart(reason: str) -> None:

@@ -38,6 +38,7 @@ RECORDS = (
 BEST_MODELS = "best_model.pt", "best_loss.pt"
 MODELS = (*BEST_MODELS, frozen_file.NAME)
 STORED_MODEL = re.compile(r"(best|frozen)-[0-9a-f]{64}\.pt")
+STORED_BEST_MODEL = re.compile(r"best-[0-9a-f]{64}\.pt")
 CODE_FILE = re.compile(rf"{CODE}(/\w[\w .-]*)+")
 
 
