@@ -1,6 +1,8 @@
 """Decides when a timed checkpoint is due. `run` and `launch` both use it."""
 
 import math
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from decentral.config.schema import CheckpointConfig
 from decentral.utils.wall_clock import REAL_TIME, WallClock
@@ -12,7 +14,10 @@ MAX_DELAY_SHARE = 0.05
 
 
 class CheckpointTimer:
-    """Measures the time since the last checkpoint began, or since the timer was created.
+    """Measures the training time since the last checkpoint began, or since the timer was created.
+
+    Pauses for checkpoints do not count. Otherwise, the wait for a slow upload would use up the next
+    interval, and the run would hardly train.
 
     The timer is never due if `checkpoint.every` is a number of steps or `never`.
     """
@@ -25,7 +30,7 @@ class CheckpointTimer:
 
     @property
     def interval_s(self) -> float:
-        """The time from the last checkpoint to the next."""
+        """The training time from the last checkpoint to the next."""
         if self._config.every is None:
             return max(AUTOMATIC_INTERVAL_S, self._pause_s / MAX_PAUSE_SHARE)
         return self._config.every_s or math.inf
@@ -33,12 +38,16 @@ class CheckpointTimer:
     @property
     def is_due(self) -> bool:
         """Whether the run should save when its workers pause next."""
-        return self._clock.now() - self._began >= self.interval_s
+        return self._training_s >= self.interval_s
 
     @property
     def is_overdue(self) -> bool:
         """Whether the workers should pause after their current step, so that the run can save."""
-        return self._clock.now() - self._began >= (1 + MAX_DELAY_SHARE) * self.interval_s
+        return self._training_s >= (1 + MAX_DELAY_SHARE) * self.interval_s
+
+    @property
+    def _training_s(self) -> float:
+        return self._clock.now() - self._began - self._pause_s
 
     def restart(self) -> None:
         """Note that a checkpoint begins now."""
@@ -48,3 +57,10 @@ class CheckpointTimer:
     def add_pause(self, seconds: float) -> None:
         """Note that the last checkpoint has paused the training for further `seconds`."""
         self._pause_s += seconds
+
+    @contextmanager
+    def pausing(self) -> Iterator[None]:
+        """Count the time within the context as a pause for the last checkpoint."""
+        began = self._clock.now()
+        yield
+        self.add_pause(self._clock.now() - began)

@@ -40,7 +40,7 @@ class Driver:
         self._drains = Drains()
         self._saved_drains = self._drains.nodes  # those that were known at the last pause
         self._in_loop: set[str] = set()  # the incarnations of the workers in `worker.steps`
-        self._paused: set[str] = set()  # those that have finished the current pause
+        self._paused: dict[str, float] = {}  # the seconds of those that have finished this pause
 
     @converting_ray_errors()
     def __enter__(self) -> "Driver":
@@ -127,9 +127,7 @@ class Driver:
         elif kind == "end":
             self._in_loop.discard(incarnation)
         elif kind == "paused":
-            if not self._paused:  # all workers pause at the same time
-                self._timer.add_pause(message["seconds"])
-            self._paused.add(incarnation)
+            self._paused[incarnation] = message["seconds"]
         elif kind == "stopped":
             self._stopped_at = message["step"]
         else:
@@ -156,7 +154,8 @@ class Driver:
         worker_group = self._worker_group
         has_new_drain = self._drains.nodes != self._saved_drains
         if worker_group.stops.is_open:
-            if self._paused and self._paused >= training:
+            if self._paused and self._paused.keys() >= training:
+                self._timer.add_pause(max(self._paused.values()))  # the others wait for the slowest
                 self._paused.clear()
                 worker_group.end_pause()
                 worker_group.is_in_a_hurry = False

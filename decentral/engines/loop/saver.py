@@ -82,10 +82,8 @@ class Saver:
     @contextmanager
     def _pausing(self) -> Iterator[None]:
         """Count the time within the context as a pause for the latest checkpoint."""
-        began = self._times.now()
-        with self._times.counting("checkpoints"):
+        with self._times.counting("checkpoints"), self._policy.timer.pausing():
             yield
-        self._policy.timer.add_pause(self._times.now() - began)
 
     def _begin_if_due(self, state: State) -> Reason | None:
         """Begin or postpone the checkpoint that is due in `state`, if any. Return its reason."""

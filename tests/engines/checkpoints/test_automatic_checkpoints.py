@@ -22,7 +22,7 @@ from decentral.engines.checkpoints.checkpoint_folders import CheckpointFolders
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
 from decentral.engines.loop import save_policy
 from decentral.engines.simulator.engine import Simulator
-from decentral.records import checkpoint_timer, run_directory
+from decentral.records import run_directory
 from decentral.records.checkpoint_timer import CheckpointTimer
 from decentral.records.storage import Storage, StorageError, Written, background
 from decentral.training.synchronous import SynchronousReplica
@@ -30,6 +30,7 @@ from tests.helpers.manual_clock import ManualClock
 from tests.helpers.runs import (
     CrashAt,
     Diary,
+    PowerCut,
     assert_same_records,
     command,
     crash,
@@ -51,6 +52,7 @@ CONFIG = small_config() | {
     "record": {"every": 2},
     "checkpoint": {},
 }
+HALVED = {"task.batch_size": 2, "gradient.accumulate": 2}
 scale = 1.0  # of the task's data
 
 
@@ -156,7 +158,8 @@ def test_another_interval_is_refused(every):
 @pytest.mark.parametrize(("every", "interval_s"), [(None, 3000), ("5m", 300)])
 def test_only_the_default_interval_grows_with_the_pause(every, interval_s):
     timer = CheckpointTimer(CheckpointConfig(every=every), CLOCK)
-    timer.add_pause(60)
+    with timer.pausing():
+        CLOCK.sleep(60)
     CLOCK.sleep(interval_s - 1)
     assert not timer.is_due
     CLOCK.sleep(1)
@@ -164,10 +167,12 @@ def test_only_the_default_interval_grows_with_the_pause(every, interval_s):
     assert not timer.is_overdue
 
 
-def test_a_checkpoint_that_pauses_the_run_for_long_delays_the_next(tmp_path, monkeypatch):
-    monkeypatch.setattr(checkpoint_timer, "MAX_PAUSE_SHARE", 1e-12)
-    decentral.run(CONFIG, out=tmp_path, watcher=(seen := Listing(tmp_path / "checkpoints")))
-    assert seen.seen == [[6], [20]]
+@pytest.mark.parametrize(("every", "steps"), [(None, [6, 20]), ("600s", [6, 12, 18, 20])])
+def test_the_wait_for_an_upload_does_not_use_up_the_interval(tmp_path, monkeypatch, every, steps):
+    monkeypatch.setattr(CheckpointWriter, "wait_for_upload", lambda *_: CLOCK.sleep(7 * STEP_S))
+    seen = Listing(tmp_path / "checkpoints")
+    decentral.run(CONFIG, out=tmp_path, checkpoint={"every": every}, watcher=seen)
+    assert [found[-1] for found in seen.seen] == steps
 
 
 def refuse(error):
@@ -303,6 +308,26 @@ def test_a_diverged_run_continues_with_a_lower_rate(tmp_path, every):
     result = decentral.resume(tmp_path, watcher=(diary := Diary()), **{"optimizer.lr": 0.1})
     assert ("begin", 20, 12) in diary.entries
     assert result.model.weight.isfinite().all()
+
+
+@pytest.mark.parametrize("changes", [{"optimizer.lr": 0.03}, HALVED])
+def test_auto_resume_continues_with_the_settings_of_a_killed_resume(tmp_path, changes):
+    crash(CONFIG, tmp_path, 14)
+    with pytest.raises(PowerCut):
+        decentral.resume(tmp_path, watcher=CrashAt(14), **changes)
+    decentral.run(CONFIG, out=tmp_path, auto_resume=True, watcher=(diary := Diary()), **changes)
+    assert ("begin", 20, 12) in diary.entries
+
+
+@pytest.mark.parametrize("keys", [{}, {"auto_resume": True}])
+def test_no_message_advises_to_continue_a_finished_run(tmp_path, keys):
+    config = CONFIG | {"steps": 8, "checkpoint": {"path": str(tmp_path / "store")}}
+    decentral.run(config, out=tmp_path / "first")
+    decentral.run(config, out=tmp_path / "second", watcher=(diary := Diary()), **keys)
+    assert any("is now in the folder earlier-1" in line for line in diary.said)
+    with pytest.raises(UserError, match="holds a run") as refusal:
+        decentral.run(config, out=tmp_path / "first")
+    assert not any("continue" in line for line in [*diary.said, refusal.value.message])
 
 
 def test_a_resume_frees_the_room_of_an_incomplete_checkpoint(tmp_path):
