@@ -97,7 +97,13 @@ class Cluster:
 
     def start(self, worker, incarnation):
         self.starts.append((worker, self.nodes[worker], self.clock.now()))
-        return [Worker(self, worker, incarnation)]
+        return [self._new_worker(worker, incarnation)]
+
+    def _new_worker(self, worker, incarnation):
+        return Worker(self, worker, incarnation)
+
+    def rename(self, names):
+        pass
 
     def move(self, worker, avoided):
         free = [node for node in self.free_nodes if node not in avoided]
@@ -311,7 +317,9 @@ class Comm:
         return received
 
     def share(self, value, root, step):
-        return value
+        """The root's `has_begun`, which is all that the elastic group shares."""
+        handle = self._worker.cluster.group.workers.get(self._assignment.members[root])
+        return value if handle is None else handle.actors[0].has_begun
 
     def doing(self, purpose):
         return nullcontext()
@@ -324,9 +332,9 @@ class Comm:
 
 
 @contextmanager
-def scripted(*faults, workers=3, timeout_s=NEVER_S, room=None, **needs):
-    """A `Cluster`. At the end, all its faults must have happened."""
-    cluster = Cluster(workers, faults, timeout_s, room or workers, **needs)
+def scripted(*faults, workers=3, timeout_s=NEVER_S, room=None, kind=Cluster, **needs):
+    """A `Cluster`, or its subclass `kind`. At the end, all its faults must have happened."""
+    cluster = kind(workers, faults, timeout_s, room or workers, **needs)
     try:
         with sent_to(cluster.said.append):
             yield cluster

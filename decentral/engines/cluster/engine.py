@@ -326,22 +326,26 @@ class RayEngine(Engine):
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         self._evaluation.forget_mean()
-        workers = self._worker_group.workers
+        group = self._worker_group
+        group.keep_states({*members} - {*new})  # first, so that the loss of the last state is fatal
         for worker in members:
-            if worker not in workers:
-                self._worker_group.start(worker)
-        self._worker_group.wait_for(members)
-        self._worker_group.keep_states({*members} - {*new})
-        self._sent_before += sum(self._sent.pop(worker, 0) for worker in new)
-        self._worker_group.rendezvous([w for w in members if w in workers], join_rendezvous)
+            if worker not in group.workers:
+                group.start(worker)
+        group.wait_for(members)
+        joining = {*members} - {*group.members}  # with the replacements of members that have failed
+        self._sent_before += sum(self._sent.pop(worker, 0) for worker in joining)
+        group.rendezvous([w for w in members if w in group.workers], join_rendezvous)
 
     def renumber(self, members: Sequence[int]) -> None:
-        spare = [worker for worker in self._worker_group.workers if worker not in members]
-        missing = [worker for worker in members if worker not in self._worker_group.workers]
-        names = dict(zip(spare, missing, strict=False))
-        self._worker_group.rename(names)
-        for worker in names.values():
-            self._begin(self._worker_group.workers[worker])
+        group = self._worker_group
+        spare = [worker for worker in group.members if worker not in members]
+        missing = [worker for worker in members if worker not in group.members]
+        names: dict[int, int] = {}
+        for old, new in zip(spare, missing, strict=False):
+            names |= {old: new, new: old}  # a replacement may be starting under the new number
+        group.rename(names)
+        for worker in names.keys() & group.workers.keys():
+            self._begin(group.workers[worker])
         self.regroup(members)
 
     def replacements(self, absent: Sequence[int]) -> list[int]:

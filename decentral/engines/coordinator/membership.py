@@ -68,7 +68,7 @@ class Membership:
         absent = sorted({*range(config.workers)} - {*self._engine.members} - self._away)
         if absent and (config.on_worker_failure == "replace" or config.min_workers is not None):
             new = self._engine.replacements(absent)
-            if new:
+            if new and step > 0:  # members that have not begun to train pass on no state
                 self._regroup(sorted([*self._engine.members, *new]), new)
 
     def _sync_clock(self) -> None:
@@ -161,11 +161,12 @@ class Membership:
         # Other policies replace failed workers later, or continue without them.
         first = 0 if config.on_worker_failure == "stop" else before
         absent = sorted({*range(first, workers)} - {*members} - self._away)
+        loaded = self._engine.members  # without the workers that have failed meanwhile
         if new := absent[: started - len(members)]:
-            self._regroup(sorted([*members, *new]), new)
+            self._regroup(sorted([*loaded, *new]), new)
             say(f"{len(new)} new workers start from their mean")
         elif members != state["members"]:
-            self._regroup(members)  # reset the state that depends on the set of members
+            self._regroup(loaded)  # reset the state that depends on the set of members
         if before != workers:
             self._update_order(state["drawn"])
 

@@ -230,8 +230,8 @@ class RayProcesses:
         )
 
     def rename(self, names: Mapping[int, int]) -> None:
-        """Reassign the placement groups; `names` maps old worker numbers to new numbers."""
-        self._places |= {new: self._places.pop(old) for old, new in names.items()}
+        """Reassign the placement groups; `names` is a permutation of worker numbers."""
+        self._places = {names.get(old, old): place for old, place in self._places.items()}
 
     def wait(self, calls: list[Any], timeout_s: float) -> list[Any]:
         """Wait up to `timeout_s` for one of `calls`, and return all calls that have finished."""

@@ -268,17 +268,25 @@ class WorkerGroup:
         self._begin(handle)
 
     def rename(self, names: Mapping[int, int]) -> None:
-        """Renumber workers before their rendezvous; `names` maps old numbers to new numbers."""
+        """Renumber workers before their rendezvous.
+
+        `names` maps old numbers to new numbers. It is a permutation, and may name absent workers.
+        """
         self._processes.rename(names)
-        renamed = {new: self.workers.pop(old) for old, new in names.items()}
+        self._restart_at = {names.get(old, old): at for old, at in self._restart_at.items()}
+        renamed = {new: self.workers.pop(old) for old, new in names.items() if old in self.workers}
         for new, handle in renamed.items():
             self.workers[new] = handle
             handle.worker = new
 
     def keep_states(self, workers: Collection[int]) -> None:
-        """Declare that only `workers` hold the training state, before a planned rendezvous."""
+        """Discard the training state of all but `workers`, before a planned rendezvous.
+
+        This makes no worker a member. Only a rendezvous does, at which it receives the state.
+        """
         for worker, handle in self.workers.items():
-            handle.has_state = worker in workers
+            if worker not in workers:
+                handle.has_state = False
 
     def wait_for(self, workers: Collection[int]) -> None:
         """Wait until the starting `workers`, or their replacements, have answered their call."""
