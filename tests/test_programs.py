@@ -16,8 +16,9 @@ import decentral
 from decentral.config.reading import load
 from decentral.engines.experiment import build
 from decentral.records.checkpoint_timer import CheckpointTimer
+from decentral.tasks.snapshot import Snapshot
 from decentral.utils.generators import seed_generators
-from tests.helpers import programs
+from tests.helpers import as_if_large, programs
 from tests.helpers.programs import PROGRAMS
 from tests.helpers.runs import Diary, crash, rows_of, summary_of
 
@@ -112,7 +113,11 @@ def assert_right_after_a_resume(name, config, out, monkeypatch):
 
     arguments = arguments_of(name)
     draws = 100 if PROGRAMS[name].is_random else 1
-    values = [loss_of(arguments, result.model.eval(), arguments["test"]) for _ in range(draws)]
+    model = result.model
+    if PROGRAMS[name].loss_refers_to_model:
+        model = arguments["model"]
+        model.load_state_dict(result.model.state_dict())
+    values = [loss_of(arguments, model.eval(), arguments["test"]) for _ in range(draws)]
     spread, mean = torch.std_mean(torch.stack(values).detach(), correction=0)
     expected = pytest.approx(mean.item(), rel=tolerance, abs=4 * spread.item())
     assert result.summary["final"]["eval_loss"] == expected
@@ -125,8 +130,45 @@ def test_the_simulator_trains_a_program(name, tmp_path, monkeypatch, recwarn):
     assert "batching rule" not in str(warnings.filters)
 
 
+@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.nightly_except("momentum_teacher", "loss_module_reads_a_hook", "resnet")
+def test_a_run_and_a_resume_leave_the_users_objects_unchanged(name, tmp_path):
+    config = config_of(name, checkpoint={"every": 4})
+    for steps in 4, STEPS:
+        seed_generators(0)
+        task = programs.task(3, 0, name, **PROGRAMS[name].options)
+        before = Snapshot(model=task.model, loss=task.loss)
+        config |= {"task": {"name": task, "batch_size": 4}, "steps": steps}
+        decentral.run(config, out=tmp_path, auto_resume=True)
+        assert before.changes() == []
+
+
+@pytest.fixture
+def large(monkeypatch):
+    as_if_large.apply(monkeypatch.setattr)
+    yield
+    as_if_large.undo()
+
+
+@pytest.mark.parametrize("name", PROGRAMS)
+@pytest.mark.nightly_except("gradient_of_none", "resnet")
+def test_the_simulator_trains_a_program_as_if_it_were_large(large, name, tmp_path, monkeypatch):
+    assert_right_after_a_resume(name, config_of(name), tmp_path, monkeypatch)
+
+
 # Workers with different vocabularies would average different letters, so a run refuses that.
-@pytest.mark.parametrize("name", sorted(PROGRAMS.keys() - {"vocabulary_from_set"}))
+ON_RAY = sorted(PROGRAMS.keys() - {"vocabulary_from_set"})
+
+
+@pytest.mark.parametrize("name", ON_RAY)
+@pytest.mark.nightly_except("gradient_of_none")
+def test_ray_trains_a_program_as_if_it_were_large(cluster, large, name, tmp_path, monkeypatch):
+    config = config_of(name, engine="ray", workers=2, ray={"send_early": True, "ahead_s": 0})
+    config["task"] |= {"driver": os.getpid(), "is_large": True}
+    assert_right_after_a_resume(name, config, tmp_path, monkeypatch)
+
+
+@pytest.mark.parametrize("name", ON_RAY)
 @pytest.mark.nightly_except("gpt_with_lambda")
 def test_ray_trains_a_program(cluster, name, tmp_path, monkeypatch):
     config = config_of(name, engine="ray", workers=2, ray={"send_early": True, "ahead_s": 0})

@@ -83,6 +83,11 @@ def is_before_0_12(stored_format: int) -> bool:
     return stored_format < 13
 
 
+def is_before_0_13(stored_format: int) -> bool:
+    """Return whether release 0.12 or an earlier one wrote checkpoints of this format."""
+    return stored_format < 14
+
+
 def is_same_object_name(stored: str, given: str) -> bool:
     """Compare the names of two objects, without the attributes that have changed since 0.5."""
     changed = r" (accuracy=top1|(remembers|of_place|common)=\([^)]*\)?|keeps=\S*\.\.\.[^)]*\))"
@@ -196,7 +201,9 @@ def coordinator_state(content: State, latest: int) -> State:
             content = content | {"progress": content["progress"] | intervals}
         content = content | {"format": 12}
     if content["format"] == 12:  # 0eee1f9, which converted the options of a user's function
-        content = content | {"format": latest, "option_forms": []}
+        content = content | {"format": 13, "option_forms": []}
+    if content["format"] == 13:  # 1ded995, which passed integers unchanged to float parameters
+        content = content | {"format": latest}
     return content
 
 

@@ -2,8 +2,10 @@
 
 import csv
 import io
+import json
 import math
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,16 @@ class DiscardedResult:
 
     def __new__(cls, *fields: Any) -> "DiscardedResult":
         return super().__new__(cls)
+
+
+def began_with_0_12(directory: Path) -> bool:
+    """Return whether the oldest run of the sweep in `directory` is one of release 0.12."""
+    versions = []
+    for path in filter(Path.is_file, directory.glob("points/*/format.json")):
+        with suppress(OSError, ValueError, RecursionError, KeyError, TypeError):
+            major, minor, *_ = str(json.loads(path.read_bytes())["version"]).split(".")
+            versions.append((int(major), int(minor)))
+    return min(versions, default=None) == (0, 12)
 
 
 def points_in_table(text: str, keys: Sequence[str]) -> dict[str, dict[str, Any]]:

@@ -32,6 +32,26 @@ class PassedAsFloat(int):
     """An integer that the function gets as a float, because its run has begun that way."""
 
 
+class PassedAsInteger(int):
+    """An integer that the function gets although its default is a float, as its run has begun."""
+
+
+class EitherKeys(dict[Any, Any]):
+    """A dict that also finds a key such as 1 by its text, which releases up to 0.11 passed."""
+
+    def __missing__(self, key: Any) -> Any:
+        for own, value in self.items():
+            if str(own) == key:
+                return value
+        raise KeyError(key)
+
+    def __contains__(self, key: object) -> bool:
+        return super().__contains__(key) or key in map(str, self)
+
+    def get(self, key: Any, default: Any = None) -> Any:
+        return self[key] if key in self else default  # noqa: SIM401, `get` skips `__missing__`
+
+
 class StoredFields(dict[str, Any]):
     """The stored fields of a dataclass. A None among them is a value, and removes no key."""
 
@@ -87,6 +107,8 @@ def as_given(option: Any) -> Any:
     """Return a copy of a config's `option` in the form in which the user has given it."""
     if isinstance(option, PassedAsFloat):
         return float(option)
+    if isinstance(option, PassedAsInteger):
+        return int(option)
     if isinstance(option, ConfigObject):
         return _duplicate(option.original)
     if type(option) is dict:
@@ -96,7 +118,7 @@ def as_given(option: Any) -> Any:
 
 def as_plain(value: Any, keeps_keys: bool = False, keeps_nulls: bool = False) -> Any:
     """Return `value` with plain dicts. By default, keys are texts, and only lists contain nulls."""
-    if isinstance(value, PassedAsFloat):
+    if isinstance(value, PassedAsFloat | PassedAsInteger):
         return int(value)
     if isinstance(value, list):
         return [as_plain(item, keeps_keys, keeps_nulls=True) for item in value]
@@ -110,6 +132,16 @@ def as_plain(value: Any, keeps_keys: bool = False, keeps_nulls: bool = False) ->
     }
 
 
+def with_either_keys(value: Any) -> Any:
+    """Return `value` with `EitherKeys` in place of each plain dict whose keys are not all texts."""
+    if type(value) is list:
+        return [with_either_keys(item) for item in value]
+    if type(value) is not dict:
+        return value
+    entries = {key: with_either_keys(item) for key, item in value.items()}
+    return entries if all(isinstance(key, str) for key in entries) else EitherKeys(entries)
+
+
 def form_of(option: Any) -> str:
     """Describe what distinguishes a config's `option` from plain data. Return "" if nothing."""
     original = option.original if isinstance(option, ConfigObject) else option
@@ -121,6 +153,8 @@ def form_of(option: Any) -> str:
 def _features(option: Any) -> Iterator[str]:
     if isinstance(option, PassedAsFloat):
         yield "a float"
+    if isinstance(option, PassedAsInteger):
+        yield "an integer"
     if isinstance(option, ConfigObject):
         yield f"the class {type(option.original).__name__}"
     if isinstance(option, list | tuple):

@@ -18,6 +18,7 @@ from decentral.config.given import (
     FUNCTION_SECTIONS,
     ConfigObject,
     PassedAsFloat,
+    PassedAsInteger,
     TextKey,
     as_config,
     is_user_defined,
@@ -376,6 +377,7 @@ _Dumper.add_multi_representer(Enum, lambda dumper, member: dumper.represent_data
 _Dumper.add_representer(TextKey, _Dumper.represent_key)
 _Dumper.add_representer(ConfigObject, _Dumper.represent_dict)
 _Dumper.add_representer(PassedAsFloat, _Dumper.represent_int)
+_Dumper.add_representer(PassedAsInteger, _Dumper.represent_int)
 
 for _tag in (INTEGER, FLOAT):
     _Loader.add_constructor(_tag, _Loader.construct_number)

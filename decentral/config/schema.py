@@ -495,7 +495,7 @@ class RayConfig(Keys):
     compile: bool = False
     """Whether `torch.compile` compiles the model."""
     readers: Annotated[int, Field(ge=0, le=MAX_READERS)] = 0
-    """The number of processes per worker that prefetch its batches."""
+    """The number of processes that each worker forks to prefetch its batches. Requires Linux."""
     placement: Literal["neighbours", "rank"] = "neighbours"
     """`neighbours` puts neighbours on one machine where it can; `rank` keeps Ray's order."""
     timeout_s: Positive = 600.0

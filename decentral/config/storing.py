@@ -20,6 +20,7 @@ from decentral.config.given import (
     DATACLASS,
     FUNCTION_SECTIONS,
     PassedAsFloat,
+    PassedAsInteger,
     StoredFields,
     as_config,
     as_plain,
@@ -82,11 +83,14 @@ def with_forms(config: Config, forms: Mapping[str, str]) -> Config:
             return option
         if forms[key] == DATACLASS and isinstance(option, dict):
             return as_config(StoredFields(option))
-        earlier = PassedAsFloat(option) if type(option) is int else as_plain(option)
-        if form_of(earlier) == forms[key]:
-            if form:
-                say_once(f"{key} is passed as plain data, without {form:.200}, as it is stored")
-            return earlier
+        candidates = [as_plain(option)]
+        if type(option) is int:
+            candidates = [PassedAsFloat(option), PassedAsInteger(option)]
+        for earlier in candidates:
+            if form_of(earlier) == forms[key]:
+                if form:
+                    say_once(f"{key} is passed as plain data, without {form:.200}, as it is stored")
+                return earlier
         if not isinstance(option, float):
             warn_once(
                 f"{key} was passed with {forms[key] or 'plain data':.200}, and is now passed with"

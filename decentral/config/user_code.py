@@ -13,9 +13,9 @@ from typing import Any
 
 import torch
 
-from decentral.config.given import FUNCTION_SECTIONS, is_user_defined
+from decentral.config.given import FUNCTION_SECTIONS, PassedAsInteger, is_user_defined
 from decentral.config.objects import ObjectName
-from decentral.config.options import bind, call, untyped_parameters
+from decentral.config.options import becomes_float, bind, call, untyped_parameters
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -77,6 +77,18 @@ def user_function(config: Config, key: str) -> Callable[..., Any] | None:
         return None
     function = name.object if isinstance(name, ObjectName) else import_function(name, f"{key}.name")
     return function if callable(function) else None
+
+
+def kept_integers(config: Config) -> dict[str, PassedAsInteger]:
+    """Return overrides that pass integers unchanged to float parameters, as release 0.12 did."""
+    kept = {}
+    for key in FUNCTION_SECTIONS:
+        if (function := user_function(config, key)) is not None:
+            defaults = untyped_parameters(function)
+            for name, value in getattr(config, key).options.items():
+                if becomes_float(value, defaults.get(name)):
+                    kept[f"{key}.{name}"] = PassedAsInteger(value)
+    return kept
 
 
 def option_warnings(config: Config) -> Iterator[str]:

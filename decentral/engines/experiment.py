@@ -6,7 +6,7 @@ copy.
 
 import copy
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from typing import Any
 
@@ -50,6 +50,7 @@ from decentral.tasks.build import build_task, split_data
 from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_
 from decentral.tasks.snapshot import DataSnapshot
+from decentral.tasks.task import OWN_FUNCTIONS, model_and_loss
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
@@ -60,6 +61,7 @@ from decentral.training.model.flat_model import FlatModel, Layout, dense_buffers
 from decentral.training.model.loss_parameters import with_trained_loss
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
+from decentral.training.model.own_functions import with_own_functions
 from decentral.training.optim.elastic_schedule import with_fitted_schedule
 from decentral.training.optim.lr_schedules import MakeScheduler, lr_schedule
 from decentral.training.optim.optimizers import MakeOptimizer, factories
@@ -93,6 +95,7 @@ class Experiment:
         trial: The result of trying the task, or None before that.
         keeps_shards: Whether the run was begun by a release in which workers always kept their
             shards. Such a run has no `DataOrder`.
+        restored_tensors: The frozen tensors that a resume has replaced in `task`, by name.
     """
 
     config: Config
@@ -112,6 +115,7 @@ class Experiment:
     initial_workers: int
     trial: Trial | None = None
     keeps_shards: bool = False
+    restored_tensors: Mapping[str, Tensor] = field(default_factory=dict)
 
     @property
     def evaluation(self) -> EvaluationPlan:
@@ -161,6 +165,7 @@ class Experiment:
     def module_for_user(self) -> torch.nn.Module:
         """Return a copy of the task's model, in the precision in which the user gets it."""
         model = copy_module(self.task.model)
+        vars(model_and_loss(model)[0]).pop(OWN_FUNCTIONS, None)
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
         cast_module(model, self.dtype, base)
         return model
@@ -307,6 +312,8 @@ def split_task(config: Config) -> tuple[Task, Split]:
 
 def _task_to_train(task: Task, shard: Tensor, config: Config) -> Task:
     """Return `task` with an uncompiled model, which includes the loss's trained parameters."""
+    if ":" in config.task.name:
+        task = with_own_functions(task, shard, config)
     if is_compiled(task.model):
         task = copy.copy(task)
         tensors = [*task.model.parameters(), *task.model.buffers()]

@@ -15,6 +15,7 @@ from decentral.config.schema import Config
 from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.engines.checkpoints.best_model import criterion_of
 from decentral.engines.checks.memory_check import check_memory
+from decentral.engines.checks.unused_parameters import decay_warning
 from decentral.engines.evaluation.objective import Objective, split
 from decentral.engines.evaluation.probe import plan_evaluation
 from decentral.engines.experiment import Experiment, build
@@ -104,7 +105,7 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
         with warnings.catch_warnings():
             for pattern in MIXED_SAMPLES:
                 warnings.filterwarnings("error", pattern)
-            loss, _, outside = trials.run_pass(model, forward)
+            loss, norms, outside = trials.run_pass(model, forward)
             module.store(())
     except Exception as error:
         reason = error_with_frames(error) + _signature_hint(experiment.task)
@@ -140,6 +141,8 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
             " Freeze them, or put them into the model or a loss module in training mode"
         )
+    if warning := decay_warning(experiment, model, norms, processes):
+        found.append(warning)
     # With one target for each sample, all batches are equal.
     may_differ = count is not None and not count == counts.positions == samples
     if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):

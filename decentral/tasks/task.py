@@ -48,6 +48,9 @@ Metric: TypeAlias = Callable[..., Any]
 (output, target), where output = model(*inputs). If its first parameter is named `model`, the
 signature is (model, batch), where the batch has one tensor for each element of a sample."""
 
+# The attribute in which a model holds the loss and the metrics that refer to it.
+OWN_FUNCTIONS = "_decentral_functions"
+
 
 class NoAccuracy(UserError):
     """Top-1 accuracy is not defined for a model's output."""
@@ -84,6 +87,11 @@ class WithLoss(nn.Module):
 def model_and_loss(module: Any) -> tuple[Any, nn.Module | None]:
     """Split a trained module into the user's model and, if it is trained too, the loss."""
     return (module.model, module.loss) if isinstance(module, WithLoss) else (module, None)
+
+
+def own_functions(module: Any) -> Mapping[str, Metric]:
+    """Return the loss and metrics that belong to this copy of a model. See own_functions.py."""
+    return vars(original(model_and_loss(module)[0])).get(OWN_FUNCTIONS, {})
 
 
 @dataclass
@@ -295,7 +303,7 @@ class Task:
         values = []
         for name in names:
             if name != "loss":
-                metric = {**self.all_metrics, **overrides}[name]
+                metric = {**self.all_metrics, **own_functions(model), **overrides}[name]
             else:
                 metric = self._loss_of(model)
             if name in self.take_model:
@@ -315,8 +323,10 @@ class Task:
         return values, output
 
     def _loss_of(self, model: Any) -> Metric:
-        """Return the loss, or the trained copy that `model` contains."""
-        return model.loss if isinstance(model, WithLoss) else self.loss
+        """Return the loss, or the copy that `model` contains."""
+        if isinstance(model, WithLoss):
+            return model.loss
+        return own_functions(model).get("loss", self.loss)
 
     def loss_of_output(self, model: Any, output: Any, target: Any) -> Tensor:
         """Compute the loss from an `output` of `model`."""
@@ -350,9 +360,10 @@ class Task:
             given = {key: batch[keys.index(key)] for key in collator.keys or ()}
         return collator.convert(given) if collator and collator.convert else given
 
-    def score(self, name: str, output: Any, target: Any) -> Tensor:
-        """Compute the metric function `name` from the model's output."""
-        return _apply(self.all_metrics[name], output, target)
+    def score(self, name: str, output: Any, target: Any, model: Any = None) -> Tensor:
+        """Compute the metric function `name` from the output, with the copy in `model` if given."""
+        own = {} if model is None else own_functions(model)
+        return _apply({**self.all_metrics, **own}[name], output, target)
 
     def forward(self, model: Callable[..., Any], batch: Sequence[Any]) -> Any:
         """Return the output of `model` on a batch."""

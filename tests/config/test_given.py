@@ -13,10 +13,11 @@ from pydantic import BaseModel
 from typing_extensions import TypedDict
 
 import decentral
-from decentral.config.given import as_given
+from decentral.config.given import EitherKeys, as_given
 from decentral.config.options import bind
 from decentral.config.reading import dump, load
 from decentral.engines.checkpoints import checkpoint_writer
+from decentral.records import run_directory
 from tests.helpers.runs import small_config
 
 
@@ -85,7 +86,8 @@ class Sizes(TypedDict):
     ("kind", "given", "expected"),
     [
         (float, 32, 32.0),
-        (dict, {1: 9.0, 2: None}, {1: 9.0}),
+        (dict, {1: 9.0, 2: None}, EitherKeys({1: 9.0})),
+        (dict[int, float], {1: 9.0}, {1: 9.0}),
         (dict[str, float], {1: 9.0}, {"1": 9.0}),
         (Settings, Settings(a=1), Settings(a=1)),
         (Sizes, {"width": 8, "further": 1}, {"width": 8}),
@@ -98,6 +100,55 @@ def test_an_annotation_decides_the_type(kind, given, expected):
     typed.__annotations__ = {"extra": kind}
     got = received(config_with(extra=given), function=typed)["extra"]
     assert (type(got), got) == (type(expected), expected)
+
+
+def test_an_annotated_dict_finds_a_key_and_its_text():
+    def typed(extra: dict): ...
+
+    got = received(config_with(extra={"weights": {1: 9.0}}), function=typed)["extra"]["weights"]
+    assert (got[1], got["1"], got.get("1"), "1" in got, [*got]) == (9.0, 9.0, 9.0, True, [1])
+    assert (got.get("2", 0), "2" in got) == (0, False)
+
+
+def tempered(workers, seed, temperature=0.5):
+    x = torch.randn(40, 3)
+    model, loss = torch.nn.Linear(3, 3), torch.nn.MSELoss()
+    return decentral.Task(model, loss, (x, x), description=repr(temperature))
+
+
+@pytest.mark.parametrize(("given", "expected"), [(2, "2.0"), (True, "True"), ("2", "'2'")])
+def test_a_float_default_makes_only_an_integer_a_float(given, expected):
+    config = small_config() | {"task": {"name": tempered, "temperature": given}}
+    assert repr(received(config, function=tempered)["temperature"]) == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("stored_format", "expected"), [(12, "2.0"), (13, "2"), (14, "2.0")])
+def test_a_resumed_run_gets_a_whole_number_as_it_began(
+    stored_format, expected, tmp_path, monkeypatch
+):
+    config = small_config() | {"task": {"name": f"{__name__}:tempered", "temperature": 2}}
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint_writer, "FORMAT", stored_format)
+        decentral.run(config, steps=2, checkpoint={"every": 2}, out=tmp_path)
+    for steps in 4, 6:
+        assert decentral.resume(tmp_path, steps=steps).summary["data"] == expected
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("version", "expected"), [("0.12.0", "2"), ("0.13.0", "2.0")])
+def test_a_continued_sweep_gets_a_whole_number_as_it_began(
+    version, expected, runner, tmp_path, monkeypatch
+):
+    config = small_config() | {"task": {"name": f"{__name__}:tempered", "temperature": 2}}
+    config |= {"steps": 2, "network": {"compute_ms": 1}}
+    decentral.compare(config, compare={"seeds": [0]}, out=tmp_path)
+    (first,) = tmp_path.glob("points/*")
+    monkeypatch.setattr(run_directory, "VERSION", version)
+    run_directory.write_format(first)
+    decentral.compare(config, compare={"seeds": [0, 1]}, out=tmp_path)
+    (second,) = {*tmp_path.glob("points/*")} - {first}
+    assert run_directory.read_summary(second)["data"] == expected
 
 
 @pytest.mark.slow

@@ -18,6 +18,7 @@ from torch.utils.checkpoint import checkpoint
 
 import decentral
 from decentral.training.model import gradient_buckets
+from tests.helpers import as_if_large
 
 TEXT = "workers average with their neighbours, and sometimes with everybody. " * 2
 
@@ -31,12 +32,14 @@ class Program:
         options: The options of `build`.
         is_random: Whether the loss of the test set depends on random numbers.
         tolerance: Relative; the default allows the rounding of float64.
+        loss_refers_to_model: Whether the loss works only with the model that was built with it.
     """
 
     build: Callable
     options: dict = field(default_factory=dict)
     is_random: bool = False
     tolerance: float = 1e-9
+    loss_refers_to_model: bool = False
 
 
 PROGRAMS: dict[str, Program] = {}
@@ -57,9 +60,11 @@ def arguments_of(name, **options):
     return arguments | {"train": data[:-8], "test": data[-8:]}
 
 
-def task(workers, seed, program, hidden=0, weights=None, args=None, driver=None):
+def task(workers, seed, program, hidden=0, weights=None, args=None, driver=None, is_large=False):
     if driver not in (None, os.getpid()):  # so that workers send these small models in parts
         gradient_buckets.MIN_BUCKET_BYTES = 1
+        if is_large:
+            as_if_large.apply()
     given = {"hidden": hidden, "weights": weights, "args": args}
     options = {name: given[name] for name in PROGRAMS[program].options}
     return decentral.Task(**arguments_of(program, **options))
@@ -235,6 +240,32 @@ class Quantizer(nn.Module):
         return x + (chosen @ self.codes - x).detach()
 
 
+class Nearest(torch.autograd.Function):
+    """Returns None as the gradient of its codebook."""
+
+    @staticmethod
+    def forward(ctx, x, codebook):
+        return codebook[torch.cdist(x, codebook).argmin(1)]
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return gradient, None
+
+
+class Snapped(nn.Linear):
+    def __init__(self):
+        super().__init__(4, 3)
+        self.codebook = nn.Parameter(torch.randn(9, 3))
+
+    def forward(self, x):
+        return Nearest.apply(super().forward(x), self.codebook)
+
+
+@program()
+def gradient_of_none():
+    return {"model": Snapped()}
+
+
 @program()
 def vq_vae():
     model = nn.Sequential(mlp(), Quantizer(), mlp(3, 4))
@@ -340,6 +371,69 @@ class Hooked(nn.Module):
 @program()
 def features_from_hook():
     return {"model": Hooked()}
+
+
+@program(loss_refers_to_model=True)
+def loss_reads_a_hook():
+    model = mlp()
+    model.features = {}
+    model[1].register_forward_hook(lambda layer, inputs, output: model.features.update(h=output))
+
+    def loss(output, target):
+        penalty = sum(each.square().mean() for each in model.features.values())
+        return F.cross_entropy(output, target) + penalty
+
+    return {"model": model, "loss": loss}
+
+
+class Saver:
+    def __init__(self, layer):
+        self.output = None
+        layer.register_forward_hook(self.save)
+
+    def save(self, layer, inputs, output):
+        self.output = output
+
+
+class Sparsity(nn.Module):
+    def __init__(self, saver):
+        super().__init__()
+        self.saver = saver
+
+    def forward(self, output, target):
+        return F.cross_entropy(output, target) + self.saver.output.abs().mean()
+
+
+@program(loss_refers_to_model=True)
+def loss_module_reads_a_hook():
+    model = mlp()
+    return {"model": model, "loss": Sparsity(Saver(model[1]))}
+
+
+@program(loss_refers_to_model=True)
+def loss_closes_over_the_model():
+    model = mlp()
+
+    def loss(output, target):
+        return F.cross_entropy(output, target) + model[0].weight.square().sum()
+
+    return {"model": model, "loss": loss}
+
+
+class Probe(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.backbone, self.head = mlp(4, 5), nn.Linear(5, 3)
+
+    def forward(self, x):
+        with torch.no_grad():
+            features = self.backbone(x)
+        return self.head(features)
+
+
+@program()
+def backbone_under_no_grad():
+    return {"model": Probe()}
 
 
 class Scaled(nn.Linear):

@@ -33,7 +33,35 @@ THROUGH_BUCKET = {
     "fragments": FRAGMENTS | {"wire": {"name": "int8"}},
     "sparse": {"name": "sparseloco", "period": 4, "density": 0.4},
 }
+PGA = {"name": "gossip_pga", "period": 4}
+# Several gradient buckets, so that `send_early` sends parts.
+WIDE = CONFIG | {
+    "workers": 3,
+    "steps": 9,
+    "dtype": "float32",
+    "task": MLP | {"model": {"name": "mlp", "hidden": [300, 301, 302]}},
+    "optimizer": {"name": "adamw", "lr": 0.001},
+}
+EARLY, LATE = ({"engine": "ray", "ray": {"send_early": each}} for each in (True, False))
+AVERAGES = {
+    "overlap": {"algorithm": PGA | {"overlap": True}},
+    "overlap on Ray": LATE | {"algorithm": PGA | {"overlap": True}},
+    "overlap with bits on Ray": LATE | {"algorithm": PGA | {"overlap": True, "bits": 4}},
+    "bits on Ray": LATE | {"algorithm": PGA | {"bits": 4}},
+    "early models": EARLY | {"algorithm": PGA},
+    "early models with bits": EARLY | {"algorithm": PGA | {"bits": 4}},
+    "early gradients": EARLY | {"algorithm": "parallel_sgd", "gradient": {"clip_norm": 0.5}},
+    "quantized gradients": {"algorithm": {"name": "parallel_sgd", "bits": 4}},
+    "early quantized gradients": EARLY | {"algorithm": {"name": "parallel_sgd", "bits": 4}},
+    "early bits with two processes": {
+        "engine": "ray",
+        "workers": 2,
+        "ray": {"send_early": True, "processes_per_worker": 2, "fsdp": False},
+        "algorithm": PGA | {"bits": 4},
+    },
+}
 RUNS = {
+    **{name: WIDE | keys for name, keys in AVERAGES.items()},
     **CASES,
     **{name: CONFIG | PLAIN_SGD | {"algorithm": name} for name in ASYNCHRONOUS},
     "replay": BEYOND_REPLAY | {"task": {"name": "digits"}, "workers": 8},
@@ -97,6 +125,24 @@ def of_loop(rank, method, **options):
     return digest(own, model.state_dict(), optimizer.steps)
 
 
+def of_hook(rank):
+    import torch
+
+    import decentral
+
+    torch.manual_seed(0)
+    layers = torch.nn.Linear(3, 300), torch.nn.Tanh(), torch.nn.Linear(300, 1)
+    model = torch.nn.parallel.DistributedDataParallel(torch.nn.Sequential(*layers))
+    decentral.compress_gradients(model, bits=4)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.001)
+    for number in range(6):
+        x = torch.randn(4, 3, generator=torch.Generator().manual_seed(100 * rank + number))
+        optimizer.zero_grad()
+        (model(x) - x[:, :1]).square().mean().backward()
+        optimizer.step()
+    return digest(model.state_dict())
+
+
 def loops(rank, world, folder):
     """One process of the loops with `wrap`: first with the others, then as a site of its own."""
     import torch.distributed as dist
@@ -111,6 +157,10 @@ def loops(rank, world, folder):
             topology = (CONFIG | changes)["topology"]
             found[f"wrap, {name}"] = of_loop(rank, {"name": name, **options}, topology=topology)
     found["wrap, large messages"] = of_loop(rank, "gossip_sgd", topology="ring", width=70_000)
+    for name, options in {"bits": {"bits": 4}, "overlap": {"overlap": True}}.items():
+        found[f"wrap, {name}"] = of_loop(rank, PGA | options, topology="ring", width=300)
+    found["wrap, quantized gradients"] = of_loop(rank, {"name": "parallel_sgd", "bits": 4})
+    found["hook"] = of_hook(rank)
     dist.destroy_process_group()
     for name, method in THROUGH_BUCKET.items():
         bucket = decentral.Bucket(f"{folder}/{name}", world, 0, delay=0, site=f"site-{rank}")

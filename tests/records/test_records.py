@@ -683,7 +683,7 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     rest = "recorded rounds schedule seconds sends_early serial_exchanges step unwritten version"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))
-    assert (FORMAT, *keys) == (13, f"{coordinator} {rest}", workers)
+    assert (FORMAT, *keys) == (14, f"{coordinator} {rest}", workers)
 
 
 @pytest.mark.slow

@@ -39,10 +39,12 @@ from decentral.analysis.sweeps.warnings import (
     validity_warnings,
 )
 from decentral.analysis.sweeps.winners import write_winners
+from decentral.compat.sweeps import began_with_0_12
 from decentral.config import own_code
 from decentral.config.options import allowed
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
+from decentral.config.user_code import kept_integers
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation.directions import directions_of
@@ -122,6 +124,9 @@ def compare(
 def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     """Validate and execute the unfinished runs of a sweep, and write the results."""
     directory = sweep.directory
+    if began_with_0_12(directory):
+        points = [replace(p, config=load(p.config, kept_integers(p.config))) for p in sweep.points]
+        sweep = replace(sweep, points=points)
     run_dirs, outdated, earlier = find(sweep, directory)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
     with muted():  # `_run_unfinished` gives the reasons

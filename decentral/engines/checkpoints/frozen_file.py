@@ -5,9 +5,11 @@ features. Nothing shows whether a tensor is random or pretrained. So a run store
 unless they are large: a resume then verifies their fingerprints in task.json.
 """
 
+import copy
 import sys
 import zipfile
 from collections.abc import Mapping
+from dataclasses import replace
 from pathlib import Path
 
 import torch
@@ -21,7 +23,7 @@ from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
 from decentral.tasks.task import Task
 from decentral.training.model.changed_tensors import untrained_tensors
-from decentral.training.model.module_copies import is_expanded
+from decentral.training.model.module_copies import copy_module, is_expanded
 from decentral.utils.files import atomic
 from decentral.utils.messages import say, warn
 from decentral.utils.states import load_safely, save_state
@@ -71,14 +73,16 @@ def read_differing(directory: Path, experiment: Experiment) -> dict[str, Tensor]
         return {}
 
 
-def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> None:
-    """Copy the result of `read_differing` into the task's model, from which workers get it."""
+def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> Experiment:
+    """Return `experiment` with the result of `read_differing` in a copy of the user's model."""
     if not differing:
-        return
-    tensors = _tensors(experiment)
-    for name, value in differing.items():
-        tensors[name].copy_(value)
-    experiment.fingerprints()["model"] = model_fingerprint(experiment.task)
+        return experiment
+    task = copy.copy(experiment.task)
+    kept = [p for name, p in task.model.named_parameters() if FROZEN + name not in differing]
+    task.model = copy_module(task.model, kept)
+    experiment = replace(experiment, task=task, restored_tensors=differing)
+    load_restored(experiment)
+    experiment.fingerprints()["model"] = model_fingerprint(task)
     names = first_few([*differing], 1)
     # A task's function runs with the run's seed, so a difference may be the user's intention.
     tell = say if _is_built_by_script(experiment) else warn
@@ -86,6 +90,14 @@ def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> None:
         f"the model was built with other values for {names}; continuing with the stored values,"
         " with which the run has trained. To train with the new ones, use another folder"
     )
+    return experiment
+
+
+def load_restored(experiment: Experiment) -> None:
+    """Copy the `restored_tensors` into the task's model, in place."""
+    tensors = _tensors(experiment) if experiment.restored_tensors else {}
+    for name in tensors.keys() & experiment.restored_tensors.keys():
+        tensors[name].copy_(experiment.restored_tensors[name])
 
 
 def _tensors(experiment: Experiment) -> dict[str, Tensor]:

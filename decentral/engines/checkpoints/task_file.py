@@ -46,17 +46,17 @@ def unchecked(experiment: Experiment) -> str:
     return "; ".join(gaps(experiment.fingerprints()["data"])) if is_own else ""
 
 
-def restore(directory: Path, experiment: Experiment, batch_size: int) -> None:
-    """Give the task the frozen tensors of the run in `directory`.
+def restore(directory: Path, experiment: Experiment, batch_size: int) -> Experiment:
+    """Return `experiment` with the frozen tensors of the run in `directory`.
 
     `batch_size` is that of the checkpoint, for files of releases that did not store it.
 
     Raises:
-        UserError: If the task differs in anything else. It is then left as it is.
+        UserError: If the task differs in anything else.
     """
     differing = frozen_file.read_differing(directory, experiment)
     _check_unchanged(directory, experiment, batch_size, differing)
-    frozen_file.restore(experiment, differing)
+    return frozen_file.restore(experiment, differing)
 
 
 def _check_unchanged(

@@ -12,7 +12,6 @@ from decentral.algorithms.early_sending import early_message, why_not_early
 from decentral.algorithms.fragments import cut_shard
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.engines.cluster.asynchronous_peer import PeerReplica
-from decentral.engines.cluster.reader_data import picklable_data
 from decentral.engines.cluster.replicated_model import (
     ReplicatedGradient,
     ReplicatedModel,
@@ -117,7 +116,7 @@ class WorkerParts:
             shares=not self.experiment.algorithm.rule.overlaps,
             compiled=config.ray.compile,
             readers=config.ray.readers if readers is None else readers,
-            picklable=lambda: picklable_data(self.experiment),
+            before_fork=self.experiment.unread_data.restore,
             releases_early=bool(config.ray.send_early),
             # Small buckets pay only on the network. Within a machine, they only add messages.
             bucket_bytes=None if self._sends_early else MAX_BUCKET_BYTES,

@@ -4,7 +4,7 @@ startup.py is the driver's side.
 """
 
 import gc
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from socket import gethostname
@@ -19,11 +19,11 @@ from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.config.user_code import user_traceback
 from decentral.engines.build_lock import build_in_turn, lock_name
+from decentral.engines.checkpoints.frozen_file import load_restored
 from decentral.engines.checks.first_batches import FirstBatches, first_batches
 from decentral.engines.checks.lost_settings import Expected, find_lost_setting
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import missing_module
-from decentral.engines.cluster.reader_data import picklable_data
 from decentral.engines.cluster.shipping import Shipped, StoredTensors
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_parts import build_model
@@ -65,6 +65,7 @@ class Parts(NamedTuple):
     code: dict[str, str]
     initial_workers: int
     keeps_shards: bool
+    restored_tensors: Mapping[str, Tensor]
     lock: str
 
 
@@ -82,11 +83,10 @@ def parts_of(experiment: Experiment) -> Parts:
         code,
         experiment.initial_workers,
         experiment.keeps_shards,
+        experiment.restored_tensors,
         lock_name(),
     )
     experiment.unread_data.restore()  # the config may hold the Task itself
-    if config.ray.readers:
-        picklable_data(experiment)
     return parts
 
 
@@ -271,6 +271,8 @@ def build_again(parts: Parts) -> Loaded:
             f"would run other code than the driver, because {files[0]} has changed or differs on"
             " this node. Restore the file, or restart the program to use the new code"
         )
+    experiment = replace(experiment, restored_tensors=parts.restored_tensors)
+    load_restored(experiment)
     if not _has_same_data(experiment, parts.fingerprints["data"]):
         experiment = replace(experiment, has_common_data=False)
     found = experiment.fingerprints()["model"]

@@ -19,7 +19,7 @@ from decentral.tasks import Task, fetch
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.model.flat_model import FlatModel
-from decentral.training.model.module_copies import copy_module
+from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.synchronous import SynchronousReplica
 from decentral.training.weighting import start_weighted_mean
 from decentral.utils.counter_random import hash64, shuffled
@@ -108,7 +108,13 @@ def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> d
     """Evaluate a copy of a trained `module` in this process, on the held-out set `prefix`."""
     config, task = experiment.config, experiment.task
     device = config.sim.device if config.engine == "sim" else "cpu"
-    model = FlatModel(copy_module(module), experiment.dtype, device, config.gradient.autocast)
+    autocast = config.gradient.autocast
+    copied = copy_module(
+        task.model
+    )  # unlike `module`, it has the loss and metrics that refer to it
+    cast_module(copied, experiment.dtype, frozen_base(copied, autocast))
+    copied.load_state_dict(module.state_dict())
+    model = FlatModel(copied, experiment.dtype, device, autocast)
     scoring = Scoring(task, experiment.evaluation, *experiment.evaluation_data.held_out[prefix])
     with forked_generators(device), restoring(loss=task.loss):
         return scoring.of_model(model, model.x, model.b)

@@ -54,7 +54,15 @@ from decentral.tasks.data import is_collated, is_integer
 from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
 from decentral.tasks.own_test import random_parts
 from decentral.tasks.target_counts import CROSS_ENTROPIES, TargetCounts, loss_factors
-from decentral.tasks.task import NoAccuracy, WithLoss, is_stateful, model_loss, scores_of, top1
+from decentral.tasks.task import (
+    NoAccuracy,
+    WithLoss,
+    is_stateful,
+    model_loss,
+    own_functions,
+    scores_of,
+    top1,
+)
 from decentral.tasks.weights import Alignment, Compared, find_alignment
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
@@ -498,14 +506,26 @@ class _MetricTrial:
                     f" scores of number {heads - self._head}, the last with the largest weight"
                 )
             self._scores_positions = self._target.ndim > 1
-        elif name in task.take_model:
+        elif name in task.take_model or self._reads_model(name):
             self._checked(
                 name, self.attempt(lambda: task.compute(self._module, self.batch, [name])[0])
             )
-            self.averaged[name] = "it calls the model itself"
+            self.averaged[name] = "it uses the model itself"
         else:
             self._try_on_enough_samples(name)
         self._metrics.append(name)
+
+    def _reads_model(self, name: str) -> bool:
+        """Return whether a metric of the output also depends on what the model holds."""
+        if name not in own_functions(self._module):
+            return False
+        task, target = self._task, self._target
+        output = self.attempt(lambda: task.forward(self._module, self.batch))
+        results = []
+        for model in self._module, None:
+            with suppress(Exception), torch.no_grad():
+                results.append(numbers_of(name, task.score(name, output, target, model)))
+        return len(results) == 1 or (len(results) == 2 and not are_close(*results))
 
     def _try_on_enough_samples(self, name: str) -> None:
         """Try a metric of the output. If it fails, add samples: AUC needs every class."""

@@ -20,6 +20,7 @@ from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import RunError
 from decentral.records import data_files, run_directory
+from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
 from decentral.utils.messages import say, warn, warn_once
@@ -141,7 +142,8 @@ class Output:
                 frozen_file.write(path, experiment)
             self._task = None
         except OSError as error:  # a `checkpoint.path` may still have room
-            warn_once(f"cannot store the task in {path}, which a resume may need: {error.strerror}")
+            reason = f"{error.strerror}{note_if_full(error, path)}"
+            warn_once(f"cannot store the task in {path}, which a resume may need: {reason}")
 
     def _untrack_written_files(self, path: Path) -> None:
         """Exclude files that changed during training from the input check of `--resume`.

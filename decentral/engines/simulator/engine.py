@@ -281,6 +281,11 @@ class Simulator(Engine):
             state = rows_of(state, rows, len(saved))
         self.replica.load_state_dict(state)
 
+    def close(self) -> None:
+        """Leave the user's loss as it was passed, apart from the changes of callbacks."""
+        if self._gradient.modules is not None:
+            self._gradient.modules.restore_loss()
+
     def _mean(self) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model."""
         replica = self.replica

@@ -90,6 +90,10 @@ class WorkerModules:
             for worker in by_worker.keys() - {*workers}:
                 del by_worker[worker]
 
+    def restore_loss(self) -> None:
+        """Undo the changes that passes have made to the user's loss object."""
+        self._initial_loss.restore(self._per_worker_names)
+
     def _pass_of(self, worker: int) -> ModulePass:
         """Return the object that runs passes on `worker`'s own module, creating it on first use."""
         if worker not in self._passes:

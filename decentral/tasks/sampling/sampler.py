@@ -5,10 +5,14 @@ This holds even if a Dataset draws random numbers: the generators of torch, NumP
 seeded before each worker's samples are read.
 """
 
-import atexit
+import copy
+import gc
 import itertools
 import os
+import sys
+import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -21,15 +25,18 @@ from decentral.errors import UserError, set_existing
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import pinned, stack
 from decentral.tasks.data import Data, fetch, in_memory, is_collated
+from decentral.tasks.sampling.forking import OpenFile, Pickled, open_files, separate_from
 from decentral.tasks.stream import MAX_SAMPLES, Stream
 from decentral.utils.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
 from decentral.utils.generators import seed_generators
+from decentral.utils.messages import warn_once
 
 # These keep draws independent of other uses of the same seed.
 _STREAM = int.from_bytes(b"batches", "little")
 _DROPOUT = int.from_bytes(b"dropout", "little")
 _SAMPLES = int.from_bytes(b"samples", "little")
 PREFETCH_BATCHES = 2  # per reader process
+MAX_WAIT_S = 120.0  # for a batch; a fork waits for ever for a lock that another thread has held
 MAX_CACHED_BLOCKS = 4  # blocks of steps; asynchronous workers may be at very different steps
 
 
@@ -73,8 +80,7 @@ class Sampler:
         ]
         # Drawing a block of steps takes hardly longer than drawing a single step.
         self._at_once = max(1, SHUFFLE_BLOCK // (len(workers) * batch_size))
-        # Cached by block number. A plain dictionary, because reader processes unpickle the sampler.
-        self._blocks: dict[int, Tensor] = {}
+        self._blocks: dict[int, Tensor] = {}  # cached, by block number
 
     def _set_seeds(self, seed: int, workers: Sequence[int], local_rank: tuple[int, int]) -> None:
         """Derive the workers' seeds for dropout and data augmentation from the run's `seed`.
@@ -255,12 +261,15 @@ def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> Batch:
 class Reader:
     """A callable that maps a step to the batches of a sampler's workers, as `read` returns them.
 
+    The processes that prefetch are forks, so they have the same code and settings. Some data cannot
+    be read in a fork, for example with CUDA. This process then warns and reads them itself.
+
     Args:
         data: the data set.
         sampler: provides the indices and seeds of each step.
         processes: the number of processes that prefetch batches; 0 disables prefetching.
         pin: whether to read into pinned host memory, from which a GPU copies while it computes.
-        picklable: returns `data` in the form that is sent to the processes.
+        before_fork: undoes earlier reads of `data`, so that each process opens its own files.
     """
 
     def __init__(
@@ -269,69 +278,99 @@ class Reader:
         sampler: Sampler,
         processes: int = 0,
         pin: bool = False,
-        picklable: Callable[[], Any] | None = None,
+        before_fork: Callable[[], None] = lambda: None,
     ):
-        self._batches = _Batches(data, sampler)
+        if processes and sys.platform != "linux":  # the libraries of macOS do not survive a fork
+            warn_once("ray.readers requires Linux, so each worker reads its batches itself")
+            processes = 0
+        self._data = data
+        self._sampler = sampler
         self._processes = processes
-        self._for_processes = lambda: _Batches(picklable() if picklable else data, sampler)
         self._pin = pin
+        self._before_fork = before_fork
         self._is_stream = isinstance(data, Stream)
-        self._start_process = _start_stream_reader if self._is_stream else _skip_finalization
         self._prefetched: Iterator[Batch] | None = None
         self._next = 0  # the step whose batch the prefetching iterator yields next
 
     def __call__(self, step: int) -> Batch:
         """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
-        if self._processes and (self._prefetched is None or step >= self._next):
-            if self._prefetched is None or (step > self._next and not self._is_stream):
-                self._prefetched = self._prefetch_from(step)
-            else:  # new processes would read a stream from its start
-                for _ in range(self._next, step):
-                    next(self._prefetched)
-            self._next = step + 1
-            return next(self._prefetched)
-        batch = self._batches[step]
+        if not self._processes or step < self._next:
+            return self._read_here(step)
+        try:
+            return self._take_prefetched(step)
+        except Exception as error:
+            reason = (str(error) or repr(error)).strip().splitlines()[-1]
+            traceback.clear_frames(error.__traceback__)  # they would keep the processes alive
+        self._processes = 0
+        self._prefetched = None
+        batch = self._read_here(step)  # raises the error again, unless the fork has caused it
+        warn_once(
+            "a process of ray.readers has failed, so its worker reads the batches itself (%s)."
+            " Readers are forked, and cannot use CUDA or the worker's threads and connections",
+            reason,
+        )
+        return batch
+
+    def _read_here(self, step: int) -> Batch:
+        batch = _read_step(self._data, self._sampler, step)
         return pinned(batch) if self._pin else batch
 
+    def _take_prefetched(self, step: int) -> Batch:
+        if self._prefetched is None or (step > self._next and not self._is_stream):
+            self._prefetched = self._prefetch_from(step)
+        else:  # new processes would read a stream from its start
+            for _ in range(self._next, step):
+                next(self._prefetched)
+        self._next = step + 1
+        return next(self._prefetched)
+
     def _prefetch_from(self, step: int) -> Iterator[Batch]:
-        """Start background processes that read the batches from `step` on; return an iterator."""
+        """Fork processes that read the batches from `step` on, and return an iterator."""
+        self._before_fork()
+        # The copy of a stream has no open iterators, which may depend on this process.
+        data = copy.copy(self._data) if self._is_stream else self._data
         steps: Any = itertools.count(step)
-        return iter(
-            DataLoader(
-                self._for_processes(),
-                batch_size=None,  # a step is a batch
-                sampler=steps,
-                num_workers=self._processes,
-                prefetch_factor=PREFETCH_BATCHES,
-                pin_memory=self._pin,
-                multiprocessing_context="spawn",  # after a fork, locks may stay locked for ever
-                worker_init_fn=self._start_process,
-            )
+        loader = DataLoader(
+            _PickledBatches(data, self._sampler),
+            batch_size=None,  # a step is a batch
+            sampler=steps,
+            num_workers=self._processes,
+            prefetch_factor=PREFETCH_BATCHES,
+            pin_memory=self._pin,
+            timeout=0 if self._is_stream else MAX_WAIT_S,  # the replay of a stream has no limit
+            multiprocessing_context="fork",
+            worker_init_fn=partial(_start_process, os.getpid(), open_files()),
         )
+        collects = gc.isenabled()
+        gc.disable()  # in the new processes, until they have set the worker's garbage aside
+        try:
+            return iter(loader)
+        finally:
+            if collects:
+                gc.enable()
 
 
-def _start_stream_reader(index: int) -> None:
-    """Hide the DataLoader from a stream. Hugging Face's would otherwise shuffle differently."""
+def _read_step(data: Data, sampler: Sampler, step: int) -> Batch:
+    return read(data, sampler.indices(step), lambda: sampler.sample_seeds(step))
+
+
+def _start_process(worker: int, files: list[OpenFile], _index: int) -> None:
+    """Prepare a reader process that the process `worker` has forked, with `files` open."""
+    separate_from(worker, files)
+    gc.enable()
+    # Data that see a DataLoader may differ. Hugging Face's streams would shuffle differently.
     set_existing(loader_worker, _worker_info=None)
-    _skip_finalization(index)
 
 
-def _skip_finalization(_index: int) -> None:
-    """Make a reader process exit like a forked one, without finalizing the interpreter.
-
-    A reader is usually still sending a prefetched batch when it is stopped. Finalization would
-    cancel the sending thread inside torch's C++ code, which aborts the process.
-    """
-    atexit.register(os._exit, 0)
-
-
-class _Batches(Dataset[Batch]):
-    """A Dataset whose item `step` is the batch of that step, for use with a DataLoader."""
+class _PickledBatches(Dataset[Any]):
+    """A Dataset for reader processes, whose item `step` arrives as the batch of that step."""
 
     def __init__(self, data: Data, sampler: Sampler):
         self._data = data
         self._sampler = sampler
 
-    def __getitem__(self, step: int) -> Batch:
-        sampler = self._sampler
-        return read(self._data, sampler.indices(step), lambda: sampler.sample_seeds(step))
+    def __getitem__(self, step: int) -> Pickled:
+        try:
+            return Pickled(_read_step(self._data, self._sampler, step))
+        except Exception as error:  # a queue drops an error whose class cannot be pickled
+            raise RuntimeError(repr(error)) from None

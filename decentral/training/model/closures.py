@@ -6,7 +6,8 @@ would compute with the layer of the original. module_copies.py calls this module
 
 import dis
 import weakref
-from collections.abc import Iterator
+from collections import OrderedDict
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import filterfalse
@@ -33,11 +34,14 @@ class Rebinder:
     """
 
     def __init__(self, memo: dict[int, Any]):
+        self._memo = memo  # it also has the tensors that the copy shares with the original
         self._copies = {
             key: value for key, value in memo.items() if key not in (id(memo), id(value))
         }
         self._new = {id(value) for value in self._copies.values()}
         self._replaced: list[Any] = []  # keeps the ids of replaced objects from being reused
+        # deepcopy also copies the object of a method, such as one whose hook stores features.
+        self._hook_owners = {id(new.__self__) for new in memo.values() if type(new) is MethodType}
 
     def rebind_all(self) -> None:
         """Replace the functions in all attributes, dictionaries and lists of the copy."""
@@ -50,6 +54,20 @@ class Rebinder:
                 self._rebind_items(vars(copied), list(vars(copied).items()))
             if isinstance(copied, nn.Module) and not is_library_class(type(copied)):
                 self._rebind_methods(copied)
+
+    def parts_reached_by(self, function: Any) -> list[Any]:
+        """Return the copies of the parts to which a function or a callable object refers."""
+        owner = function.__self__ if isinstance(function, MethodType) else function
+        pending, seen, parts = [function, getattr(owner, "__dict__", None)], {}, []
+        while pending:
+            if id(value := pending.pop()) in seen:
+                continue
+            seen[id(value)] = value
+            if id(value) in self._memo:
+                parts.append(self._memo[id(value)])
+            else:
+                pending += self._parts(value)
+        return parts
 
     def _rebind_methods(self, layer: nn.Module) -> None:
         """Give `layer` its own version of each method of its class that refers to the original."""
@@ -108,12 +126,16 @@ class Rebinder:
         ]
         for cell in unfilled:
             self._register(cell, CellType())
-        variables = function.__globals__
-        if layers := self._global_layers(function):
-            variables = variables | self._rebound_values(layers)
+        reaching = {
+            name: value
+            for name, value in self._global_parts(function).items()
+            if self._refers_to_original(value, set())
+        }
+        variables = _Globals(function.__globals__, reaching) if reaching else function.__globals__
         closure = tuple(self._copies.get(id(cell), cell) for cell in cells)
         new = FunctionType(function.__code__, variables, function.__name__, None, closure)
         self._register(function, new)
+        variables.update(self._rebound_values(reaching))
         for cell in unfilled:
             self._copies[id(cell)].cell_contents = self.rebound(cell.cell_contents)
         new.__defaults__ = self.rebound(function.__defaults__)
@@ -146,7 +168,7 @@ class Rebinder:
         if isinstance(value, FunctionType):
             yield from value.__closure__ or ()
             yield from (value.__defaults__, value.__kwdefaults__)
-            yield from self._global_layers(value).values()
+            yield from self._global_parts(value).values()
         elif isinstance(value, CellType):
             with suppress(ValueError):  # the variable has no value yet
                 yield value.cell_contents
@@ -158,24 +180,45 @@ class Rebinder:
             yield value()
         elif isinstance(value, partial):
             yield from (value.func, *value.args, *value.keywords.values())
-        elif type(value) in (tuple, list, dict) and len(value) <= MAX_ITEMS:
+        elif type(value) in (tuple, list, dict, OrderedDict) and len(value) <= MAX_ITEMS:
             yield from value
             if isinstance(value, dict):
                 yield from value.values()
 
-    def _global_layers(self, function: FunctionType) -> dict[str, Any]:
-        """Return the global variables of `function` that hold layers or tensors of the original."""
+    def _global_parts(self, function: FunctionType) -> dict[str, Any]:
+        """Return the global variables through which `function` may reach the original.
+
+        These hold its layers, tensors or hook objects, or other functions of the same file.
+        """
         read, assigned = _global_names(function.__code__)
-        values = {name: function.__globals__.get(name) for name in read}
-        layers = {
-            name: value
-            for name, value in values.items()
-            if id(value) in self._copies and isinstance(value, nn.Module | Tensor)
-        }
-        if layers and assigned:  # a function with other globals would lose these assignments
+        parts = {}
+        helpers = {}
+        for name in read & function.__globals__.keys():
+            value = function.__globals__[name]
+            if id(value) in self._memo:
+                is_owner = id(self._memo[id(value)]) in self._hook_owners
+                if is_owner or isinstance(value, nn.Module | Tensor):
+                    parts[name] = value
+            elif isinstance(value, FunctionType) and value.__module__ == function.__module__:
+                helpers[name] = value
+        if not assigned:
+            return parts | helpers
+        if any(id(part) in self._copies for part in parts.values()):
+            # A function with other globals would lose its assignments.
             _warn_of_original(function)
-            return {}
-        return layers
+        return {}
+
+
+class _Globals(dict[str, Any]):
+    """Global variables of which those in `own` are private. The others follow `original`."""
+
+    def __init__(self, original: dict[str, Any], own: Collection[str]):
+        super().__init__(original)
+        self._original = original
+        self._own = {*own}
+
+    def __getitem__(self, name: str) -> Any:
+        return super().__getitem__(name) if name in self._own else self._original[name]
 
 
 def _warn_of_original(function: FunctionType) -> None:

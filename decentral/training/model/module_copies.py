@@ -18,7 +18,11 @@ def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
     were computed from parameters, which weight normalisation and pruning store, and leaves
     lambdas and hooks bound to the original.
     """
-    memo: dict[int, Any] = {id(tensor): tensor for tensor in shared}
+    return copy_with_memo(module, {id(tensor): tensor for tensor in shared})
+
+
+def copy_with_memo(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
+    """Do `copy_module` with the `memo` of `copy.deepcopy`, which maps ids to copies."""
     for value in Snapshot(module.parameters(), module=module).values():
         if isinstance(value, Tensor) and not value.is_leaf:
             memo[id(value)] = value.detach().clone()

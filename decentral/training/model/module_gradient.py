@@ -6,7 +6,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -54,7 +54,7 @@ class ModuleGradient:
         autocast: The autocast dtype, or None.
         compiled: Whether to compile the module with torch.compile.
         readers: The number of processes that prefetch batches.
-        picklable: Returns the training data in the form that is sent to these processes.
+        before_fork: Called before these processes start. See `Reader`.
         releases_early: Whether gradient buckets may be used before the backward pass has ended.
         bucket_bytes: The size of a gradient bucket. By default it follows the model's size.
         clip_before_average: See `Reduction`.
@@ -76,7 +76,7 @@ class ModuleGradient:
         autocast: str | None = None,
         compiled: bool = False,
         readers: int = 0,
-        picklable: Callable[[], Any] | None = None,
+        before_fork: Callable[[], None] = lambda: None,
         releases_early: bool = True,
         bucket_bytes: float | None = None,
         clip_before_average: bool = False,
@@ -87,7 +87,7 @@ class ModuleGradient:
         self._model = model
         self._task = task
         self._readers = readers
-        self._picklable = picklable
+        self._before_fork = before_fork
         self.sampler = sampler
         forward = None
         if compiled:
@@ -137,7 +137,7 @@ class ModuleGradient:
         """Replace the sampler, and create a new batch reader for it."""
         self._sampler = sampler
         self._read = Reader(
-            self._task.train, sampler, self._readers, self._model.device != "cpu", self._picklable
+            self._task.train, sampler, self._readers, self._model.device != "cpu", self._before_fork
         )
 
     @property
@@ -441,8 +441,9 @@ def _moving_gradients(pairs: Sequence[tuple[Tensor, Tensor]]) -> Iterator[None]:
 
 
 def _move_gradient(view: Tensor, parameter: Tensor) -> None:
-    copy_gradients([parameter], [view])
-    parameter.grad = view
+    if parameter.grad is not None:  # torch also calls the hook if a backward function returns None
+        copy_gradients([parameter], [view])
+        parameter.grad = view
 
 
 @torch.no_grad()

@@ -22,7 +22,7 @@ from decentral.tasks import Task, fetch
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.snapshot import DataSnapshot, restoring
-from decentral.training.model.flat_model import FlatModel, copy_tensors
+from decentral.training.model.flat_model import FlatModel, copy_tensors, local
 from decentral.training.model.gradients import autograd_nodes, parameters_of
 from decentral.training.model.module_copies import copy_module
 from decentral.utils.generators import forked_generators, seed_generators
@@ -147,8 +147,10 @@ def run_pass(model: FlatModel, forward: Callable[[], Tensor], is_plain: bool = F
     loss = forward()
     if model.has_collective_passes:  # FSDP computes with temporary parameters, which it frees
         loss.backward()
+        reached = [p for p in model.module.parameters() if p.grad is not None]
+        of_shards: dict[Tensor, Tensor] = {p: local(p.grad).norm() for p in reached}
         model.module.zero_grad()
-        return Pass(loss, {}, set())
+        return Pass(loss, of_shards, set())
     trained = [parameter for parameter in model.module.parameters() if parameter.requires_grad]
     outside = parameters_of(autograd_nodes(loss)) - {*trained}
     norms: dict[Tensor, Tensor] = {}

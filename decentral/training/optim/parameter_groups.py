@@ -20,7 +20,7 @@ from decentral.errors import UserError
 from decentral.tasks.compiled import plain_name
 from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.optim.needs_shapes import NeedsShapes
-from decentral.training.optim.optimizers import MakeOptimizer, excluded
+from decentral.training.optim.optimizers import MakeOptimizer, excluded, factories
 from decentral.training.optim.without_compiler import without_compiler
 from decentral.training.shaped_optimizer import ShapedOptimizer
 
@@ -48,6 +48,34 @@ def for_model(
     has_groups = len(parts) == 2 or excluded(parts[0].options) != "none" or chosen.param_groups
     if not (has_groups or with_shapes):
         return makes[0]
+    group_of = _grouping(chosen, model, with_shapes)
+    places: dict[Group, list[slice]] = {}
+    for parameter, place in _in_flat_tensor(model, size_of):
+        slices = places.setdefault(group_of(parameter), [])
+        if slices and slices[-1].stop == place.start:
+            slices[-1] = slice(slices[-1].start, place.stop)
+        else:
+            slices.append(place)
+    for number in {number for number, options in places if dict(options).get("weight_decay")}:
+        if "weight_decay" not in _defaults(makes[number]):
+            message = f"{parts[number].name} has no weight_decay; remove it"
+            raise UserError(message, "optimizer.param_groups")
+    # Records and methods read the rate of the first group, which should be `optimizer.lr`.
+    order = sorted(places, key=lambda group: -dict(group[1]).get("lr", float("inf")))
+    if with_shapes:
+        trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
+        names: dict[Group, list[str]] = {group: [] for group in order}
+        for name, parameter in trained.items():
+            names[group_of(parameter)].append(name)
+        return _with_shapes(makes, names, {name: p.shape for name, p in trained.items()})
+    return _on_views(makes, {group: places[group] for group in order})
+
+
+def _grouping(
+    chosen: OptimizerConfig, model: nn.Module, with_shapes: bool = False
+) -> Callable[[Tensor], Group]:
+    """Return a function that assigns each parameter of `model` to its group."""
+    parts = list(chosen.each.values())
     named = _options_by_name(chosen, model)
     hidden = chosen_matrices(chosen, model)
 
@@ -60,27 +88,23 @@ def for_model(
             options["weight_decay"] = 0.0
         return number, tuple(sorted(options.items()))
 
-    places: dict[Group, list[slice]] = {}
-    for parameter, place in _in_flat_tensor(model, size_of):
-        slices = places.setdefault(group_of(parameter), [])
-        if slices and slices[-1].stop == place.start:
-            slices[-1] = slice(slices[-1].start, place.stop)
-        else:
-            slices.append(place)
-    for number in {number for number, options in places if dict(options).get("weight_decay")}:
-        group: Any = {"params": [torch.zeros(1)], "shape": (1, 1)}  # Muon needs a shape
-        if "weight_decay" not in makes[number]([group]).defaults:
-            message = f"{parts[number].name} has no weight_decay; remove it"
-            raise UserError(message, "optimizer.param_groups")
-    # Records and methods read the rate of the first group, which should be `optimizer.lr`.
-    order = sorted(places, key=lambda group: -dict(group[1]).get("lr", float("inf")))
-    if with_shapes:
-        trained = {name: p for name, p in model.named_parameters() if p.requires_grad}
-        names: dict[Group, list[str]] = {group: [] for group in order}
-        for name, parameter in trained.items():
-            names[group_of(parameter)].append(name)
-        return _with_shapes(makes, names, {name: p.shape for name, p in trained.items()})
-    return _on_views(makes, {group: places[group] for group in order})
+    return group_of
+
+
+def _defaults(make: MakeOptimizer) -> dict[str, Any]:
+    group: Any = {"params": [torch.zeros(1)], "shape": (1, 1)}  # Muon needs a shape
+    return make([group]).defaults
+
+
+def decayed_names(chosen: OptimizerConfig, model: nn.Module) -> set[str]:
+    """Return the names of the trainable parameters that have a weight decay."""
+    defaults, group_of = [*map(_defaults, factories(chosen))], _grouping(chosen, model)
+    groups = {name: group_of(p) for name, p in model.named_parameters() if p.requires_grad}
+    return {
+        name
+        for name, (number, options) in groups.items()
+        if (defaults[number] | dict(options)).get("weight_decay")
+    }
 
 
 def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, dict[str, Any]]:

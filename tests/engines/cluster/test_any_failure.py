@@ -220,3 +220,36 @@ def test_every_exception_of_ray_is_classified():
 def test_a_machine_that_lacks_something_stops_only_a_run_that_has_not_begun(has_begun, cause):
     error = call_errors.of_process(NodeError("does not see the files"), 1)
     assert call_errors.in_run(error, has_begun, is_new=True).cause is cause
+
+
+def dying_task(workers, seed, folder: str, method: str):
+    """Worker 0 dies in a `method` of `ClusterWorker`, once the folder has the file `resumes`."""
+    flags = Path(folder[1:])
+    function = getattr(ClusterWorker, method)
+
+    @functools.wraps(function)
+    def dying(worker, *arguments):
+        if worker._number == 0 and claim(flags / "died"):
+            IN_WORKER["death"]()
+        return function(worker, *arguments)
+
+    if torch.distributed.is_initialized() and (flags / "resumes").exists():
+        setattr(ClusterWorker, method, dying)
+    x = torch.randn(96, 3, generator=torch.Generator().manual_seed(0))
+    return decentral.Task(torch.nn.Linear(3, 3), torch.nn.functional.mse_loss, (x, 3 * x))
+
+
+@pytest.mark.parametrize("method", ["step_seconds", "load"])
+@pytest.mark.nightly
+def test_a_death_before_or_while_a_run_loads_keeps_the_trained_model(cluster, tmp_path, method):
+    config = {
+        "engine": "ray",
+        "task": {"name": f"{__name__}:dying_task", "folder": f"@{tmp_path}", "method": method},
+        "optimizer": {"name": "sgd", "lr": 0.2},
+        "algorithm": {"name": "local_sgd", "period": 4},
+    }
+    decentral.run(config, workers=2, steps=100, out=tmp_path / "run", auto_resume=True)
+    (tmp_path / "resumes").touch()
+    result = decentral.run(config, workers=3, steps=104, out=tmp_path / "run", auto_resume=True)
+    assert (tmp_path / "died").exists()
+    torch.testing.assert_close(result.model.weight, 3 * torch.eye(3), rtol=0, atol=1e-3)

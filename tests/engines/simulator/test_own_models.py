@@ -193,8 +193,9 @@ def test_trials_before_the_run_leave_no_trace_in_the_loss():
     """These are the first batch, the check of stacking, and the timing of a step for the clock."""
     loss = Anneals()
     task = decentral.Task(nn.Sequential(Warms(), nn.Linear(WIDTH, CLASSES)), loss, (X, Y))
-    decentral.run(config_of(task, network={}))
-    assert loss.calls == 6
+    calls = []
+    decentral.run(config_of(task, network={}), callbacks=[lambda _: calls.append(loss.calls)])
+    assert (calls[-1], loss.calls) == (6, 0)  # the run leaves no trace either
 
 
 def gradients_of(noise, workers):
@@ -317,9 +318,10 @@ def test_workers_keep_their_attributes_when_others_leave():
     assert lengths[-1] == max(lengths) == 6
 
 
-def closes_over_the_model():
+def hides_the_model():
     model = nn.Linear(WIDTH, CLASSES).double()
-    return model, lambda output, target: F.cross_entropy(output, target) + model.weight.norm()
+    parts = type("Parts", (), {"model": model})
+    return model, lambda output, y: F.cross_entropy(output, y) + parts.model.weight.norm()
 
 
 class Queue(nn.Linear):
@@ -335,7 +337,7 @@ class Queue(nn.Linear):
 @pytest.mark.parametrize(
     ("make", "told"),
     [
-        (closes_over_the_model, r"uses weight of the original.*loss\(model, batch\)"),
+        (hides_the_model, r"uses weight of the original.*loss\(model, batch\)"),
         (lambda: (Queue(), F.cross_entropy), "must keep its shape.* queue"),
         (lambda: (nn.LazyLinear(CLASSES), F.cross_entropy), "weight .* has no shape yet"),
         (lambda: (nn.Linear(WIDTH, 1, dtype=torch.cfloat), F.cross_entropy), "must be real"),

@@ -1,6 +1,5 @@
 """Batches depend only on seed, worker and step."""
 
-import pickle
 import random
 
 import numpy as np
@@ -68,13 +67,7 @@ def test_tensors_in_memory_need_no_seeds():
     assert taken.tolist() == [[[4, 5], [0, 1]]]
 
 
-def test_a_sampler_can_be_sent_to_another_process():
-    own = sampler([1])
-    drawn = own.indices(3)
-    assert torch.equal(pickle.loads(pickle.dumps(own)).indices(3), drawn)
-
-
-@pytest.mark.system
+@pytest.mark.slow
 def test_reading_ahead_gives_the_same_batches():
     """This holds for steps in order, repeated steps and skipped ones."""
     ahead = Reader(Noisy(), sampler([1]), processes=1)
@@ -84,7 +77,7 @@ def test_reading_ahead_gives_the_same_batches():
             assert torch.equal(a, b), step
 
 
-@pytest.mark.system
+@pytest.mark.slow
 def test_a_worker_that_reads_ahead_gives_the_simulated_run(quick):
     task = {"name": "test_reader:noisy", "batch_size": 4}
     overrides = {"task": task, "workers": 1, "algorithm": {"name": "local_sgd", "period": 4}}
