@@ -69,6 +69,7 @@ WHOLE = SHARED | {"ray.fsdp": False}
 BY_SPEED = method("diloco", period=8) | {"pace": "by_speed"}
 OVER = method("diloco", period=8) | {"over": {"quorum": 2}}
 BY_SAMPLES, HALF = {"weighting": "samples"}, method("diloco", period=8) | {"participation": 0.5}
+RECIPE = method("local_sgd", period=8, ddp_recipe=True)
 FULL = {"task.sampling": "full", "task.batch_size": None}
 STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0))] * 8))
 
@@ -86,6 +87,14 @@ REFUSED = {
     "optimizer.param_groups: need whole.*ray.fsdp=false": SHARED
     | {"optimizer.param_groups": [{"params": "*"}]},
     "task: the parameters of its loss": SHARED | task(loss=nn.Bilinear(2, 2, 1)),
+    "algorithm.ddp_recipe: does not work with another schedule": gossip(
+        ddp_recipe=True, schedule=EVERY
+    ),
+    "algorithm.ddp_recipe: does not work with an outer": RECIPE | {"algorithm.outer": SLOWMO},
+    "algorithm.ddp_recipe: does not work with pace": RECIPE | {"pace": "by_speed"},
+    "algorithm.ddp_recipe: sites": RECIPE | {"over": {"quorum": 2}},
+    "norm_test: changes the batch": RECIPE | NORM_TEST,
+    "participation: does not work with algorithm.ddp_recipe": RECIPE | {"participation": 0.5},
     # The parts of a method, and what it needs.
     "algorithm.gossip_period: noloco exchanges every": gossip("noloco", gossip_period=1),
     "algorithm.gossip_period: local_sgd must": method("local_sgd", period=4, gossip_period=2),
@@ -263,6 +272,7 @@ REFUSED_BY_WRAP = {
     'topology: gossip_sgd .* topology="ring"': ("gossip_sgd", {"topology": None}),
     "outer_device: gossip_sgd has no outer": ("gossip_sgd", {"outer_device": "cpu"}),
     "pace: in parallel_sgd workers exchange": ("parallel_sgd", {"pace": "by_speed"}),
+    "ddp_warmup: must be a number of steps": ("gossip_sgd", {"ddp_recipe": True}),
     "pace: needs a method": ("gossip_sgd", {"pace": "by_speed", "gossip_period": 2}),
     "over: gossip_sgd cannot": ("gossip_sgd", {"over": "memory://run"}),
     "topology: does not apply to sites": ("diloco", {"over": "memory://run"}),

@@ -28,6 +28,7 @@ if "LAWS_SEEDS" in os.environ:
 CI_SEEDS = 4  # the number of seeds that are not nightly
 # Methods with options that few random configs have.
 SENDING = "gossip_pga bits", "gossip_pga overlap", "gossip_pga bits overlap", "local_sgd overlap"
+RECIPES = "gossip_pga ddp_recipe", "gossip_aga ddp_recipe bits", "local_sgd ddp_recipe overlap"
 
 
 def run(config, changes=(), out=None, stop_at=None):
@@ -223,9 +224,11 @@ def test_each_law_is_checked_on_most_configs_of_the_default_seeds(count):
 
 @pytest.mark.system
 @pytest.mark.parametrize("seed", SEEDS[:8])
-@pytest.mark.parametrize("case", SENDING)
-@pytest.mark.nightly_except(*(f"{case}-{seed}" for case in SENDING[2:] for seed in SEEDS[1:2]))
-def test_a_random_config_with_bits_or_overlap_keeps_all_laws(case, seed, tmp_path):
+@pytest.mark.parametrize("case", SENDING + RECIPES)
+@pytest.mark.nightly_except(
+    *(f"{case}-{seed}" for case in (*SENDING[2:], RECIPES[0]) for seed in SEEDS[1:2])
+)
+def test_a_random_config_with_rare_options_keeps_all_laws(case, seed, tmp_path):
     method, *options = case.split()
     config = draw(f"{case} {seed}", (2, 3, 4, 5, 8), [method], options)
     assert all(config["algorithm"][option] for option in options)

@@ -9,12 +9,11 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-VOCABULARY = 4096
 CONTEXT = 32
 HELD_OUT = 1024  # passages in the validation set, and in the test set
 
 
-def word_passages(books: Path, vocabulary: int = VOCABULARY) -> dict[str, tuple[Tensor, Tensor]]:
+def word_passages(books: Path, vocabulary: int) -> dict[str, tuple[Tensor, Tensor]]:
     """Return the inputs and targets, int64 [N, CONTEXT], of `train`, `validation` and `test`.
 
     `books` has a JSON object with a `text` on each line, of which every eighth is used. A token is

@@ -1,4 +1,4 @@
-"""Tunes the recipe and the length of each run of beside_ray_train.py, in one process.
+"""Tunes the runs of beside_ray_train.py, and DDP's recipe for headline.py, in one process.
 
     python -m benchmarks.networks.ray_train_tuning --cifar cifar10.npz \
         --out benchmarks/results/networks/ray_train_tuning.json
@@ -31,11 +31,9 @@ PGA = {"name": "gossip_pga", "period": 8}
 METHODS = {
     DDP: Method(),
     FP16: Method(fp16=True),
-    "DDP, PowerSGD rank 8": Method(powersgd=8),
     "gossip_pga": Method(PGA),
     "gossip_pga, 4 bits": Method(PGA | {"bits": 4}),
     "local_sgd": Method({"name": "local_sgd", "period": 8}),
-    "local_sgd, 4 bits": Method({"name": "local_sgd", "period": 4, "bits": 4}),
     "parallel_sgd, 4 bits": Method({"name": "parallel_sgd", "bits": 4}),
 }
 # Tuning needs only the held-out loss of the averaged model.
@@ -50,7 +48,7 @@ ADAMW_START = Recipe(lr=0.006, beta1=0.6, weight_decay=0.04, embedding_ratio=10)
 RecipeLoss = Callable[[Recipe], float]
 
 
-def tune_sgd(loss: RecipeLoss, method: Method) -> Recipe:
+def tune_sgd(loss: RecipeLoss) -> Recipe:
     """Return a rate that is better than both of its neighbours."""
     return Recipe(best_rate(lambda lr: loss(Recipe(lr)), 0.1))
 
@@ -77,10 +75,9 @@ def tune_setting(loss: RecipeLoss, best: Recipe, setting: str) -> Recipe:
     return min(best, forward, second, key=loss)
 
 
-def tune_adamw(loss: RecipeLoss, method: Method) -> Recipe:
+def tune_adamw(loss: RecipeLoss) -> Recipe:
     """Return the best recipe of 12 trials: the start, two for each setting, and clipping."""
-    sends_models = method.algorithm is not None and method.algorithm["name"] != "parallel_sgd"
-    best = ADAMW_START.for_local_adam(method.hosts) if sends_models else ADAMW_START
+    best = ADAMW_START
     for setting in ("all rates", "beta1", "embedding's rate", "weight decay"):
         best = tune_setting(loss, best, setting)
     best = min(best, best._replace(clip_norm=1.0), key=loss)
@@ -98,7 +95,7 @@ class Search(NamedTuple):
     """
 
     steps: int
-    best_recipe: Callable[[RecipeLoss, Method], Recipe]
+    best_recipe: Callable[[RecipeLoss], Recipe]
     lengths: tuple[float, ...]
     methods: dict[str, float]
 
@@ -115,17 +112,7 @@ SEARCHES = {
             "parallel_sgd, 4 bits": 1,
         },
     ),
-    "transformer": Search(
-        steps=600,
-        best_recipe=tune_adamw,
-        lengths=tuple(percent / 100 for percent in range(100, 201, 5)),
-        methods={
-            "DDP, PowerSGD rank 8": 1.15,
-            "parallel_sgd, 4 bits": 1,
-            "gossip_pga, 4 bits": 1.25,
-            "local_sgd, 4 bits": 1.45,
-        },
-    ),
+    "transformer": Search(steps=600, best_recipe=tune_adamw, lengths=(), methods={}),
 }
 
 
@@ -183,7 +170,7 @@ def mean_loss(
 def tune(loss: Callable[[str, int, Recipe], float], search: Search) -> None:
     """Find each method's best recipe, and then its shortest run that has DDP's loss."""
     recipes = {
-        method: search.best_recipe(partial(loss, method, search.steps), METHODS[method])
+        method: search.best_recipe(partial(loss, method, search.steps))
         for method in (DDP, *search.methods)
     }
     target = loss(DDP, search.steps, recipes[DDP])

@@ -167,3 +167,8 @@ def _equation(algorithm: Algorithm) -> str:
     step = rule.equation if algorithm.needs_topology else "x <- x - gamma g(x)"
     after = algorithm.outer.equation if algorithm.outer is not None else "x <- xbar"
     return f"{step};  at a global average xbar: {after}"
+
+
+def has_ddp_recipe(name: str) -> bool:
+    """Return whether the built-in method `name` has the option `ddp_recipe`."""
+    return name in PRESETS and "ddp_recipe" in inspect.signature(PRESETS[name]).parameters

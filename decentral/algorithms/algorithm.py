@@ -1,15 +1,17 @@
 """`Algorithm`, the object that `algorithm.name` in a config selects."""
 
+import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
-from decentral.algorithms.rules.parallel import QuantizedParallel
+from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
 from decentral.algorithms.schedules import Every, Never, Schedule
 from decentral.compat.programs import make_step_rule
+from decentral.errors import UserError
 from decentral.network.averaging.models import (
     Exact,
     ModelAverage,
@@ -19,15 +21,23 @@ from decentral.network.averaging.models import (
 )
 from decentral.network.codecs.compression import Rotated
 from decentral.network.codecs.encoding import Compressor
-from decentral.network.codecs.quantization import Bits, compile_codec, is_worth_compiling
+from decentral.network.codecs.quantization import (
+    BFLOAT16_BITS,
+    MessageBits,
+    compile_codec,
+    is_worth_compiling,
+)
 from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.ddp_recipe import DdpRecipe
 from decentral.training.interfaces import Outer
 from decentral.training.replica import AveragingOptions
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging
+
+DDP_WARMUP = 0.1  # the default share of a run
 
 
 @dataclass(frozen=True)
@@ -51,6 +61,8 @@ class Algorithm:
         bits: Quantizes each worker's difference from the last global average to this number of
             bits, for gossip and for global averages. If None, whole models are sent.
         overlap: Whether an average travels while the following gradients are computed.
+        ddp_warmup: The warm-up of `ddp_recipe`, in steps, or as a share of the run if it is below
+            1. If None, the method does not follow that recipe.
     """
 
     rule: StepRule | AsynchronousRule
@@ -62,9 +74,10 @@ class Algorithm:
     source: str = ""
     name: str = ""
     clip_changes: float | None = None
-    bits: Bits | None = None
+    bits: MessageBits | None = None
     # Not False: stored runs name an object by its attributes that are not None.
     overlap: bool | None = None
+    ddp_warmup: int | float | None = None
 
     def __post_init__(self) -> None:
         """Add `StepRule` as a base class of a user's rule, if the rule lacks it."""
@@ -74,6 +87,29 @@ class Algorithm:
     def needs_topology(self) -> bool:
         """Whether workers average with their neighbours."""
         return self.between is Averaging.NEIGHBOURS
+
+    @property
+    def warmup_method(self) -> "Algorithm":
+        """The method whose steps the warm-up of `ddp_recipe` takes."""
+        return replace(parallel(self.bits), name="parallel_sgd", clip_changes=self.clip_changes)
+
+    def warmup_steps(self, steps: int) -> int:
+        """Return how many of a run's `steps` are the warm-up of `ddp_recipe`, or 0 without it."""
+        warmup = self.ddp_warmup or 0
+        return int(warmup) if warmup >= 1 else math.floor(round(warmup * steps, 6))
+
+    def recipe(
+        self,
+        steps: int,
+        optimizer: torch.optim.Optimizer,
+        nested: Sequence[torch.optim.Optimizer] = (),
+    ) -> DdpRecipe | None:
+        """Return the `DdpRecipe` of a replica in a run of `steps`, or None without `ddp_recipe`."""
+        if self.ddp_warmup is None:
+            return None
+        rule = self.warmup_method.rule
+        assert isinstance(rule, StepRule), "parallel_sgd is synchronous"
+        return DdpRecipe(self.warmup_steps(steps), rule, optimizer, nested)
 
     def averaging_options(self, **others: Any) -> AveragingOptions:
         """Return the options for a replica with this method's codecs and overlap, and `others`."""
@@ -98,16 +134,20 @@ class Algorithm:
     def compiles_codec(self, size: int, steps: int | None = None) -> bool:
         """Return whether `compile_codec` pays for `size` parameters, in `steps` steps if known."""
         if steps is not None and not self.needs_topology:
-            steps //= self.rule.period or self.schedule.period or 1
-        return self.quantized_bits is not None and is_worth_compiling(size, steps)
+            steps = self.warmup_steps(steps) + steps // (
+                self.rule.period or self.schedule.period or 1
+            )
+        return self.quantized_bits not in (None, BFLOAT16_BITS) and is_worth_compiling(size, steps)
 
     def compile_codec(self, device: torch.device | str) -> None:
         """Compile the codec of `quantized_bits`. Call this while no other worker is waiting."""
-        assert self.quantized_bits is not None, "`compiles_codec` comes first"
-        compile_codec(self.quantized_bits, device, contracting=not self.rule.averages_gradients)
+        bits = self.quantized_bits
+        assert bits is not None, "`compiles_codec` comes first"
+        assert bits != BFLOAT16_BITS, "`compiles_codec` comes first"
+        compile_codec(bits, device, contracting=not self.rule.averages_gradients)
 
     @property
-    def quantized_bits(self) -> Bits | None:
+    def quantized_bits(self) -> MessageBits | None:
         """The option `bits`, whether it applies to models, to their changes or to gradients."""
         for codec in (getattr(self.rule, name, None) for name in ("wire", "compressor")):
             if isinstance(codec, Rotated):
@@ -174,3 +214,23 @@ def local(schedule: Schedule, source: str, outer: Outer | None = None) -> Algori
     `source` cites the method's paper. `outer` is the optional outer optimizer.
     """
     return Algorithm(AdaptThenCombine(), Averaging.NOBODY, schedule, outer, source=source)
+
+
+def parallel(bits: MessageBits | None) -> Algorithm:
+    """Build the method whose workers average their gradients, optionally in `bits` bits."""
+    rule = Parallel() if bits is None else QuantizedParallel(bits)
+    return Algorithm(rule, Averaging.NOBODY, Never())
+
+
+def with_ddp_recipe(
+    method: Algorithm, is_set: bool | None, warmup: int | float | None
+) -> Algorithm:
+    """Return `method` with the options `ddp_recipe` (`is_set`) and `ddp_warmup`."""
+    if is_set is None and warmup is not None:
+        raise UserError(
+            "is the warm-up of ddp_recipe; set ddp_recipe to true, or remove ddp_warmup",
+            "algorithm.ddp_warmup",
+        )
+    if not is_set:
+        return method
+    return replace(method, ddp_warmup=DDP_WARMUP if warmup is None else warmup)

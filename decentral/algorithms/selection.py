@@ -21,7 +21,7 @@ from decentral.config.types import AtLeastOne, PositiveInt
 from decentral.config.user_code import call_named, import_function
 from decentral.errors import UserError
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
-from decentral.network.codecs.quantization import Bits
+from decentral.network.codecs.quantization import BFLOAT16_BITS, MessageBits
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.optim.optimizers import OPTIMIZERS
@@ -51,10 +51,9 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     if "bits" in options and (codec := CODEC_OPTIONS.get(chosen.name)):
         if codec in options:
             raise UserError(f"replaces {codec}; remove one of the two", "algorithm.bits")
-        options[codec] = {
-            "name": "rotated",
-            **bind(_shared, {"bits": options.pop("bits")}, "algorithm"),
-        }
+        bits = bind(_shared, {"bits": options.pop("bits")}, "algorithm")["bits"]
+        is_quantized = bits != BFLOAT16_BITS
+        options[codec] = {"name": "rotated", "bits": bits} if is_quantized else {"name": "bfloat16"}
     given = [
         name for name in SENDING if name in options and name not in _options(chosen.name, PRESETS)
     ]
@@ -185,7 +184,7 @@ def _options(name: str, table: Mapping[str, Any], key: str = "algorithm") -> lis
 def _shared(
     gossip_period: PositiveInt = 1,
     clip_changes: AtLeastOne | None = None,
-    bits: Bits | None = None,
+    bits: MessageBits | None = None,
     overlap: bool | None = None,
 ) -> None:
     """Do nothing. The signature declares the options that methods share, for validation."""

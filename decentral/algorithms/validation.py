@@ -118,6 +118,14 @@ def method_errors(
     if algorithm.wire is not None and not (gossips and rule.sends_models):
         yield f"algorithm.wire: {name} takes no wire format; {_how_to_compress(algorithm)}"
     yield from _sending_errors(algorithm)
+    if algorithm.ddp_warmup is not None:
+        for is_chosen, what in (
+            ("schedule" in options, "another schedule"),
+            (algorithm.outer is not None, "an outer optimizer"),
+            (config.pace == "by_speed", "pace=by_speed"),
+        ):
+            if is_chosen:
+                yield f"algorithm.ddp_recipe: does not work with {what}; remove one of the two"
 
     averages = schedule.averages and rule.plain_average
     if algorithm.clip_changes and not (averages or rule.averages_gradients or rule.sends_changes):
@@ -147,7 +155,7 @@ def method_errors(
 def _how_to_compress(algorithm: Algorithm) -> str:
     rule = algorithm.rule
     if rule.averages_gradients or (rule.plain_average and algorithm.schedule.averages):
-        return "set bits to 8, 4, 2 or 1 instead"
+        return "set bits to 16, 8, 4, 2 or 1 instead"
     if rule.custom_gossip is not None or rule.sends_changes:
         return "use choco_sgd or streaming_diloco with bits"
     if ":" in algorithm.name and algorithm.schedule.averages:
@@ -222,6 +230,7 @@ def weighting_errors(config: Config, algorithm: Algorithm) -> Iterator[str]:
     for is_chosen, what in (
         (config.over is not None, "over"),
         (config.norm_test is not None, "norm_test"),
+        (algorithm.ddp_warmup is not None, "algorithm.ddp_recipe"),
         (is_partial and config.pace == "by_speed", "pace"),
         (
             (is_partial or scales_losses) and algorithm.clip_changes is not None,
@@ -254,6 +263,8 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             f"norm_test: the norm test needs gradients of a common step, and {name} has none;"
             " remove it"
         )
+    if norm_test is not None and algorithm.ddp_warmup is not None:
+        yield "norm_test: changes the batch for which ddp_recipe has the settings; remove one"
     if norm_test and (pause := getattr(rule, "pause", None)) and norm_test.every % pause == 0:
         yield (
             f"norm_test.every: {name} computes no gradient at multiples of {pause} steps; got"
@@ -277,7 +288,8 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             "gradient.mean_over: the norm test gives all batches the same weight; set"
             " gradient.mean_over=batches, or remove norm_test"
         )
-    if gradient.mean_over == "targets" and rule.averages_gradients and algorithm.clip_changes:
+    averages_gradients = rule.averages_gradients or algorithm.ddp_warmup
+    if gradient.mean_over == "targets" and averages_gradients and algorithm.clip_changes:
         yield (
             "gradient.mean_over: algorithm.clip_changes would clip the workers that have many"
             " targets; remove one of the two"
@@ -589,6 +601,11 @@ def wrap_errors(
             f"{key}: does not apply to the second model of a schedule-free optimizer; remove it, or"
             " use another optimizer"
         )
+    if 0 < (share := algorithm.ddp_warmup or 0) < 1:
+        yield (
+            f"ddp_warmup: must be a number of steps, because wrap does not know how long your loop"
+            f" runs; got the share {share:g}. Set it to about a tenth of your steps"
+        )
     if config.pace == "by_speed":
         yield from pace_errors(algorithm)
         if not (algorithm.schedule.averages or rule.has_schedule):
@@ -635,6 +652,8 @@ def site_errors(
         yield (
             "algorithm.bits: does not apply to sites with a bucket; use streaming_diloco with bits"
         )
+    if algorithm.ddp_warmup is not None:
+        yield "algorithm.ddp_recipe: sites with a bucket have no common steps; remove it"
     if algorithm.overlap:
         yield "algorithm.overlap: sites with a bucket always train while they exchange; remove it"
     if config.algorithm.options.get("delay"):

@@ -6,12 +6,11 @@ with "Take it", which goes into the overview table.
 
 from typing import Any
 
-from decentral.algorithms.algorithm import Algorithm, local
+from decentral.algorithms.algorithm import Algorithm, local, parallel, with_ddp_recipe
 from decentral.algorithms.outer import IsoLoCo, SlowMo, choose_outer
 from decentral.algorithms.outer import diloco as diloco_step
 from decentral.algorithms.rules.fedprox import FedProx
 from decentral.algorithms.rules.outer_steps import OuterSteps
-from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
 from decentral.algorithms.rules.proxskip import ProxSkip
 from decentral.algorithms.rules.scaffold import Scaffold
 from decentral.algorithms.schedules import (
@@ -31,28 +30,31 @@ from decentral.config.types import (
     Positive,
     PositiveInt,
     Share,
+    StepsOrShare,
 )
 from decentral.network.codecs.compression import COMPRESSORS, TopKTwoBits
-from decentral.network.codecs.quantization import Bits
+from decentral.network.codecs.quantization import MessageBits
 from decentral.training.segment import Averaging
 
 
-def parallel_sgd(bits: Bits | None = None) -> Algorithm:
+def parallel_sgd(bits: MessageBits | None = None) -> Algorithm:
     """All workers average their gradients at every step, as DDP does.
 
     Take it as the baseline, and with `bits` when sending the model takes a few steps. `bits`
-    quantizes the gradients to 8, 4, 2 or 1 bits.
+    sends the gradients in bfloat16 (16), or quantizes them to 8, 4, 2 or 1 bits.
     """
-    rule = Parallel() if bits is None else QuantizedParallel(bits)
-    return Algorithm(rule, Averaging.NOBODY, Never())
+    return parallel(bits)
 
 
-def local_sgd(period: PositiveInt) -> Algorithm:
+def local_sgd(
+    period: PositiveInt, ddp_recipe: bool | None = None, ddp_warmup: StepsOrShare | None = None
+) -> Algorithm:
     """Workers train alone and average their models every `period` steps.
 
     Take it when all-reduces are slow and the workers have similar data.
     """
-    return local(Every(period), "Stich 2019, arXiv 1805.09767")
+    method = local(Every(period), "Stich 2019, arXiv 1805.09767")
+    return with_ddp_recipe(method, ddp_recipe, ddp_warmup)
 
 
 def post_local_sgd(period: PositiveInt, start: Count | None = None) -> Algorithm:

@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 from pydantic import Field
 
-from decentral.algorithms.algorithm import Algorithm, gossip
+from decentral.algorithms.algorithm import Algorithm, gossip, with_ddp_recipe
 from decentral.algorithms.outer import GASLoC
 from decentral.algorithms.outer import diloco as diloco_step
 from decentral.algorithms.rules.a2cid2 import A2CiD2
@@ -34,36 +34,52 @@ from decentral.algorithms.rules.relay import Relay
 from decentral.algorithms.rules.zeroth_order import ZerothOrder
 from decentral.algorithms.schedules import Adaptive, ConsensusControl, Every, Never
 from decentral.config.options import call_chosen
-from decentral.config.types import Count, Fraction, NonNegative, Positive, PositiveInt, Share
+from decentral.config.types import (
+    Count,
+    Fraction,
+    NonNegative,
+    Positive,
+    PositiveInt,
+    Share,
+    StepsOrShare,
+)
 from decentral.network.codecs.compression import COMPRESSORS, WIRE
 from decentral.training.interfaces import Outer
 from decentral.training.segment import Averaging
 
 
-def gossip_sgd() -> Algorithm:
+def gossip_sgd(ddp_recipe: bool | None = None, ddp_warmup: StepsOrShare | None = None) -> Algorithm:
     """Each worker averages its model with its neighbours at every step.
 
     Take it when an all-reduce is slow but messages to a few neighbours are cheap.
     """
-    return replace(gossip(AdaptThenCombine()), source="Lian et al. 2017, arXiv 1705.09056")
+    method = replace(gossip(AdaptThenCombine()), source="Lian et al. 2017, arXiv 1705.09056")
+    return with_ddp_recipe(method, ddp_recipe, ddp_warmup)
 
 
-def gossip_pga(period: PositiveInt) -> Algorithm:
+def gossip_pga(
+    period: PositiveInt, ddp_recipe: bool | None = None, ddp_warmup: StepsOrShare | None = None
+) -> Algorithm:
     """Gossip with a global average every `period` steps.
 
     Take it when gossip alone lets the models drift apart, as on large sparse topologies.
     """
-    return gossip(AdaptThenCombine(), Every(period))
+    return with_ddp_recipe(gossip(AdaptThenCombine(), Every(period)), ddp_recipe, ddp_warmup)
 
 
 def gossip_aga(
-    initial_period: PositiveInt = 4, warmup: Count = 100, max_period: PositiveInt | None = None
+    initial_period: PositiveInt = 4,
+    warmup: Count = 100,
+    max_period: PositiveInt | None = None,
+    ddp_recipe: bool | None = None,
+    ddp_warmup: StepsOrShare | None = None,
 ) -> Algorithm:
     """Gossip-PGA whose period grows as the loss falls, after the first `warmup` steps.
 
     Take it when you do not know which period to choose.
     """
-    return gossip(AdaptThenCombine(), Adaptive(initial_period, warmup, max_period))
+    method = gossip(AdaptThenCombine(), Adaptive(initial_period, warmup, max_period))
+    return with_ddp_recipe(method, ddp_recipe, ddp_warmup)
 
 
 def consensus_control(fraction: Positive = 1.0, every: PositiveInt = 4) -> Algorithm:

@@ -46,7 +46,7 @@ class EitherKeys(dict[Any, Any]):
         raise KeyError(key)
 
     def __contains__(self, key: object) -> bool:
-        return super().__contains__(key) or key in map(str, self)
+        return super().__contains__(key) or any(str(own) == key for own in self)
 
     def get(self, key: Any, default: Any = None) -> Any:
         return self[key] if key in self else default  # noqa: SIM401, `get` skips `__missing__`

@@ -228,7 +228,8 @@ class GradientConfig(Keys):
 
     clip_norm: Positive | None = None
     """A gradient with a larger norm is scaled down to this norm. `parallel_sgd` clips the mean of
-    the workers' gradients, as DDP does. With other methods, each worker clips its own gradient."""
+    the workers' gradients, as DDP does. With other methods, each worker clips its own gradient.
+    `algorithm.ddp_recipe` converts DDP's norm for them."""
     clip_before_average: bool = False
     """With `parallel_sgd`, each worker clips its own gradient before the average. Nothing is then
     sent during the backward pass."""

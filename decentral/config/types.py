@@ -34,6 +34,16 @@ class OneEpoch(int):
     """The steps of an interval that the user has given as EPOCH."""
 
 
+def _validate_steps_or_share(value: Any) -> Any:
+    is_steps = type(value) is int and value >= 0
+    if not (is_steps or (type(value) is float and 0 <= value < 1)):
+        raise ValueError("must be a whole number of steps, or a share of the run below 1")
+    return value
+
+
+StepsOrShare = Annotated[int | float, BeforeValidator(_validate_steps_or_share)]
+
+
 def _stored_interval(value: Any) -> Any:
     return int(value) if isinstance(value, OneEpoch) else value
 

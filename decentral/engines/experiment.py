@@ -245,20 +245,22 @@ class Experiment:
             loss_scale=self.loss_scale(workers, members),
             sender=sender,
         )
+        optimizer = LocalOptimizer(
+            gradient,
+            self.make_optimizer,
+            self.make_scheduler,
+            scaling=scaling,
+            rescale=rescale_of(self.scaled_config),
+        )
         return SynchronousReplica(
             algorithm.rule,
-            LocalOptimizer(
-                gradient,
-                self.make_optimizer,
-                self.make_scheduler,
-                scaling=scaling,
-                rescale=rescale_of(self.scaled_config),
-            ),
+            optimizer,
             comm,
             Keys.from_seed(self.config.seed, workers),
             options,
             Periods(algorithm.gossip_period, algorithm.schedule.group_period),
             Repair(workers.reshape(-1).tolist(), gradient.layout.name_at),
+            algorithm.recipe(self.config.steps, optimizer.optimizer),
         )
 
     @cached_property

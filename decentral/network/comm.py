@@ -211,6 +211,9 @@ class Comm(ABC):
             self.bytes_sent, self.events = sent, events
             self.left_out, self.masked, self.not_finite = not_finite
 
+    def free_buffers(self) -> None:  # noqa: B027, the simulator keeps none
+        """Release the memory that earlier exchanges have left for later ones."""
+
     def take_events(self) -> list[Event]:
         """Return and clear the recorded events."""
         events, self.events = self.events, []

@@ -102,6 +102,9 @@ class PeerComm(Comm):
         if start is not None:
             start()
 
+    def free_buffers(self) -> None:
+        self.transport.free_buffers()
+
     def expect_parameters(self, number: int) -> None:
         """Set `number`, the hash of parameter names and shapes that all workers must share."""
         self._headers.parameters = number

@@ -469,6 +469,10 @@ class Transport:
         """Move a received tensor to the worker's device, without blocking."""
         return received.to(self.device, non_blocking=True)
 
+    def free_buffers(self) -> None:
+        """Release the memory that `reuse` has kept."""
+        self._unused.clear()
+
     def reuse(self, *buffers: Tensor) -> None:
         """Return `buffers` to the pool, so that later exchanges may overwrite them.
 

@@ -76,6 +76,12 @@ class ShapedOptimizer(Optimizer):
         for worker, saved in zip(self._workers, state_dict[WORKERS], strict=True):
             worker.load_state_dict(saved)
 
+    def states_of_group(self, index: int) -> list[State]:
+        """Return all workers' states of the parameters in the group number `index`."""
+        instances = [worker.instance for worker in self._workers]
+        pairs = [(each, p) for each in instances for p in each.param_groups[index]["params"]]
+        return [each.state[p] for each, p in pairs if p in each.state]
+
     def restart_not_finite(self) -> None:
         """Give a new instance to each worker whose state is not finite.
 

@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from decentral.network.averaging.in_parts import GossipInParts, MeanInParts
 from decentral.network.averaging.models import ModelAverage, QuantizedGossip, QuantizedMean
-from decentral.network.codecs.quantization import Bits
+from decentral.network.codecs.quantization import MessageBits
 from decentral.network.collectives import MeanExchange
 from decentral.network.comm import Averaging
 from decentral.network.gossip import InPlaceGossip
@@ -31,14 +31,14 @@ class StepSender:
 
     Args:
         gradient: The worker's gradient.
-        sends_early: Whether parts may leave during the backward pass.
+        early_steps: The steps in which parts may leave during the backward pass.
         bits: The bits to which the method quantizes its messages, or None.
     """
 
-    def __init__(self, gradient: ModuleGradient, sends_early: bool, bits: Bits | None):
+    def __init__(self, gradient: ModuleGradient, early_steps: range, bits: MessageBits | None):
         self._gradient = gradient
-        self._sends_early = sends_early
-        self._bits: Bits | None = bits
+        self._early_steps = early_steps
+        self._bits: MessageBits | None = bits
         self._has_stepped = False
 
     def step_and_send(
@@ -128,7 +128,7 @@ class StepSender:
         """Return the ranges in which this step's message leaves. All workers choose the same."""
         comm, ranges = _comm_of(replica), self._gradient.ranges
         is_whole = (
-            not self._sends_early
+            replica.step not in self._early_steps
             or len(ranges) < 2
             or comm.n == 1
             or comm.transport.connections > 1  # distant workers split a message among these

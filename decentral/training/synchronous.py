@@ -3,7 +3,8 @@
 Engines run whole segments. A user's training loop runs one step at a time.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -13,6 +14,13 @@ from torch import Tensor
 from decentral.compat import data
 from decentral.errors import UserError
 from decentral.network.comm import Comm, accumulation_dtype, is_finite
+from decentral.training.ddp_recipe import (
+    COEFFICIENT,
+    DdpRecipe,
+    DelayedClipping,
+    initial_coefficient,
+    update_coefficient_,
+)
 from decentral.training.interfaces import PendingAverage
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
@@ -20,6 +28,7 @@ from decentral.training.measurements import CHECK_EVERY, per_worker
 from decentral.training.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
+from decentral.training.shaped_optimizer import ShapedOptimizer
 
 
 class Periods(NamedTuple):
@@ -55,6 +64,7 @@ class SynchronousReplica(Replica):
         options: How to average.
         periods: When to average between global averages.
         repair: Called after each step to restore workers whose model is not finite.
+        recipe: The warm-up and the conversion of `algorithm.ddp_recipe`, if that is set.
 
     Attributes:
         has_mean_gradient: Whether the user's loop has already averaged this step's gradient.
@@ -69,9 +79,11 @@ class SynchronousReplica(Replica):
         options: AveragingOptions,
         periods: Periods,
         repair: Callable[["SynchronousReplica"], None],
+        recipe: DdpRecipe | None = None,
     ):
         super().__init__(optimizer, comm, keys, options)
-        self.rule = rule
+        self._rule = rule
+        self.recipe = recipe
         self.optimizer = optimizer.optimizer
         self.scaling = optimizer.scaling
         self.counters = self.passes.gradient.counters
@@ -82,13 +94,30 @@ class SynchronousReplica(Replica):
         self._sent: Tensor | None = None  # reused for the copy of x in a pending average
         self.reset_state()
 
+    @property
+    def rule(self) -> StepRule:
+        """The step rule of the current step."""
+        return self.rule_at(self.step)
+
+    def rule_at(self, step: int) -> StepRule:
+        """Return the step rule of the current or a later `step`."""
+        if self.recipe is not None and self.recipe.is_warmup(step):
+            return self.recipe.warmup_rule
+        return self._rule
+
+    def is_warmup(self, step: int) -> bool:
+        """Return whether the current or a later `step` belongs to the warm-up of `recipe`."""
+        return self.recipe is not None and self.recipe.is_warmup(step)
+
     def reset_state(self) -> None:
         """Reset the method's state, taking the current x as the initial model of all workers."""
         self.state.clear()
         self.is_replaced.zero_()
         self.forget_exchanges()
         self._set_anchor()
-        self.rule.start(self)
+        self._rule.start(self)
+        if self.recipe is not None and self.passes.gradient.reduction.clip_norm is not None:
+            self.state[COEFFICIENT] = initial_coefficient(self.x)
         if self._options.outer is not None:
             self.state |= self._options.outer.start(self.x.to(self.outer_device))
 
@@ -140,10 +169,10 @@ class SynchronousReplica(Replica):
 
     def exchanges(self, segment: Segment) -> bool:
         """Return whether workers communicate in the one step that `segment` describes."""
-        if self.overlap is not None and self.overlap.is_busy:
+        if self.is_warmup(segment.start) or (self.overlap is not None and self.overlap.is_busy):
             return True
         alone = self.periods.averaging_at(segment.start, segment) is Averaging.NOBODY
-        return not (alone and (self.rule.plain_average or self.rule.is_local(segment.start)))
+        return not (alone and (self._rule.plain_average or self._rule.is_local(segment.start)))
 
     def run_step(self, segment: Segment, step: int) -> None:
         """Run training step `step`, with the averaging and measurements that `segment` requests."""
@@ -156,7 +185,8 @@ class SynchronousReplica(Replica):
         address = self.x.data_ptr()
         if self.overlap is not None:
             self.overlap.send(self.models(), step)
-        self.rule.step(self)
+        with self.following_recipe(step):
+            self.rule.step(self)
         if self.x.data_ptr() != address:
             raise UserError(REBOUND, "algorithm")
         if self._started is not None:  # its messages would overwrite the next gradient
@@ -165,9 +195,38 @@ class SynchronousReplica(Replica):
         if passes.measured.deviation is None and passes.measured.sketch is None:
             self.record(self.x)  # the rule has not averaged in this step
         self._repair(self)
-        if is_last and segment.global_average and self.overlap is None:
+        ends_warmup = self.is_warmup(step) and not self.is_warmup(step + 1)
+        if ends_warmup or (is_last and segment.global_average and self.overlap is None):
             self._set_anchor()
         self._local_optimizer.step_schedule(segment, step)
+
+    @contextmanager
+    def following_recipe(self, step: int) -> Iterator[None]:
+        """Within the context, clip and step as `recipe` prescribes for `step`."""
+        recipe, reduction = self.recipe, self.passes.gradient.reduction
+        if recipe is None:
+            yield
+            return
+        if recipe.is_warmup(step):
+            yield
+            if reduction.clip_norm is not None and reduction.length is not None:
+                update_coefficient_(self.state[COEFFICIENT], reduction.length, reduction.clip_norm)
+            return
+        if not recipe.has_switched:
+            self.comm.free_buffers()  # those of the warm-up have other sizes
+        clipping = None
+        if reduction.clip_norm is not None:
+            clipping = DelayedClipping(reduction, self.state[COEFFICIENT], self.shapes)
+        has_one_counter = self.x.dim() > 1 and not isinstance(self.optimizer, ShapedOptimizer)
+        steps_taken = self._local_optimizer.steps_taken if has_one_counter else None
+        reduction.delayed_clipping = clipping
+        try:
+            with recipe.converted(self.comm.n, steps_taken):
+                yield
+        finally:
+            reduction.delayed_clipping = None
+        if clipping is not None:
+            clipping.finish(self.comm.n)
 
     def mean_gradient(self, with_buffers: bool = False) -> Tensor:
         """Compute the mean gradient, and clip it if the rule averages gradients in every step."""
@@ -329,6 +388,8 @@ class SynchronousReplica(Replica):
         """Set the step number, and select who averages, who trains and what is measured in it."""
         self.step = step
         self.averaging = self.periods.averaging_at(step, segment)
+        if self.is_warmup(step):  # the models are equal already
+            self.averaging = Averaging.NOBODY
         self.passes.prepare(segment, step, self.activity())
 
     def _complete_step(self, segment: Segment) -> None:

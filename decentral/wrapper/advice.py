@@ -18,6 +18,7 @@ from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.config.choices import Choices
 from decentral.network.comm import all_reduce_bytes
 from decentral.topology import Topology
+from decentral.training.ddp_recipe import unconverted_note
 from decentral.utils.messages import warn_once
 from decentral.wrapper.bucket import Bucket
 from decentral.wrapper.core.replica_groups import ReplicaGroups
@@ -95,6 +96,14 @@ def warn_of_short_second_moment(
     }
     if warning := short_second_moment(algorithm, len(replica_groups.workers), model, beta2.get):
         _warn(replica_groups, warning[0].upper() + warning[1:])
+
+
+def warn_of_unconverted_optimizer(
+    algorithm: Algorithm, groups: Sequence[Mapping[str, Any]], replica_groups: ReplicaGroups
+) -> None:
+    """Warn if `ddp_recipe` leaves some of the parameter `groups` unchanged."""
+    if algorithm.ddp_warmup is not None and (note := unconverted_note(groups)):
+        _warn(replica_groups, note)
 
 
 def warn_of_traffic(

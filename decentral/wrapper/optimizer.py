@@ -106,6 +106,12 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
         `step` then only exchanges with the other workers.
         """
+        if self.peers is not None and self.peers.algorithm.ddp_warmup is not None:
+            raise UserError(
+                "requires that one step serves all optimizers, but this loop steps them separately;"
+                " use one optimizer, or remove it",
+                "ddp_recipe",
+            )
         self._optimizers.are_stepped_by_loop = True
         self._optimizers.expect_steps()
         self.strategy.start_early()  # the first `step` is too late to see the initial weights
@@ -190,7 +196,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
             optimizer.step()
 
         With a GradScaler, call `scaler.unscale_(optimizer)` first. `step` does not average again,
-        unless there was another `backward`. With methods that average models, this does nothing.
+        unless there was another `backward`. In steps that average models, this does nothing.
         """
         if self.peers is not None:
             self.peers.average_gradients()

@@ -23,6 +23,7 @@ from decentral.wrapper.advice import (
     warn_of_short_job,
     warn_of_short_second_moment,
     warn_of_traffic,
+    warn_of_unconverted_optimizer,
 )
 from decentral.wrapper.arguments import Checked, check
 from decentral.wrapper.bucket import Bucket
@@ -86,6 +87,7 @@ def wrap(
         timeout_s: How long a worker waits for the others before it raises PeerError. It must exceed
             any pause between two steps, such as an evaluation or a checkpoint.
         **options: Options of the method, such as `period=8`, `bits=2` or `overlap=True`.
+            `ddp_recipe=True` requires `ddp_warmup`, a number of steps.
 
     Returns:
         The optimizer to use in the training loop.
@@ -170,6 +172,7 @@ def wrap(
     if over is None:
         warn_of_discarded_steps(chosen, checked.replica_groups)
         warn_of_short_second_moment(chosen, model, optimizers, checked.replica_groups)
+        warn_of_unconverted_optimizer(chosen, user_optimizers.param_groups, checked.replica_groups)
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
     return wrapped

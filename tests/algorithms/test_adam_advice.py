@@ -41,6 +41,7 @@ DEFAULT_BETAS = {"optimizer.betas": None}
         ({"optimizer.betas": [0.9, 0.999]}, None),
         ({"algorithm": "parallel_sgd"}, None),
         ({"algorithm": {"name": "diloco", "period": 2}}, None),
+        ({"algorithm.ddp_recipe": True}, None),
         ({"workers": 1}, None),
         ({"task.words": 256}, None),
         ({"task.is_frozen": True}, None),

@@ -1,17 +1,17 @@
 """The benchmarks of benchmarks/networks/, in a small size."""
 
 import json
+from functools import partial
 from pathlib import Path
 
 import pytest
 import torch
 
-import decentral
-from benchmarks.networks import beside_ray_train, ray_train_tuning
+from benchmarks.networks import beside_ray_train, headline, ray_train_tuning
 from benchmarks.networks.ray_train_tuning import DDP, METHODS
 from benchmarks.networks.whole_job_programs import jobs
 from tests.helpers import hosts
-from tests.helpers.small_benchmarks import check_fields, names_in, run_here, write_books
+from tests.helpers.small_benchmarks import check_fields, names_in, write_books
 
 
 @pytest.mark.nightly
@@ -23,19 +23,16 @@ def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
 
 @pytest.mark.nightly
 @pytest.mark.timeout(900)
-def test_ray_train_trains_the_transformer_as_the_simulator_does(outputs, tmp_path):
+def test_ray_train_trains_the_transformer_as_the_simulator_does(tmp_path):
     if reason := hosts.why_not():
         pytest.skip(reason)
-    books, out = write_books(tmp_path)[1], tmp_path / "out.json"
-    options = ["--books", books, "--method", DDP, "--steps", "20", "--out", str(out)]
-    run_here("beside_ray_train", options)
-    (real,) = json.loads(out.read_text(encoding="utf-8"))["runs"]
-    jobs.JOBS["transformer"].prepare(tmp_path / "books.jsonl", tmp_path)
-    source = {"folder": str(tmp_path), "step_s": 0.0}
-    recipe = jobs.Recipe.of(real)
-    simulated = decentral.run(jobs.config("transformer", METHODS[DDP], recipe, 20, **source))
-    # The file has four digits.
-    assert real["loss"] == pytest.approx(simulated.summary["final"]["eval_loss"], abs=1e-3)
+    jobs.JOBS["transformer"].prepare(Path(write_books(tmp_path)[1]), tmp_path)
+    job = "transformer", str(tmp_path), METHODS[DDP]
+    with hosts.ray_hosts(jobs.HOSTS) as (made, environment):
+        on_head = partial(made.run, 0, timeout_s=800, environment=environment)
+        real = beside_ray_train.time_job(on_head, *job, headline.RECIPE, 20, processes=1)
+    simulated = ray_train_tuning.held_out_loss(*job, 20, headline.RECIPE, 0)
+    assert real["loss"] == pytest.approx(simulated, abs=1e-3)
 
 
 def test_the_transformer_is_trained_tuned_and_tested_on_different_passages(tmp_path):
@@ -77,8 +74,7 @@ def test_tuning_finds_the_shortest_length_from_any_first_one(first):
     assert ray_train_tuning.shortest_run(runs, "local_sgd")["steps"] == 120
 
 
-@pytest.mark.parametrize("name", [DDP, "gossip_pga, 4 bits"])
-def test_each_row_of_the_transformer_gets_twelve_trials(name):
+def test_the_recipe_of_the_transformer_gets_twelve_trials():
     tried = set()
 
     def loss(recipe):
@@ -86,21 +82,24 @@ def test_each_row_of_the_transformer_gets_twelve_trials(name):
         distance = abs(recipe.beta1 - 0.45) + abs(recipe.embedding_ratio - 40)
         return distance + (recipe.clip_norm is None)
 
-    best = ray_train_tuning.tune_adamw(loss, METHODS[name]).stored()
+    best = ray_train_tuning.tune_adamw(loss).stored()
     assert len(tried) == 12
     assert (best["beta1"], best["embedding_ratio"], best.get("clip_norm")) == (0.45, 40, 1.0)
 
 
-def test_a_tuning_file_with_only_rates_gets_the_settings_that_it_was_tuned_with():
-    old = {"method": DDP, "steps": 600, "lr": 0.003, "loss": 4.2}
-    new = old | {"beta1": 0.6, "weight_decay": 0.04, "embedding_ratio": 5}
+def test_the_headline_has_the_tuned_recipe_of_ddp():
+    file = beside_ray_train.TUNING.with_name("ray_train_tuning_transformer.json")
+    tuned = ray_train_tuning.shortest_run(json.loads(file.read_text())["runs"], DDP)
+    assert jobs.Recipe.of(tuned) == headline.RECIPE
 
-    def recipe(job, run):
-        return jobs.Recipe.of(beside_ray_train.tuned_run(job, [run], beside_ray_train.FP16))
 
-    assert recipe("transformer", old) == (0.003, 0.9, 0.1, 10, 1.0)
-    assert recipe("transformer", new) == (0.003, 0.6, 0.04, 5, None)
-    assert recipe("resnet", old) == jobs.Recipe(0.003)
+def test_the_time_of_a_job_includes_a_warmup_with_the_steps_of_averaged_gradients():
+    losses = {(headline.FP16, 600): 4.1, (headline.GOSSIP, 600): 4.2, (headline.GOSSIP, 630): 4.1}
+    runs = [{"part": "steps", "method": m, "steps": s, "loss": v} for (m, s), v in losses.items()]
+    for method, first_s, step_s in [(headline.GRADIENTS, 20, 2), (headline.GOSSIP, 7, 1)]:
+        times = {"first_s": first_s, "step_s": step_s}
+        runs.append({"part": "times", "method": method, "slowdown": 1, **times})
+    assert headline.training_s(runs, headline.GOSSIP, 1) == 20 + 2 * (63 - 12) + (630 - 63)
 
 
 def test_the_speed_up_is_that_of_the_training_over_the_fp16_hook(capsys):

@@ -35,6 +35,8 @@ class Net(nn.Module):
         self.norm = nn.BatchNorm1d(5) if feature == "batch_norm" else nn.Identity()
         self.second, self.last = nn.Linear(181, 183), nn.Linear(183, 3)
         self.rare = nn.Linear(183, 1)
+        if feature == "no_scalar":  # FSDP refuses it
+            self.scale = nn.Parameter(torch.ones(1))
         if feature == "strided":  # as a convolution's weight is in channels_last
             self.second.weight = nn.Parameter(self.second.weight.detach().T.contiguous().T)
         self.feature, self.at, self.flag, self.passes = feature, at, flag, 0

@@ -55,6 +55,7 @@ VALUES = {
     **dict.fromkeys(["factor", "slowdown", "tail", "clip_changes", "codec_ms"], (1.5, 3.0)),
     **dict.fromkeys(["batch_size", "max_accumulate", "step", "start", "warmup"], (5, 9, 14)),
     **dict.fromkeys(["lr", "base_lr", "max_lr", "bandwidth_gbps"], (0.002, 0.01)),
+    "ddp_warmup": (0, 1, 5, 9, 0.25),
     "evaluate_every": (1, 4, 7, "epoch"),
     "epochs": (2, 3.5),
     "steps_per_epoch": (5,),
@@ -118,6 +119,8 @@ def value(rng, name, annotation=None, default=None):
         return {key: chosen} | options(
             rng, TABLES[name][chosen], always=name == "optimizer" and "lr"
         )
+    if name == "ddp_recipe":  # false is the same as the default
+        return True
     for part in parts_of(annotation):
         if get_origin(part) is Literal or part is bool:
             return rng.choice([v for v in get_args(part) or (True, not default) if v != default])
@@ -168,7 +171,10 @@ def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8), methods=METHODS, required=()):
         "topology": {"name": "path", "weights": "lazy"},  # all methods take it
         "network": {"compute_ms": 10, "bandwidth_gbps": 0.001},
     }
-    for option, annotation, default in parameters_of(selection._shared):
+    for option, annotation, default in (
+        *parameters_of(selection._shared),
+        *parameters_of(PRESETS[name]),
+    ):
         if option in required:
             config["algorithm"][option] = value(rng, option, annotation, default)
     changes = [

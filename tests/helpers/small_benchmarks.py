@@ -24,6 +24,7 @@ HELPERS = {
     "own_disks_program",
     "outer_tasks",
     "race_figure",
+    "recipe_jobs",
     "trials",
     "tuning",
     "whole_jobs_figure",
@@ -48,7 +49,17 @@ SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentra
 SMALL = {
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
-    "local_adam": ["--steps", "1"],
+    "ddp_recipe": ["--steps", "1", "--seeds", "1", "--row", "MiniLM", "--row", "ResNet, SGD"],
+    "headline": [
+        "--steps",
+        "2",
+        "--seeds",
+        "1",
+        "--part",
+        "steps",
+        "--method",
+        "gossip_pga, 4 bits",
+    ],
     "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
     "many_workers": ["--workers", "3"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
@@ -61,7 +72,6 @@ SMALL = {
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
-    "vocabulary": ["--steps", "2", "--seeds", "1"],
     "memory": ["--width", "64", "--case", "Local SGD"],
     "step": ["--model", "deep", "--pairs", "1"],
     "transients": [
@@ -105,7 +115,6 @@ AS_A_USER = (
 MORE_RESULTS = {
     "bad_days_launch",
     "bad_days_spot",
-    "beside_ray_train_transformer",
     "equal_steps",  # of the sweeps that test_worth.py loads, and `lora.py --quantized`
     "exchange_100ms_2_advised",
     "exchange_100ms_4_advised",
@@ -182,7 +191,12 @@ def write_novels_and_encoder(folder):
 
 
 DATA = {
-    "local_adam": lambda folder: ["--books", write_books(folder)[1]],
+    "ddp_recipe": lambda folder: [
+        *write_novels_and_encoder(folder),
+        "--cifar",
+        write_images(folder)[1],
+    ],
+    "headline": lambda folder: ["--books", write_books(folder)[1]],
     "lora": write_pretrained,
     "outer_settings": write_text_and_books,
     "sites_lora": write_pretrained,
@@ -192,7 +206,6 @@ DATA = {
     "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
     "beside_ray_train": lambda folder: ["--cifar", write_images(folder)[1]],
     "ray_train_tuning": lambda folder: ["--cifar", write_images(folder)[1]],
-    "vocabulary": lambda folder: ["--books", write_books(folder)[1]],
     "whole_job": write_novels_and_encoder,
 }
 

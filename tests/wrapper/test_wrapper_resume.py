@@ -31,6 +31,7 @@ WORKERS, STEPS = 3, 14
 AT, BETWEEN = 8, 9  # steps to stop after: with an average, if the period is 4, and without
 
 OUTER_STEPS = {"period": 4, "fragments": 2, "delay": 1}
+RECIPE = {"ddp_recipe": True, "ddp_warmup": AT}
 METHODS: dict[str, dict[str, Any]] = {
     "parallel_sgd": {"bits": None},
     "local_sgd": {"period": 4},
@@ -118,6 +119,9 @@ ROWS: dict[str, dict[str, Any]] = {
         f"pace in {method}": row(method, pace="by_speed")
         for method in ("diloco", "streaming_diloco", "qsr")
     },
+    "ddp_recipe": row("gossip_aga", **RECIPE),
+    "ddp_recipe with bits": row("gossip_pga", bits=16, overlap=True, **RECIPE),
+    "within ddp_warmup": row("local_sgd", **RECIPE | {"ddp_warmup": BETWEEN + 1}),
     "bits": row("parallel_sgd", bits=2),
     "bits and overlap": row("gossip_pga", bits=2, overlap=True),
     "bits in diloco": row("diloco", bits=4, outer_device="cpu"),
@@ -147,7 +151,7 @@ def test_every_option_has_a_row(group_of_one):
         (COMPRESSORS, WIRE_OPTIONS),
     ):
         for name, make in table.items():
-            assert {*inspect.signature(make).parameters} == {*rows[name]}, name
+            assert inspect.signature(make).parameters.keys() - RECIPE == {*rows[name]}, name
     for name in PRESETS.keys() - METHODS.keys():
         model, options = nn.Linear(2, 1), typical(PRESETS[name])
         with pytest.raises(decentral.UserError, match="decentral run"):
@@ -168,6 +172,8 @@ class Loop:
         make = PRESETS[arguments["algorithm"]]
         momentum = 0.0 if make(**typical(make)).rule.plain_sgd else 0.5
         own = torch.optim.SGD(self.model.parameters(), lr=0.05, momentum=momentum)
+        if "ddp_recipe" in arguments:
+            own = torch.optim.AdamW(self.model.parameters(), lr=0.05, betas=(0.9, 0.95))
         self.scheduler = torch.optim.lr_scheduler.StepLR(own, 7, gamma=0.7)
         if state is not None:
             self.load(state, own)

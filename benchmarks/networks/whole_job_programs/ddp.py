@@ -13,7 +13,7 @@ from torch.distributed.algorithms.ddp_comm_hooks.default_hooks import fp16_compr
 from torch.distributed.algorithms.ddp_comm_hooks.powerSGD_hook import PowerSGDState, powerSGD_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.networks.whole_job_programs.jobs import EMBEDDING, JOBS, PROCESSES
+from benchmarks.networks.whole_job_programs.jobs import EMBEDDING, FIRST_STEPS, JOBS, PROCESSES
 from decentral.config.reading import load
 from decentral.engines.experiment import build
 
@@ -62,12 +62,13 @@ def register_powersgd(ddp: DistributedDataParallel, rank: int) -> None:
 
 def train(
     config: dict[str, Any], bucket_mb: float, powersgd: int | None, fp16: bool
-) -> tuple[nn.Module, dict[str, float]]:
+) -> tuple[nn.Module, dict[str, Any]]:
     """Train this process on its share of the saved batches.
 
     Returns:
         The model, and a dictionary with its held-out `loss`, the time at which the training
-        `began`, and its duration `training_s`.
+        `began`, and its duration `training_s`. `first_s` and `last_s` are the seconds from then
+        until the end of the first steps, and of all steps.
     """
     rank, size = dist.get_rank(), dist.get_world_size()
     job, folder = JOBS[config["task"]["job"]], config["task"]["folder"]
@@ -85,7 +86,7 @@ def train(
     factor = partial(rate_factor, warmup=config["lr_schedule"]["warmup"], steps=config["steps"])
     schedule = torch.optim.lr_scheduler.LambdaLR(optimizer, factor)
     dist.barrier()
-    began = time.time()
+    began, ends = time.time(), []
     for batch in torch.load(f"{folder}/batches.pt").chunk(size, dim=1)[rank].flatten(1):
         job.loss(ddp(x[batch]), y[batch]).backward()
         if clip_norm := config["gradient"]["clip_norm"]:
@@ -93,11 +94,12 @@ def train(
         optimizer.step()
         optimizer.zero_grad()
         schedule.step()
-    training_s = time.time() - began
+        ends.append(time.time() - began)
     with torch.no_grad():
         for buffer in filter(torch.is_floating_point, model.buffers()):
             dist.all_reduce(buffer.div_(size))
         x, y = (tensor[rank::size] for tensor in test)
         loss = job.loss(model.eval()(x), y) * len(y) / len(test[1])
         dist.all_reduce(loss)
-    return model, {"loss": loss.item(), "began": began, "training_s": training_s}
+    times = {"began": began, "training_s": ends[-1], "first_s": ends[:FIRST_STEPS][-1]}
+    return model, {"loss": loss.item(), **times, "last_s": ends[-1]}

@@ -1,4 +1,4 @@
-"""The jobs of beside_ray_train.py, and the config that their simulated and real runs share."""
+"""The jobs of beside_ray_train.py and headline.py, and the config of their runs."""
 
 from collections.abc import Callable
 from functools import partial
@@ -16,6 +16,7 @@ from decentral.tasks.text import next_character_loss
 HOSTS, PROCESSES = 4, 2
 EMBEDDING = "characters.weight"
 BETA2 = 0.999
+FIRST_STEPS = 12  # are timed separately: they open connections, and PowerSGD does not compress them
 
 
 class Job(NamedTuple):
@@ -68,12 +69,6 @@ class Recipe(NamedTuple):
         """Return the settings as a stored run has them, with three digits."""
         settings = self._asdict().items()
         return {key: float(f"{value:.3g}") for key, value in settings if value is not None}
-
-    def for_local_adam(self, workers: int) -> "Recipe":
-        """Convert DDP's recipe for `workers` workers that each take their own AdamW steps."""
-        factor = workers**0.5
-        decay = self.weight_decay and self.weight_decay / factor
-        return self._replace(lr=self.lr * factor, weight_decay=decay)
 
 
 class Method(NamedTuple):

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 import decentral
 from benchmarks.networks.whole_job_programs import ddp
-from benchmarks.networks.whole_job_programs.jobs import PROCESSES
+from benchmarks.networks.whole_job_programs.jobs import FIRST_STEPS
 
 
 def ddp_loop(run: dict[str, Any]) -> None:
@@ -28,8 +28,11 @@ def write_result(out: str, **result: float) -> None:
     Path(out, "result.json").write_text(json.dumps(result))
 
 
-def train(config: dict[str, Any], out: str, options: dict[str, Any] | None) -> None:
-    """Train as `config` says. With `options`, the other arguments of `ddp.train`, use Ray Train."""
+def train(config: dict[str, Any], out: str, processes: int, options: dict[str, Any] | None) -> None:
+    """Train as `config` says, with `processes` on each host.
+
+    With `options`, the other arguments of `ddp.train`, Ray Train runs torch's DDP.
+    """
     if options:
         import ray.train.torch
 
@@ -37,20 +40,24 @@ def train(config: dict[str, Any], out: str, options: dict[str, Any] | None) -> N
         ray.train.torch.TorchTrainer(
             ddp_loop,
             train_loop_config={"config": config, "out": out, "options": options},
-            scaling_config=ray.train.ScalingConfig(num_workers=config["workers"] * PROCESSES),
+            scaling_config=ray.train.ScalingConfig(num_workers=config["workers"] * processes),
             run_config=ray.train.RunConfig(storage_path=out),
         ).fit()
         return
-    keys = {"address": "auto", "fsdp": False}
-    keys |= {"processes_per_worker": PROCESSES, "cpus_per_worker": PROCESSES}
+    keys: dict[str, Any] = {"address": "auto"}
+    if processes > 1:
+        keys |= {"processes_per_worker": processes, "cpus_per_worker": processes, "fsdp": False}
     run, called = decentral.run, time.time()
-    summary = run(config, out=f"{out}/run", engine="ray", ray=keys).summary
-    parts = summary["time"]
-    began, training_s = (
-        called + parts["start"],
-        parts["computing"] + parts["data"] + parts["waiting"],
+    result = run(config, out=f"{out}/run", engine="ray", ray=keys)
+    parts, ends = result.summary["time"], result.metrics.set_index("step").time_s
+    write_result(
+        out,
+        loss=result.summary["final"]["eval_loss"],
+        began=called + parts["start"],
+        training_s=parts["computing"] + parts["data"] + parts["waiting"],
+        first_s=ends.get(FIRST_STEPS, ends.iloc[-1]),
+        last_s=ends.iloc[-1],
     )
-    write_result(out, loss=summary["final"]["eval_loss"], began=began, training_s=training_s)
 
 
 if __name__ == "__main__":

@@ -9,7 +9,7 @@ from decentral.network.averaging.encoded import (
     marked_,
 )
 from decentral.network.codecs.chunks import model_encoding
-from decentral.network.codecs.quantization import Bits
+from decentral.network.codecs.quantization import MessageBits
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
@@ -51,8 +51,8 @@ class QuantizedParallel(Parallel):
     sends = "all-reduce of Q(D)"
     early_message = "gradient"
 
-    def __init__(self, bits: Bits):
-        self.bits: Bits = bits
+    def __init__(self, bits: MessageBits):
+        self.bits: MessageBits = bits
 
     def average_gradient_(self, replica: Replica, gradient: Tensor) -> None:
         """Replace `gradient` by the mean of all workers' quantized gradients, in place."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.sweeps.length import length_keys, with_steps
 from decentral.config.reading import load
 from decentral.config.schema import Config
@@ -101,10 +102,27 @@ def run_within(
 
 def probe_steps(config: Config, budget: Budget) -> tuple[Experiment, Estimate]:
     """Simulate a short trial of `config`. Return its experiment, and the steps that fit."""
-    probe = prepare(_probe_config(config))
+    probe = prepare(_probe_config(config, ddp_warmup=0))
     costs = _probe_costs(probe, budget)
     largest = float(np.diff(costs, prepend=0.0).max())
-    return probe, estimate_steps(costs, budget)._replace(max_step_cost=largest)
+    estimate = estimate_steps(costs, budget)._replace(max_step_cost=largest)
+    if warmup := choose_algorithm(config).ddp_warmup:
+        estimate = _with_warmup(estimate, warmup, config, budget)
+    return probe, estimate
+
+
+def _with_warmup(estimate: Estimate, warmup: float, config: Config, budget: Budget) -> Estimate:
+    """Correct the `estimate` of a run without a warm-up for the `warmup` of `ddp_recipe`."""
+    costs = _probe_costs(prepare(_probe_config(config, MAX_PROBE_STEPS)), budget)
+    warmup_cost = costs[-1] / len(costs)
+    later_cost = budget.amount / estimate.steps
+    if warmup < 1:
+        steps = budget.amount / (warmup * warmup_cost + (1 - warmup) * later_cost)
+    elif warmup * warmup_cost < budget.amount:
+        steps = warmup + (budget.amount - warmup * warmup_cost) / later_cost
+    else:
+        steps = budget.amount / warmup_cost
+    return Estimate(max(1, int(steps)), None, max(estimate.max_step_cost, warmup_cost))
 
 
 def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
@@ -140,9 +158,14 @@ def estimate_steps(costs: np.ndarray, budget: Budget) -> Estimate:
     return Estimate(steps, float(cost) if repeats else None)
 
 
-def _probe_config(config: Config) -> Config:
-    """Return a copy of `config` for a trial run that records the cost of every step."""
+def _probe_config(config: Config, ddp_warmup: int) -> Config:
+    """Return a copy of `config` for a trial run that records the cost of every step.
+
+    `ddp_warmup` replaces the warm-up of `ddp_recipe`, if the run has that option.
+    """
     changes = {"record": {"every": 1}, "diagnostics": None, "checkpoint": None, "loggers": None}
+    if config.algorithm.options.get("ddp_recipe"):
+        changes["algorithm.ddp_warmup"] = ddp_warmup
     return load(with_steps(config, MAX_PROBE_STEPS), changes)
 
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral.algorithms.selection import choose_algorithm
 from decentral.compat import data
 from decentral.config.changes import (
     adjustable_values,
@@ -269,6 +270,7 @@ def _resumed_from(
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
+    changes |= _kept_ddp_warmup(before, config)
     if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:
         changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
@@ -519,6 +521,21 @@ def _kept_warmup(before: Config, config: Config) -> dict[str, Any]:
         return {}
     warmup = warmup_length(old.options, schedule_length(before))
     return {"lr_schedule.warmup": warmup, "lr_schedule.warmup_ratio": None}
+
+
+def _kept_ddp_warmup(before: Config, config: Config) -> dict[str, Any]:
+    """Return the override with which a run of another length keeps the steps of `ddp_warmup`."""
+    if not (
+        before.algorithm.options.get("ddp_recipe") and config.algorithm.options.get("ddp_recipe")
+    ):
+        return {}
+    old, new = choose_algorithm(before), choose_algorithm(config)
+    if not 0 < (share := new.ddp_warmup or 0) < 1:
+        return {}
+    is_resized = old.ddp_warmup == share and before.steps != config.steps
+    if not (is_resized or isinstance(old.ddp_warmup, int)):
+        return {}
+    return {"algorithm.ddp_warmup": old.warmup_steps(before.steps)}
 
 
 def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:

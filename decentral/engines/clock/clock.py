@@ -336,7 +336,7 @@ class Clock:
         """
         early, step_s = self._early, self._just_computed_s
         share, self._second_stage = self._second_stage, 1.0
-        if early is None or step_s is None or not self.sends_early:
+        if early is None or step_s is None or not (self.sends_early and event.step in early.steps):
             return [(self.now, round(share * event.size))]
         may_split = event.kind in ("neighbours", "direct" if early.is_quantized else "everyone")
         if not may_split or (self._are_distant and not early.at_any_distance):

@@ -87,7 +87,8 @@ class PoisonSamples:
         if missed is None:
             return range(start, stop)
         last, delay = min(missed, stop - 1), bool(algorithm.overlap)
-        if algorithm.needs_topology or algorithm.rule.averages_gradients:
+        is_warmup = last < algorithm.warmup_steps(self._experiment.config.steps)
+        if algorithm.needs_topology or algorithm.rule.averages_gradients or is_warmup:
             # Peers may have received the message of the step in which the worker died, and miss
             # only the next one.
             return range(last - algorithm.gossip_period - delay, last + 1)

@@ -60,6 +60,11 @@ class ReplicatedGradient(ModuleGradient):
 
     _has_compared = False
 
+    @property
+    def _clips_buckets_together(self) -> bool:
+        # This must not depend on `releasing`: a process with a small shard sends it as a whole.
+        return self.reduction.delayed_clipping is not None and self.scaling is None
+
     def _load(self) -> None:
         _gather_into(self.parameters, self._module.parameters)
         self._module.load(self._views, first=self._all.stop)
@@ -73,7 +78,8 @@ class ReplicatedGradient(ModuleGradient):
             self._compare_modules()
         # A reduction normally overlaps with the next bucket's backward pass. On a CPU they compete
         # for the same cores, so wait for the reduction if other workers need its result.
-        overlaps = not self.value.is_cpu or self._on_range is None
+        is_needed = self._on_range is not None or self._clips_buckets_together
+        overlaps = not (self.value.is_cpu and is_needed)
         self._backward_in_buckets(loss, self._start_reduction, overlaps)
 
     def _start_reduction(self, bucket: slice) -> Callable[[], None]:

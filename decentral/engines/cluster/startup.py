@@ -11,7 +11,7 @@ from typing import Any
 
 import ray
 
-from decentral.algorithms.early_sending import why_not_early
+from decentral.algorithms.early_sending import recipe_sends_early, why_not_early
 from decentral.engines.checks.first_batches import warn_of_equal_batches
 from decentral.engines.checks.lost_settings import expected_of
 from decentral.engines.cluster import placement
@@ -125,6 +125,8 @@ class Startup:
         if algorithm.overlap or algorithm.rule.overlaps or algorithm.rule.asynchronous:
             return  # these methods compute while their messages travel
         if reason := why_not_early(self._experiment.config, algorithm):
+            if recipe_sends_early(self._experiment.config, algorithm):
+                reason += "; with algorithm.ddp_recipe=true, it does not"
             say(f"messages leave only after the backward pass, because {reason}")
 
     def _describe_backend(self) -> None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from decentral.algorithms.early_sending import early_message, why_not_early
+from decentral.algorithms.early_sending import early_message, early_steps
 from decentral.algorithms.fragments import cut_shard
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.engines.cluster.asynchronous_peer import PeerReplica
@@ -88,8 +88,8 @@ class WorkerParts:
     local_rank: tuple[int, int] = (0, 1)
 
     @property
-    def _sends_early(self) -> bool:
-        return why_not_early(self.experiment.config, self.experiment.algorithm) is None
+    def _early_steps(self) -> range:
+        return early_steps(self.experiment.config, self.experiment.algorithm)
 
     def sampler(
         self, members: Sequence[int] | None = None, order: DataOrder | None = None
@@ -119,7 +119,7 @@ class WorkerParts:
             before_fork=self.experiment.unread_data.restore,
             releases_early=bool(config.ray.send_early),
             # Small buckets pay only on the network. Within a machine, they only add messages.
-            bucket_bytes=None if self._sends_early else MAX_BUCKET_BYTES,
+            bucket_bytes=None if self._early_steps else MAX_BUCKET_BYTES,
         )
 
     def replica(
@@ -132,7 +132,7 @@ class WorkerParts:
             sender = None
             if early_message(rule) is not None:
                 sender = StepSender(
-                    gradient, self._sends_early, experiment.algorithm.quantized_bits
+                    gradient, self._early_steps, experiment.algorithm.quantized_bits
                 )
             return experiment.replica(
                 gradient, comm, number, scaling=gradient.scaling, sender=sender

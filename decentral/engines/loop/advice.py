@@ -3,6 +3,8 @@
 Nothing here changes a run. waiting_advice.py has the advice that depends on measured times.
 """
 
+import torch
+
 from decentral.algorithms import PRESETS
 from decentral.algorithms.adam_advice import short_second_moment
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
@@ -13,6 +15,7 @@ from decentral.engines.clock.options import unused_all_reduce
 from decentral.engines.evaluation.directions import announce_directions
 from decentral.engines.experiment import Experiment
 from decentral.tasks.task import model_and_loss
+from decentral.training.ddp_recipe import unconverted_note
 from decentral.training.optim.optimizers import (
     adam_beta2,
     needs_whole_parameters,
@@ -98,6 +101,8 @@ def _about_method(experiment: Experiment, resumes: bool) -> None:
         )
     if warning := discarded_steps(algorithm):
         warn(warning)
+    if algorithm.ddp_warmup is not None:
+        _about_recipe(experiment)
     model, beta2 = experiment.task.model, adam_beta2(config.optimizer)
     if warning := short_second_moment(algorithm, config.workers, model, lambda _: beta2):
         warn(warning)
@@ -120,3 +125,15 @@ def _about_method(experiment: Experiment, resumes: bool) -> None:
         receiver().warnings.append(f"{advice.reason}; set {advice.keys}")
     elif advice:
         warn(f"{advice.reason}; set {advice.keys}")
+
+
+def _about_recipe(experiment: Experiment) -> None:
+    """Tell the user what `ddp_recipe` does in this run."""
+    config, algorithm = experiment.config, experiment.algorithm
+    warmup = algorithm.warmup_steps(config.steps)
+    if warmup >= config.steps:
+        warn(f"algorithm.ddp_warmup is {warmup} steps, so the whole run averages gradients")
+    elif warmup:
+        say(f"ddp_recipe: the first {warmup} steps average gradients; {algorithm.name} follows")
+    if note := unconverted_note(experiment.make_optimizer([torch.zeros(1)]).param_groups):
+        say(note)

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from decentral.algorithms.early_sending import why_not_early
+from decentral.algorithms.early_sending import recipe_sends_early, why_not_early
 from decentral.algorithms.selection import choose_algorithm, choose_topology
 from decentral.algorithms.validation import (
     check_method,
@@ -20,6 +20,7 @@ from decentral.config.schema import Config
 from decentral.engines.clock.backward import backward_share
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
+from decentral.network.codecs.quantization import BFLOAT16_BITS
 from decentral.network.comm import all_reduce_bytes
 from decentral.tasks.data import in_memory
 from decentral.training.segment import Report
@@ -47,6 +48,7 @@ class WaitingAdvice:
         # An asynchronous worker computes while it waits.
         self._is_done = engine.experiment.algorithm.rule.asynchronous
         self._warm_up_steps = 0
+        self._ddp_steps = engine.experiment.algorithm.warmup_steps(engine.experiment.config.steps)
         self._has_exchanged = False  # the first exchange opens connections and compiles the codec
         self._steps = 0
         self._total_s = self._waiting_s = self._network_s = 0.0
@@ -59,6 +61,8 @@ class WaitingAdvice:
         if self._is_done or wait_s is None or busy_s is None or len(wait_s) != len(machines):
             return
         if len({*machines.values()}) < 2:  # there is no network, and workers may wait for a core
+            return
+        if report.stop - steps < self._ddp_steps:  # these steps are not the method's own
             return
         if self._warm_up_steps < WARM_UP_STEPS or not self._has_exchanged:
             self._warm_up_steps += steps
@@ -156,10 +160,16 @@ def _remedies(
     is_large = experiment.message_size >= MIN_QUANTIZED_BYTES
     if hides_gradients := hides_gradients and is_large:
         remedies["To train as DDP does, probably with little waiting"] = QUANTIZED_GRADIENTS
-    if is_large and not algorithm.quantized_bits:
+    if is_large and recipe_sends_early(config, algorithm):
+        purpose = (
+            "To send clipped steps during the backward pass, if your settings are those of DDP"
+        )
+        remedies[purpose] = {"algorithm.ddp_recipe": True}
+    bits = algorithm.quantized_bits or BFLOAT16_BITS
+    if is_large and bits == BFLOAT16_BITS:
         purpose = f"To keep {algorithm.name} and send less" if hides_gradients else "To send less"
         remedies[purpose] = {"algorithm.bits": BITS}
-    if is_large and (bits := algorithm.quantized_bits or 0) > FEWER_BITS:
+    elif is_large and bits > FEWER_BITS:
         halved = {"algorithm.bits": bits // 2}
         remedies["To send about half as much, at a small cost in loss"] = halved
     sharing, *other_counts = {*Counter(machines.values()).values()}

@@ -28,7 +28,7 @@ from decentral.network.averaging.encoded import (
 from decentral.network.averaging.models import Models, QuantizedGossip
 from decentral.network.codecs.chunks import Chunk, model_encoding, split_model
 from decentral.network.codecs.encoding import Encoding, count_pieces, ordered_mean
-from decentral.network.codecs.quantization import Bits
+from decentral.network.codecs.quantization import MessageBits
 from decentral.network.collectives import DirectExchange
 from decentral.network.gossip import NeighbourExchange
 from decentral.network.peer import PeerComm
@@ -68,7 +68,7 @@ class _Parts:
     """Encodes `x`, or its difference from `anchor`, one part at a time.
 
     Args:
-        bits: Bits for each number.
+        bits: MessageBits for each number.
         models: The tensors. `models.x` may be a gradient, and `models.anchor` may be empty.
         ranges: The ranges of `models.x` that form the parts, from its end to its beginning.
         workers: The number of workers of a mean, or 1 for gossip, whose codec must contract.
@@ -82,7 +82,7 @@ class _Parts:
 
     def __init__(
         self,
-        bits: Bits,
+        bits: MessageBits,
         models: Models,
         ranges: Sequence[slice],
         workers: int,
@@ -137,7 +137,12 @@ class GossipInParts:
     """
 
     def __init__(
-        self, bits: Bits, models: Models, ranges: Sequence[slice], comm: PeerComm, scratch: Tensor
+        self,
+        bits: MessageBits,
+        models: Models,
+        ranges: Sequence[slice],
+        comm: PeerComm,
+        scratch: Tensor,
     ):
         self._average, self._models = QuantizedGossip(bits), models
         self._parts = _Parts(bits, models, ranges, 1, scratch)
@@ -176,14 +181,14 @@ class MeanInParts:
 
     def __init__(
         self,
-        bits: Bits,
+        bits: MessageBits,
         models: Models,
         ranges: Sequence[slice],
         comm: PeerComm,
         average_whole: Callable[[], None],
         scratch: Tensor | None = None,
     ):
-        self._bits: Bits = bits
+        self._bits: MessageBits = bits
         self._models = models
         self._average_whole = average_whole
         self._parts = _Parts(bits, models, ranges, comm.n, scratch)

@@ -39,7 +39,7 @@ from decentral.network.averaging.encoded import (
 from decentral.network.checksums import is_equal
 from decentral.network.codecs.chunks import model_encoding, split_model
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
-from decentral.network.codecs.quantization import Bits
+from decentral.network.codecs.quantization import MessageBits
 from decentral.network.comm import Averaging, Comm, Mix, Pending, is_finite
 
 MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
@@ -126,7 +126,7 @@ class QuantizedGossip(ModelAverage):
     The quantization error stays in the model and is sent later, so the codec must contract.
     """
 
-    bits: Bits
+    bits: MessageBits
 
     def encode(self, models: Models) -> Tensor:
         return _encode_difference(models, model_encoding(self.bits, models.shapes, False, models.x))
@@ -152,7 +152,7 @@ class QuantizedMean(ModelAverage):
     workers adopt the new anchor, which discards that error, so the codec must be unbiased.
     """
 
-    bits: Bits
+    bits: MessageBits
     is_late: bool
 
     def encode(self, models: Models) -> Tensor:
@@ -194,7 +194,7 @@ class QuantizedMean(ModelAverage):
         return model_encoding(self.bits, models.shapes, unbiased, models.x, models.comm.n)
 
 
-def mean_model(models: Models, bits: Bits, step: int) -> Tensor:
+def mean_model(models: Models, bits: MessageBits, step: int) -> Tensor:
     """Return anchor + m as a new tensor, [D] or [1, D], without counting the traffic."""
     comm, anchor, unsound = models.comm, models.anchor, is_unsound(models.x)
     model = (anchor if anchor.dim() == 1 else anchor[:1]).clone()

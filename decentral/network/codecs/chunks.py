@@ -20,7 +20,7 @@ from decentral.network.codecs.encoding import (
     encoding_for_mean,
     ordered_mean,
 )
-from decentral.network.codecs.quantization import Bits, Quantizer, round_up
+from decentral.network.codecs.quantization import BFLOAT16_BITS, MessageBits, Quantizer, round_up
 
 # Biases and the gains of norms are a tiny part of a model, and their numbers differ widely in size.
 # They are sent in bfloat16. A longer vector is quantized, like one row of a matrix.
@@ -36,7 +36,7 @@ MIN_PRUNED_SHARE = 0.1
 
 
 class _BFloat16(NamedTuple):
-    """A bfloat16 codec for vectors, and for rows that are too short to gain from a `Quantizer`."""
+    """The codec for 16 bits, for vectors, and for rows that are too short for a `Quantizer`."""
 
     size: int = 1
     record_bytes: int = 2
@@ -173,7 +173,7 @@ class MergedChunk(Chunk):
 
 
 def model_encoding(
-    bits: Bits,
+    bits: MessageBits,
     shapes: tuple[tuple[int, ...], ...],
     unbiased: bool,
     x: Tensor,
@@ -206,7 +206,7 @@ def merge_chunks(chunks: tuple[Chunk, ...], pieces: int, device: torch.device) -
 
 @lru_cache(maxsize=1024)
 def split_into_chunks(
-    shapes: tuple[tuple[int, ...], ...], bits: Bits, is_cpu: bool = True
+    shapes: tuple[tuple[int, ...], ...], bits: MessageBits, is_cpu: bool = True
 ) -> tuple[Chunk, ...]:
     """Divide a flat gradient into chunks: sets of rows that one codec encodes together.
 
@@ -218,7 +218,7 @@ def split_into_chunks(
 
 @lru_cache(maxsize=1024)
 def split_into_messages(
-    shapes: tuple[tuple[int, ...], ...], bits: Bits, is_cpu: bool
+    shapes: tuple[tuple[int, ...], ...], bits: MessageBits, is_cpu: bool
 ) -> list[list[Chunk]]:
     """Return the chunks of `split_into_chunks`, grouped so that small chunks share a message."""
     chunks = split_into_chunks(shapes, bits, is_cpu)
@@ -229,14 +229,18 @@ def split_into_messages(
 
 @lru_cache(maxsize=64)
 def split_model(
-    bits: Bits, shapes: tuple[tuple[int, ...], ...], unbiased: bool, start: int = 0
+    bits: MessageBits, shapes: tuple[tuple[int, ...], ...], unbiased: bool, start: int = 0
 ) -> tuple[Chunk, ...]:
     """Divide a flat model from the index `start` into chunks. See `Quantizer` for `unbiased`."""
     return _split(shapes, bits, MODEL_CHUNK_SIZE, unbiased, start)
 
 
 def _split(
-    shapes: Sequence[tuple[int, ...]], bits: Bits, chunk_size: int, unbiased: bool, start: int = 0
+    shapes: Sequence[tuple[int, ...]],
+    bits: MessageBits,
+    chunk_size: int,
+    unbiased: bool,
+    start: int = 0,
 ) -> tuple[Chunk, ...]:
     """Divide tensors of `shapes`, the first at `start`, into chunks of about `chunk_size`."""
     chunks: dict[Quantizer | _BFloat16, list[Chunk]] = {}
@@ -245,10 +249,10 @@ def _split(
         if size == 0:
             continue
         width = size // shape[0] if len(shape) > 1 else size
-        codec = Quantizer.for_rows(bits, width)._replace(unbiased=unbiased)
         is_vector = len(shape) < 2 and size <= MAX_VECTOR_SIZE
-        if is_vector or codec.row_bytes(width) >= width * torch.bfloat16.itemsize:
-            codec, width = _BFloat16(), 1
+        codec = _BFloat16() if is_vector else _codec_for_rows(bits, width, unbiased)
+        if isinstance(codec, _BFloat16):
+            width = 1
         same_codec = chunks.setdefault(codec, [Chunk(codec)])
         count = size // width
         max_rows = max(1, chunk_size // width)
@@ -260,6 +264,14 @@ def _split(
             same_codec[-1].add(rows)
         start += size
     return tuple(chunk for same_codec in chunks.values() for chunk in same_codec)
+
+
+def _codec_for_rows(bits: MessageBits, width: int, unbiased: bool) -> Quantizer | _BFloat16:
+    """Return the quantizer for rows of `width` numbers, unless bfloat16 is as small."""
+    if bits == BFLOAT16_BITS:
+        return _BFloat16()
+    codec = Quantizer.for_rows(bits, width)._replace(unbiased=unbiased)
+    return codec if codec.row_bytes(width) < width * torch.bfloat16.itemsize else _BFloat16()
 
 
 def encoded_size(chunks: Sequence[Chunk], workers: int) -> int:

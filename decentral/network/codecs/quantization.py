@@ -18,7 +18,7 @@ depend on which other groups are encoded with it.
 and eager code give the same bits. The layout of a record must not change: buckets store records.
 """
 
-from typing import Literal, NamedTuple, get_args
+from typing import Final, Literal, NamedTuple, get_args
 
 import torch
 from torch import Tensor
@@ -29,6 +29,8 @@ from decentral.utils.messages import warn
 
 Bits = Literal[1, 2, 4, 8]
 BITS: tuple[Bits, ...] = get_args(Bits)
+MessageBits = Literal[1, 2, 4, 8, 16]  # the option `bits` of a method
+BFLOAT16_BITS: Final = 16  # chunks.py then rounds to bfloat16, instead of using this codec
 
 # Numbers that are rotated together. 16 are a tenth faster than 32, but leave more bias.
 BLOCK_SIZES = (32, 16, 8)

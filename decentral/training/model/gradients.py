@@ -51,9 +51,14 @@ def parameters_of(nodes: Iterable[Node]) -> set[Tensor]:
     return {leaf for leaf in leaves if isinstance(leaf, nn.Parameter)}
 
 
+def clip_coefficient(length: Tensor, max_norm: float) -> Tensor:
+    """Return the factor by which torch.nn.utils.clip_grad_norm_ scales a gradient of `length`."""
+    return (max_norm / (length + 1e-6)).clamp_(max=1.0)
+
+
 def clip_(
     gradient: Tensor, max_norm: float, sum_shards: Callable[[Tensor], Tensor] | None = None
-) -> Tensor:
+) -> tuple[Tensor, Tensor]:
     """Scale each worker's gradient in place, so that its norm is at most `max_norm`.
 
     g_i <- g_i min(1, max_norm / (||g_i|| + 1e-6)), as in torch.nn.utils.clip_grad_norm_.
@@ -64,16 +69,16 @@ def clip_(
         sum_shards: Sums a value over all processes, if each holds a shard of the gradient.
 
     Returns:
-        The norm of `gradient` before clipping, [...], without the shards of other processes.
+        The norm of `gradient` before clipping, [...], and that of all shards together, [..., 1].
     """
     local = norm(gradient)
     length = local.unsqueeze(-1)
     if sum_shards is not None:
         length = sum_shards(length.square()).sqrt()
-    factor = (max_norm / (length + 1e-6)).clamp_(max=1.0)
+    factor = clip_coefficient(length, max_norm)
     if not (factor.is_cpu and factor.numel() == 1 and factor == 1):  # a GPU would have to wait
         gradient.mul_(factor)
-    return local
+    return local, length
 
 
 def gradient_variance(square: Tensor | float, total: Tensor, batches: int) -> Tensor:
@@ -106,6 +111,8 @@ class Reduction:
             `mean_over="batches"`.
         measures_norm: Whether to compute `square` even without clipping.
         square: The squared norm of this process's shard before clipping, float64 [...], if known.
+        length: The norm of the whole gradient that was last clipped, [..., 1].
+        delayed_clipping: Replaces the clipping of the whole gradient: see ddp_recipe.py.
     """
 
     def __init__(
@@ -116,15 +123,17 @@ class Reduction:
         mean_over: str = "batches",
         sum_shards: Callable[[Tensor], Tensor] | None = None,
     ):
-        self._clip_norm = clip_norm
+        self.clip_norm = clip_norm
         self._clips_mean = clip_norm is None or not clip_before_average
-        self._sum_shards = sum_shards
+        self.sum_shards = sum_shards
         self._awaits_mean = False
         self.targets: Tensor | None = None
         if x is not None and mean_over == "targets":
             self.targets = x.new_zeros(x.shape[:-1], dtype=torch.float64)
         self.measures_norm = False
         self.square: Tensor | None = None
+        self.length: Tensor | None = None
+        self.delayed_clipping: Callable[[Tensor, slice], Tensor] | None = None
 
     @contextmanager
     def awaiting_mean(self) -> Iterator[None]:
@@ -153,14 +162,20 @@ class Reduction:
             self._measure_and_clip_(gradient)
         self._weigh_(gradient)
 
-    def finish_range_(self, part: Tensor, batches: int) -> None:
-        """Apply `finish_` to a `part` of the gradient. Reset `square` before the first part."""
-        is_deferred = self._awaits_mean and self._clips_mean
-        assert is_deferred or self._clip_norm is None, "clipping needs the whole gradient"
+    def finish_range_(self, part: Tensor, batches: int, parameters: slice) -> None:
+        """Apply `finish_` to `part`, the gradient of the `parameters` with these indices.
+
+        Reset `square` before the first part.
+        """
         if self.targets is None and batches > 1:
             part.div_(batches)
-        if self.measures_norm and not is_deferred:
-            square = norm(part).double().square_()
+        square = None
+        if self.delayed_clipping is not None:
+            square = self.delayed_clipping(part, parameters)
+        elif not (self._awaits_mean and self._clips_mean):
+            assert self.clip_norm is None, "clipping needs the whole gradient"
+            square = norm(part).double().square_() if self.measures_norm else None
+        if self.measures_norm and square is not None:
             self.square = square if self.square is None else self.square + square
         self._weigh_(part)
 
@@ -179,8 +194,11 @@ class Reduction:
             gradient.mul_(self.targets.to(accumulation_dtype(gradient.dtype)).unsqueeze(-1))
 
     def _measure_and_clip_(self, gradient: Tensor) -> None:
-        if self._clip_norm is not None:
-            length = clip_(gradient, self._clip_norm, self._sum_shards)
-            self.square = length.double().square() if self.measures_norm else None
+        if self.delayed_clipping is not None:
+            square = self.delayed_clipping(gradient, slice(None))
+            self.square = square if self.measures_norm else None
+        elif self.clip_norm is not None:
+            local, self.length = clip_(gradient, self.clip_norm, self.sum_shards)
+            self.square = local.double().square() if self.measures_norm else None
         elif self.measures_norm:
             self.square = norm(gradient).double().square_()

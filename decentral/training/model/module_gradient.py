@@ -235,7 +235,7 @@ class ModuleGradient:
                 square += squared_norm(self.value - before)
         self._store_buffers()
         loss = self._mean_loss(losses)
-        if self._on_range is not None:
+        if self._on_range is not None or self._clips_buckets_together:
             return loss
         self._store_parameters(self._all)
         if self.scaling is not None:
@@ -244,6 +244,11 @@ class ModuleGradient:
             self.variance = gradient_variance(square, self.value, len(losses))
         self.reduction.finish_(self.value, len(losses))
         return loss
+
+    @property
+    def _clips_buckets_together(self) -> bool:
+        """Whether the worker's processes sum the norms of each bucket in the backward pass."""
+        return False
 
     def _take_gradients(self) -> list[Tensor | None]:
         """Remove the parameters' gradients, and return them.
@@ -342,7 +347,9 @@ class ModuleGradient:
         background = contextlib.nullcontext()
         # With more threads, two OpenMP thread pools would compete for the cores by spinning.
         has_one_thread = self.value.is_cpu and torch.get_num_threads() == 1
-        if self._waits is not None and has_one_thread and self._buckets.releases_early:
+        # The collectives of two threads could have a different order in each process.
+        may_use_thread = has_one_thread and not self._clips_buckets_together
+        if self._waits is not None and may_use_thread and self._buckets.releases_early:
             background = self._background.running(self._waits)
         in_flight: deque[Callable[[], None]] = deque()
 
@@ -374,11 +381,13 @@ class ModuleGradient:
             finish(keep=0)
 
     def _release(self, bucket: slice) -> None:
-        """Within `releasing`, complete the range of a bucket whose gradients are in `value`."""
+        """Complete the range of a bucket whose gradients are in `value`, if it cannot wait."""
+        if self._on_range is None and not self._clips_buckets_together:
+            return
         place = self._range_of(bucket)
+        self._store_parameters(bucket)
+        self.reduction.finish_range_(self.value[place], self.batches.count, bucket)
         if self._on_range is not None and place.start < place.stop:
-            self._store_parameters(bucket)
-            self.reduction.finish_range_(self.value[place], self.batches.count)
             self._on_range(place)
 
     def _range_of(self, bucket: slice) -> slice:

@@ -147,8 +147,9 @@ def run_pass(model: FlatModel, forward: Callable[[], Tensor], is_plain: bool = F
     loss = forward()
     if model.has_collective_passes:  # FSDP computes with temporary parameters, which it frees
         loss.backward()
-        reached = [p for p in model.module.parameters() if p.grad is not None]
-        of_shards: dict[Tensor, Tensor] = {p: local(p.grad).norm() for p in reached}
+        of_shards: dict[Tensor, Tensor] = {
+            p: local(p.grad).norm() for p in model.module.parameters() if p.grad is not None
+        }
         model.module.zero_grad()
         return Pass(loss, of_shards, set())
     trained = [parameter for parameter in model.module.parameters() if parameter.requires_grad]

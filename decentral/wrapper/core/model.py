@@ -141,6 +141,11 @@ class UserModel:
             self._has_gradient = True
         return self._gradient
 
+    def free_gradient(self) -> None:
+        """Release the memory of `value` until it is read again."""
+        self._gradient = self.parameters.grad = None
+        self._has_gradient = False
+
     def gradients(self) -> list[Tensor]:
         """Return the local shard of each gradient that is not None."""
         return [local(p.grad) for p in self._parameters if p.grad is not None]

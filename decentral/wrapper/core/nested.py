@@ -42,6 +42,11 @@ def load_nested(optimizers: Sequence[Optimizer], state_dict: Mapping[str, Any]) 
         inner.param_groups = groups
 
 
+def inner_optimizers(optimizers: Sequence[Optimizer]) -> list[Optimizer]:
+    """Return the optimizers inside `optimizers` that have their own state."""
+    return [inner for inner, _ in _nested(optimizers).values()]
+
+
 def _nested(optimizers: Sequence[Optimizer]) -> dict[str, tuple[Optimizer, list[int]]]:
     """Find the optimizers that are attributes of `optimizers`, as in ZeroRedundancyOptimizer.
 

@@ -12,7 +12,7 @@ from decentral.training.model.flat_model import local
 from decentral.wrapper.core import bypass
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.model import UserModel
-from decentral.wrapper.core.nested import load_nested, state_of_nested
+from decentral.wrapper.core.nested import inner_optimizers, load_nested, state_of_nested
 
 
 def innermost(optimizer: Any) -> Any:
@@ -69,6 +69,11 @@ class UserOptimizers:
     def param_groups(self) -> list[dict[str, Any]]:
         """The parameter groups of all optimizers."""
         return [group for each in self._optimizers for group in each.param_groups]
+
+    @property
+    def nested(self) -> list[torch.optim.Optimizer]:
+        """The inner optimizers whose state `state` omits, as in ZeroRedundancyOptimizer."""
+        return inner_optimizers(self._optimizers)
 
     @property
     def accumulates(self) -> bool:

@@ -121,6 +121,9 @@ class MethodState:
             options,
             Periods(self._algorithm.gossip_period, self._algorithm.schedule.group_period),
             repair,
+            self._algorithm.recipe(
+                0, optimizers, self._optimizers.nested
+            ),  # the warm-up is in steps
         )
         self.replica.is_replaced = self.replaced.found
         self.replaced.forget()

@@ -16,6 +16,7 @@ from torch.utils.hooks import RemovableHandle
 from decentral.algorithms import Algorithm
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.errors import UserError
+from decentral.network.codecs.quantization import BFLOAT16_BITS
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
 from decentral.training.measurements import squared_distance
@@ -143,7 +144,8 @@ class Peers(Strategy):
                 replaced.found.fill_(True)
         loaded.forget()
         is_replaced = self._depends_on_weights and replaced.peek()
-        if self.algorithm.quantized_bits and (is_replaced or not self._has_stepped):
+        fills_zeros = self.algorithm.quantized_bits not in (None, BFLOAT16_BITS)
+        if fills_zeros and (is_replaced or not self._has_stepped):
             replaced.warn_of_pruning()
         if is_replaced and not self.algorithm.rule.plain_average:
             replaced.found.zero_()
@@ -239,8 +241,9 @@ class Peers(Strategy):
         if skips:
             segment = replace(segment, pace=(0.0,))
         if not self.exchanges(segment):  # without a copy of the model
-            if not skips:
-                self.optimizers.step_model()
+            with replica.following_recipe(step):
+                if not skips:
+                    self.optimizers.step_model()
         else:
             # The local step gathers the parameters itself, unless this worker skips it.
             self.model.gather(parameters=skips or not rule.plain_average)
@@ -252,6 +255,8 @@ class Peers(Strategy):
                 replica.run_step(segment, step)
             self.model.scatter()
             self.optimizers.average_remembered(replica.mix_)
+        if replica.is_warmup(step) and not replica.is_warmup(step + 1):
+            self.model.free_gradient()
         self.comm.take_events()  # only the simulated clock reads them
         if self.method.pace is not None or rule.delay:  # reading the stopwatch syncs a GPU
             step_s = self._timer.end_step(stopwatch.take())
@@ -358,7 +363,7 @@ class Peers(Strategy):
     @torch.no_grad()
     def average_gradients(self) -> None:
         """Replace each gradient by its mean over all workers, if the method averages gradients."""
-        if not self.algorithm.rule.averages_gradients or self.optimizers.accumulates:
+        if not self.replica.rule_at(self.steps).averages_gradients or self.optimizers.accumulates:
             return
         self.check_ready()
         self._follow_changes()

@@ -79,7 +79,7 @@ def _announce_batch(peers: Peers) -> None:
     """Report to the other workers that this one has a batch, if they exchange in this step."""
     if _gathers_status_at(peers, peers.steps):
         status = _gather_status(peers.comm, peers.steps, True, peers.steps, peers.replica.lr)
-        _check_first_batch(peers, status)
+        _check_missing_batch(peers, status)
         peers.replica.lr_of_all = status.lr
 
 
@@ -90,7 +90,7 @@ def _take_part(peers: Peers) -> None:
     while True:
         step = next(step for step in count(peers.steps) if _gathers_status_at(peers, step))
         status = _gather_status(peers.comm, step, False, finished, peers.replica.lr)
-        _check_first_batch(peers, status)
+        _check_missing_batch(peers, status)
         while peers.steps < (step if status.anyone else status.steps):
             peers.run_step(peers.next_segment(), skips=True)
         if not status.anyone:
@@ -110,7 +110,15 @@ def _gathers_status_at(peers: Peers, step: int) -> bool:
     return peers.exchanges(next_segment(peers.algorithm, step, stops=[step + 1]))
 
 
-def _check_first_batch(peers: Peers, status: JoinStatus) -> None:
-    """Raise UserError if only some of the workers have a batch for the run's first step."""
-    if peers.is_new and status.anyone and not status.everyone:
+def _check_missing_batch(peers: Peers, status: JoinStatus) -> None:
+    """Raise UserError if only some workers have a batch for the first step, or for the warm-up."""
+    if status.everyone or not status.anyone:
+        return
+    if peers.is_new:
         raise UserError("each worker needs at least one batch before the first step")
+    if peers.replica.is_warmup(peers.steps):
+        raise UserError(
+            "each worker needs a batch in each step of the warm-up, but one has only"
+            f" {peers.steps}; shorten the warm-up, or give all workers the same number of batches",
+            "ddp_warmup",
+        )

@@ -33,6 +33,8 @@ pytestmark = pytest.mark.slow
 
 PARALLEL = {"algorithm": {"name": "parallel_sgd"}, "topology": None}
 BITS = {"algorithm.bits": 4}
+RECIPE = {"algorithm.ddp_recipe": True, "algorithm.ddp_warmup": 2, "gradient.clip_norm": 0.3}
+RECIPE |= {"optimizer": {"name": "adamw", "lr": 0.01}}
 BY_TARGETS = {"gradient": {"mean_over": "targets", "clip_norm": 0.1, "accumulate": 2}}
 
 
@@ -87,6 +89,12 @@ CASES = {
     "nan in a window": {"name": "window", "task.feature": "nan", "task.at": 3},
     "gradients": PARALLEL | {"task.feature": "batch_norm", "gradient.accumulate": 2},
     "clipped gradients": PARALLEL | {"gradient.clip_norm": 0.1},
+    "recipe": RECIPE | {"gradient.accumulate": 2},
+    "recipe with bits": RECIPE | BITS,
+    "recipe and nan": RECIPE | {"task.feature": "nan", "task.at": 5},
+    "recipe and nan in the warm-up": RECIPE | {"task.feature": "nan", "task.at": 2},
+    "16 bits": {"algorithm.bits": 16},
+    "gradients in 16 bits": PARALLEL | {"algorithm.bits": 16},
     "outer steps": {"algorithm": {"name": "diloco", "period": 3}, "topology": None},
     "nan in gossip": {"task.feature": "nan", "task.at": 3},
     "nan in a mean": {"task.feature": "nan", "task.at": 4},
@@ -267,3 +275,9 @@ def test_a_rule_that_drops_its_pending_average_is_refused(averages):
     algorithm = {"name": f"{__name__}:forgetful", "averages": averages}
     with hosting(2) as (port,):
         run_on_ranks(2, refused_step, load(CONFIG, {"workers": 2, "algorithm": algorithm}), port)
+
+
+def test_clipped_steps_leave_early_before_and_after_the_switch():
+    config = load(CONFIG, RECIPE)
+    with hosting(config.workers, 1) as (port,):
+        assert run_on_ranks(config.workers, trained, config, port)[0][2] == config.steps

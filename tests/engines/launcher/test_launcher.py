@@ -29,6 +29,7 @@ from decentral.analysis.results import runs
 from decentral.cli import main
 from decentral.engines.launcher.batches import samples_of_batches
 from decentral.errors import UserError, WorkerError
+from decentral.training.ddp_recipe import CONVERTED_FOR
 from decentral.wrapper import checkpoint
 from decentral.wrapper.core.loaders import Data
 from decentral.wrapper.elastic import Launched
@@ -222,6 +223,30 @@ def test_a_worker_is_replaced_while_a_quantized_average_is_in_flight(launch, tmp
     results = launch(loop, 3, out=tmp_path / "run", save_every=25)
     assert len(results) == 3
     check_batches(results, 80, rtol=1e-5)  # with different anchors, the models would stay apart
+
+
+class WithAdam(Loop):
+    """Also returns the number of workers for which Adam's state is converted."""
+
+    def build(self, worker):
+        torch.manual_seed(worker.number)
+        model = nn.Linear(4, 2, bias=False, dtype=torch.float64)
+        self.inner = torch.optim.AdamW(model.parameters(), lr=self.lr, betas=(0.9, 0.95))
+        optimizer = decentral.wrap(model, self.inner, self.method, **self.options)
+        return optimizer, model, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
+
+    def __call__(self, worker):
+        return super().__call__(worker), self.inner.param_groups[0][CONVERTED_FOR]
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("warmup", [5, 9, 10, 60])
+def test_a_worker_is_replaced_around_the_switch_of_ddp_recipe(launch, tmp_path, warmup):
+    options = {"ddp_recipe": True, "ddp_warmup": warmup, "bits": 16}
+    loop = WithAdam(tmp_path, 80, deaths=[(1, 0, 9)], wait=20, **options)
+    results, converted_for = zip(*launch(loop, 3, out=tmp_path / "run"), strict=True)
+    assert converted_for == (3, 3, 3)
+    check_batches(results, 80)
 
 
 @pytest.mark.nightly

@@ -235,3 +235,21 @@ def with_another_optimizer(folder):
 
 def test_another_optimizer_is_refused(tmp_path):
     on_two_ranks(with_another_optimizer, tmp_path)
+
+
+def with_recipe(folder):
+    options = {"optim": "adamw_torch_fused", "save_strategy": "steps", "save_steps": 3}
+    recipe = {"algorithm": "local_sgd", "period": 50, "ddp_recipe": True, "ddp_warmup": 3}
+    ddp, ours = (outcome(folder / str(bool(a)), a, options) for a in (None, recipe))
+    resumed = make_trainer(folder / "resumed", recipe, **options)
+    resumed.train(resume_from_checkpoint=str(folder / "True/checkpoint-6"))
+    return ddp, ours, numbers(resumed.model.state_dict())
+
+
+@pytest.mark.nightly
+def test_ddp_recipe_begins_as_ddp_and_logs_the_users_rate(tmp_path):
+    ddp, ours, resumed = on_two_ranks(with_recipe, tmp_path)[0]
+    for name in (name for name in ddp if "learning_rate" in name or "-3/model.s" in name):
+        assert ours[name] == pytest.approx(ddp[name], abs=1e-12), name
+    assert ours["model"] != pytest.approx(ddp["model"], abs=1e-6)
+    assert resumed == pytest.approx(ours["model"], abs=1e-12)

@@ -273,3 +273,23 @@ def with_another_optimizer(folder):
 
 def test_another_optimizer_is_refused(tmp_path):
     on_two_ranks(with_another_optimizer, tmp_path)
+
+
+def with_recipe(folder):
+    def adam(module):
+        return torch.optim.AdamW(module.parameters(), lr=0.01)
+
+    def trained(average, steps):
+        module = make_module(configure_optimizers=adam)
+        fit(folder, average, module, max_steps=steps, enable_checkpointing=False)
+        return numbers(module.state_dict())
+
+    recipe = {"algorithm": "local_sgd", "period": 50, "ddp_recipe": True, "ddp_warmup": 3}
+    return [[trained(average, steps) for average in (None, recipe)] for steps in (3, 5)]
+
+
+@pytest.mark.nightly
+def test_ddp_recipe_begins_as_ddp(tmp_path):
+    (ddp, ours), (later_ddp, later) = on_two_ranks(with_recipe, tmp_path)[0]
+    assert ours == pytest.approx(ddp, abs=1e-12)
+    assert later != pytest.approx(later_ddp, abs=1e-6)

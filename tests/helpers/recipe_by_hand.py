@@ -1,0 +1,98 @@
+"""The equations of `algorithm.ddp_recipe`, written out for separate models in float64."""
+
+import copy
+import math
+
+import torch
+from torch.nn.utils import clip_grad_norm_, get_total_norm
+
+from decentral.config.reading import load
+from decentral.engines.experiment import build
+from tests.helpers import bucketed_task
+
+WARMUP = 3
+RECIPE = {"name": "gossip_pga", "period": 4, "ddp_recipe": True, "ddp_warmup": WARMUP}
+ADAMW = {"name": "adamw", "lr": 0.01, "betas": [0.8, 0.9], "eps": 1e-3, "weight_decay": 0.3}
+CONFIG = bucketed_task.CONFIG | {
+    "workers": 4,
+    "steps": 10,
+    "algorithm": RECIPE,
+    "optimizer": ADAMW,
+    "gradient": {"clip_norm": 0.7},  # some steps are clipped, and some parameters in them
+    "lr_schedule": {"name": "exponential", "gamma": 0.9},
+    "record": {"every": 1},
+}
+LOCAL = {"algorithm": RECIPE | {"name": "local_sgd"}, "topology": None}
+
+
+class HandWrittenAdam:
+    """Adam or AdamW, whose second moment takes g^2 / n."""
+
+    def __init__(self, parameters, options):
+        self.parameters, self.options = parameters, options
+        self.m, self.v, self.top = ([torch.zeros_like(p) for p in parameters] for _ in range(3))
+        self.beta2 = options["betas"][1]
+
+    @torch.no_grad()
+    def step(self, t, lr, n):
+        (beta1, given), decay = self.options["betas"], self.options["weight_decay"]
+        beta2 = min(given ** (1 / n), max(given, 0.999))
+        for p, m, v, top in zip(self.parameters, self.m, self.v, self.top, strict=True):
+            if t > 1:  # the bias-corrected moment stays when beta2 changes
+                for moment in (v, top):
+                    moment *= (1 - beta2 ** (t - 1)) / (1 - self.beta2 ** (t - 1))
+            is_coupled = self.options["name"] == "adam"
+            g = p.grad + decay * p * is_coupled
+            p *= 1 - lr * decay * (not is_coupled)
+            m.copy_(beta1 * m + (1 - beta1) * g)
+            v.copy_(beta2 * v + (1 - beta2) * g**2 / n)
+            top.copy_(top.maximum(v) if self.options.get("amsgrad") else v)
+            p -= lr * m / (1 - beta1**t) / ((top / (1 - beta2**t)).sqrt() + self.options["eps"])
+        self.beta2 = beta2
+
+
+def by_hand(config):
+    """Return the mean model's parameters after the run of `config`."""
+    experiment = build(config := load(config))
+    n, clip_norm, options = config.workers, config.gradient.clip_norm, config.algorithm.options
+    x, y = experiment.task.train.tensors
+    sampler = experiment.data.sampler([*range(n)])
+    models = [copy.deepcopy(experiment.task.model).double() for _ in range(n)]
+    weights = [[*model.parameters()] for model in models]
+    settings = config.optimizer.options | {"name": config.optimizer.name}
+    optimizers = [HandWrittenAdam(own, settings) for own in weights]
+    coefficients = [1.0] * n
+    for step in range(config.steps):
+        is_warmup = step < options["ddp_warmup"]
+        for model, own, rows in zip(models, weights, sampler.indices(step), strict=True):
+            loss = experiment.task.loss(model(x[rows].double()), y[rows])
+            gradients = torch.autograd.grad(loss, own, materialize_grads=True)
+            for parameter, gradient in zip(own, gradients, strict=True):
+                parameter.grad = gradient
+        if is_warmup:
+            mix([[p.grad for p in own] for own in weights], torch.full((n, n), 1 / n, dtype=float))
+        for i, own in enumerate(weights if clip_norm else ()):
+            norm = get_total_norm([p.grad for p in own]).item()
+            if is_warmup:
+                clip_grad_norm_(own, clip_norm)
+            else:
+                norm /= math.sqrt(n)
+                for parameter in own:
+                    parameter.grad *= coefficients[i]
+                    clip_grad_norm_(parameter, clip_norm)
+            coefficients[i] = min(1, clip_norm / (norm + 1e-6))
+        for optimizer in optimizers:
+            optimizer.step(step + 1, settings["lr"] * 0.9**step, 1 if is_warmup else n)
+        if (step + 1) % options.get("period", math.inf) == 0 or step + 1 == config.steps:
+            mix(weights, torch.full((n, n), 1 / n, dtype=float))
+        elif config.topology is not None:
+            mix(weights, torch.tensor(experiment.topology.matrices[0].toarray()))
+    return dict(models[0].named_parameters())
+
+
+@torch.no_grad()
+def mix(tensors_by_worker, W):
+    for tensors in zip(*tensors_by_worker, strict=True):
+        mixed = torch.tensordot(W, torch.stack(tensors), dims=1)
+        for tensor, value in zip(tensors, mixed, strict=True):
+            tensor.copy_(value)
