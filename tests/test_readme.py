@@ -10,6 +10,7 @@ import sys
 
 import pytest
 
+from benchmarks.networks import headline
 from decentral.config.reading import load, parse_overrides
 from decentral.engines.experiment import build
 from tests.helpers.pages import README, ROOT, assert_prints_lines, blocks, one_block
@@ -34,16 +35,17 @@ def test_the_folders_that_it_lists_exist():
 
 
 def test_its_headline_has_the_measured_times():
-    file = ROOT / "benchmarks/results/networks/beside_ray_train_transformer.json"
-    runs = json.loads(file.read_text())["runs"]
-    reference = runs[0]["parts_s"]["training"]
-    assert runs[0]["method"] == "DDP, fp16 hook"
+    runs = json.loads((ROOT / "benchmarks/results/networks/headline.json").read_text())["runs"]
     measured = []
-    for run in runs:
-        seconds = run["parts_s"]["training"]
-        measured.append([run["steps"], run["loss"], round(seconds), round(reference / seconds, 2)])
-    rows = re.findall(r"\| (\d+) \| ([\d.]+) \| (\d+) \| ([\d.]+) \|", README.read_text())
-    assert [[*map(float, row)] for row in rows] == measured
+    for method in headline.METHODS:
+        row = [headline.needed_steps(runs, method)]
+        for link in headline.SLOWDOWNS:
+            seconds = headline.training_s(runs, method, link)
+            speedup = headline.training_s(runs, headline.FP16, link) / seconds
+            row += [round(seconds), round(speedup, 2)]
+        measured.append(row)
+    pattern = r"\| (\d+) \| (\d+) \| ([\d.]+) \| (\d+) \| ([\d.]+) \|"
+    assert [[*map(float, row)] for row in re.findall(pattern, README.read_text())] == measured
 
 
 def test_it_has_the_measured_speeds_of_the_job_that_the_fp16_hook_wins():

@@ -41,7 +41,7 @@ METHODS = {
 }
 # The lengths to try, in percent of DDP's. Each search begins at the method's first length.
 PERCENTS = range(100, 201, 5)
-FIRST_PERCENT = dict(zip(METHODS, (100, 115, 100, 105, 110), strict=True))
+FIRST_PERCENT = dict(zip(METHODS, (100, 115, 100, 105, 120), strict=True))
 SLOWDOWNS = 1, 4  # of the link
 TIMED_STEPS = 16  # after `FIRST_STEPS`; whole periods
 

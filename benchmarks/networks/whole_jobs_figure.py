@@ -1,4 +1,7 @@
-"""Draw pictures/whole_jobs.png from the results of whole_job.py and beside_ray_train.py."""
+"""Draw pictures/whole_jobs.png from the stored results.
+
+They are those of headline.py, beside_ray_train.py and whole_job.py.
+"""
 
 import json
 from pathlib import Path
@@ -7,10 +10,12 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
+from benchmarks.networks import headline
+from benchmarks.networks.ray_train_tuning import FP16
+
 BENCHMARKS = Path(__file__).parents[1]
-FP16 = "DDP, fp16 hook"
 JOBS = {
-    "beside_ray_train_transformer": "Transformer on 4 hosts x 2; sending takes 2.4 steps",
+    "headline": "Transformer on 4 hosts, with DDP's recipe; sending takes 2.4 steps",
     "beside_ray_train": "ResNet on 4 hosts x 2; sending takes 0.82 steps",
 }
 NAMES = {"gossip_pga": "Gossip-PGA", "local_sgd": "Local SGD", "parallel_sgd": "averaged gradients"}
@@ -23,8 +28,17 @@ CURVES = {
 
 
 def read_runs(benchmark: str) -> dict[str, Any]:
-    file = BENCHMARKS / f"results/networks/{benchmark}.json"
-    return {run["method"]: run for run in json.loads(file.read_text())["runs"]}
+    """Return the run of each method. Those of the headline are computed from several runs."""
+    runs = json.loads((BENCHMARKS / f"results/networks/{benchmark}.json").read_text())["runs"]
+    if benchmark != "headline":
+        return {run["method"]: run for run in runs}
+    return {
+        method: {
+            "loss": headline.mean_losses(runs, method)[headline.needed_steps(runs, method)],
+            "parts_s": {"training": headline.training_s(runs, method, slowdown=1)},
+        }
+        for method in headline.METHODS
+    }
 
 
 def draw_times(panel: Axes, runs: dict[str, Any]) -> None:

@@ -31,6 +31,7 @@ CONFIG = {
     "topology": "complete",
     "ray": {"gpus_per_worker": 1},
 }
+RECIPE = {"algorithm.ddp_recipe": True, "gradient.clip_norm": 1.0}
 
 
 def squared_error(output, target):
@@ -86,8 +87,10 @@ def peaks_by_phase(rank, config, port):
         ({"ray.backend": "gloo"}, 4.2),
         ({"algorithm.bits": 4, "ray.send_early": False}, 5.3),
         ({"algorithm.bits": 4}, 5.3),
+        (RECIPE | {"algorithm.ddp_warmup": 1}, 4.4),
+        (RECIPE | {"algorithm.ddp_warmup": 2, "algorithm.bits": 4}, 5.5),  # with the anchor
     ],
-    ids=["whole", "in parts", "gloo", "bits", "bits in parts"],
+    ids=["whole", "in parts", "gloo", "bits", "bits in parts", "recipe", "warm-up with bits"],
 )
 @pytest.mark.nightly_except("in parts")
 def test_no_phase_needs_another_copy_of_the_model(changes, limit):
