@@ -1,7 +1,7 @@
 # What does `algorithm.ddp_recipe` gain? Sixteen workers learn digits with AdamW and clipping. All
 # methods have the settings that suit DDP, and take the same steps. No download is needed.
 #   decentral compare compare/ddp_recipe
-# Expect: 15 runs; a minute on two cores. The recipe removes about two thirds of the gap to DDP's
+# Expect: 15 runs; a minute or two. The recipe removes about three quarters of the gap to DDP's
 # test loss, for both methods.
 name: ddp-recipe
 workers: 16
@@ -12,6 +12,7 @@ gradient: {clip_norm: 1.0}
 lr_schedule: {name: linear_to_zero, warmup_ratio: 0.1}
 algorithm: {name: gossip_pga, period: 8}
 topology: one_peer_exponential
+network: {compute_ms: 5}
 record: {every: 10, evaluate_every: 30}
 compare:
   methods:
