@@ -171,6 +171,7 @@ def test_float16_converts_each_workers_own_number_of_steps():
 
 
 @pytest.mark.parametrize("warmup", [0.5, 30, 5000])
+@pytest.mark.nightly_except("0.5")
 def test_a_race_counts_the_warmup(tmp_path, warmup):
     keys = {"task": {"name": "digits"}, "algorithm.ddp_warmup": warmup, "lr_schedule": None}
     config = load(CONFIG, LOCAL | keys | {"network.bandwidth_gbps": 0.1, "record.every": 50})
