@@ -15,7 +15,7 @@ from decentral.config.schema import Config
 from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.engines.checkpoints.best_model import criterion_of
 from decentral.engines.checks.memory_check import check_memory
-from decentral.engines.checks.unused_parameters import decay_warning
+from decentral.engines.checks.unused_parameters import decay_warning, unused_names
 from decentral.engines.evaluation.objective import Objective, split
 from decentral.engines.evaluation.probe import plan_evaluation
 from decentral.engines.experiment import Experiment, build
@@ -110,6 +110,7 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     except Exception as error:
         reason = error_with_frames(error) + _signature_hint(experiment.task)
         raise UserError(f"{name} fails on its first batch: {reason}", "task.name") from error
+    unused = unused_names(model, norms)
     originals = experiment.task.model.named_parameters()
     reached = [key for key, p in originals if p in outside or p.grad is not None]
     if reached and experiment.config.engine == "sim":
@@ -141,7 +142,7 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
             " Freeze them, or put them into the model or a loss module in training mode"
         )
-    if warning := decay_warning(experiment, model, norms, processes):
+    if warning := decay_warning(experiment, model, unused, processes):
         found.append(warning)
     # With one target for each sample, all batches are equal.
     may_differ = count is not None and not count == counts.positions == samples

@@ -22,23 +22,30 @@ BATCHES, BATCHES_IF_LARGE = 12, 3  # a batch may skip some experts or layers by 
 MAX_LISTED = 3
 
 
+def unused_names(model: FlatModel, reached: Collection[Tensor]) -> set[str]:
+    """Return the names of the trained parameters that a pass has not `reached`.
+
+    Call this right after the pass, because FSDP replaces parameters in the next forward pass.
+    """
+    names = model.parameters.shapes
+    return {name for name in names if model.module.get_parameter(name) not in reached}
+
+
 def decay_warning(
-    experiment: Experiment, model: FlatModel, reached: Collection[Tensor], processes: int
+    experiment: Experiment, model: FlatModel, unused: set[str], processes: int
 ) -> str | None:
     """Return a warning if weight decay applies to parameters that get no gradient.
 
     Args:
         experiment: The experiment to check.
         model: The copy of its model on which the first batch was tried.
-        reached: The parameters of `model` to which that batch gave a gradient.
+        unused: The `unused_names` of that batch.
         processes: The number of processes that share a batch.
     """
     task, config = experiment.task, experiment.config
-    parameters = {name: model.module.get_parameter(name) for name in model.parameters.shapes}
-    unused = {name for name, parameter in parameters.items() if parameter not in reached}
     if not unused:
         return None
-    unused &= decayed_names(config.optimizer, task.model)
+    unused = unused & decayed_names(config.optimizer, task.model)
     module = ModulePass(model, task, config.gradient.autocast)
     sampler = experiment.data.sampler([0], local_rank=(0, processes))
     read = Reader(task.train, sampler)
@@ -48,7 +55,7 @@ def decay_warning(
                 break
             batch = [part[0] for part in model.cast(read(micro))]
             norms = trials.run_pass(model, partial(module.loss, batch, sampler.seed(micro))).norms
-            unused = {name for name in unused if parameters[name] not in norms}
+            unused &= unused_names(model, norms)
     if not unused:
         return None
     prefix = "" if isinstance(task.model, WithLoss) else "model."

@@ -121,7 +121,8 @@ def test_only_keys_that_the_run_accepts_and_lacks_are_named(keys, expected):
 )
 def test_quantized_gradients_replace_overlap_if_the_backward_pass_hides_them(keys, share, fits):
     words = advised(share=lambda step: share, keys=keys)
-    assert words == ([*GRADIENTS, BITS] if fits else [BITS, OVERLAP])
+    recipe = ["algorithm.ddp_recipe=true"] if keys == CLIPPED else []  # only clipping delays them
+    assert words == ([*GRADIENTS, *recipe, BITS] if fits else [*recipe, BITS, OVERLAP])
 
 
 def test_the_keys_for_quantized_gradients_give_a_valid_run():
