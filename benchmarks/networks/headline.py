@@ -150,6 +150,8 @@ def time_on_hosts(
             if not select(done.runs, **key):
                 made.set_rate(link_mbit(JOB) / key["slowdown"])
                 result = time_job(on_head, JOB, folder, method, RECIPE, steps, 1, changes)
+                if key["part"] is Part.WHOLE:  # its default records do not show the first steps
+                    del result["first_s"], result["step_s"]
                 done.add(key | {"steps": steps} | result)
 
         if Part.TIMES in parts:
