@@ -134,9 +134,8 @@ class Algorithm:
     def compiles_codec(self, size: int, steps: int | None = None) -> bool:
         """Return whether `compile_codec` pays for `size` parameters, in `steps` steps if known."""
         if steps is not None and not self.needs_topology:
-            steps = self.warmup_steps(steps) + steps // (
-                self.rule.period or self.schedule.period or 1
-            )
+            period = self.rule.period or self.schedule.period or 1
+            steps = self.warmup_steps(steps) + steps // period
         return self.quantized_bits not in (None, BFLOAT16_BITS) and is_worth_compiling(size, steps)
 
     def compile_codec(self, device: torch.device | str) -> None:

@@ -33,7 +33,7 @@ class PassedAsFloat(int):
 
 
 class PassedAsInteger(int):
-    """An integer that the function gets although its default is a float, as its run has begun."""
+    """An integer that stays one despite a float default, because its run began with 0.12."""
 
 
 class EitherKeys(dict[Any, Any]):

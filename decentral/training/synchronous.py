@@ -213,7 +213,7 @@ class SynchronousReplica(Replica):
                 update_coefficient_(self.state[COEFFICIENT], reduction.length, reduction.clip_norm)
             return
         if not recipe.has_switched:
-            self.comm.free_buffers()  # those of the warm-up have other sizes
+            self.comm.free_buffers()  # later exchanges cannot reuse the warm-up's buffers
         clipping = None
         if reduction.clip_norm is not None:
             clipping = DelayedClipping(reduction, self.state[COEFFICIENT], self.shapes)

@@ -108,7 +108,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """
         if self.peers is not None and self.peers.algorithm.ddp_warmup is not None:
             raise UserError(
-                "requires that one step serves all optimizers, but this loop steps them separately;"
+                "does not work if the loop steps several optimizers separately;"
                 " use one optimizer, or remove it",
                 "ddp_recipe",
             )

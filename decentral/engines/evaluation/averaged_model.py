@@ -109,9 +109,8 @@ def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> d
     config, task = experiment.config, experiment.task
     device = config.sim.device if config.engine == "sim" else "cpu"
     autocast = config.gradient.autocast
-    copied = copy_module(
-        task.model
-    )  # unlike `module`, it has the loss and metrics that refer to it
+    # Unlike `module`, the task's model holds the loss and the metrics that refer to it.
+    copied = copy_module(task.model)
     cast_module(copied, experiment.dtype, frozen_base(copied, autocast))
     copied.load_state_dict(module.state_dict())
     model = FlatModel(copied, experiment.dtype, device, autocast)

@@ -62,7 +62,7 @@ class WaitingAdvice:
             return
         if len({*machines.values()}) < 2:  # there is no network, and workers may wait for a core
             return
-        if report.stop - steps < self._ddp_steps:  # these steps are not the method's own
+        if report.stop - steps < self._ddp_steps:  # the warm-up of ddp_recipe waits as DDP does
             return
         if self._warm_up_steps < WARM_UP_STEPS or not self._has_exchanged:
             self._warm_up_steps += steps

@@ -282,7 +282,7 @@ def _read_task(
     for key in config.model_dump(include={*UNESTIMATED_KEYS}, exclude_defaults=True):
         warn(f"the estimates ignore {key}; only a search with --target simulates it")
     if isinstance(chosen := base.get("algorithm"), dict) and chosen.get("ddp_recipe"):
-        warn("plan chooses methods without algorithm.ddp_recipe; add that key to its result")
+        warn("plan ignores algorithm.ddp_recipe; set it again if the chosen method supports it")
     return base, experiment, options.model_copy(update=known)
 
 
