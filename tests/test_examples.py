@@ -16,7 +16,7 @@ import decentral
 from tests.helpers.forked_scripts import launcher
 from tests.helpers.pages import ROOT
 from tests.helpers.pretrained import write_model, write_text
-from tests.helpers.runs import python
+from tests.helpers.runs import python, summary_of
 
 pytestmark = pytest.mark.system
 
@@ -253,3 +253,13 @@ def test_a_bert_learns_which_tokens_a_text_has(tmp_path, text, monkeypatch, caps
     trained = transformers.AutoModelForMaskedLM.from_pretrained(tmp_path / "runs/bert/model")
     stored = torch.load(tmp_path / "runs/bert/model.pt")
     torch.testing.assert_close(trained.state_dict(), stored)
+
+
+def test_a_diffusion_model_trains_on_ray_and_draws_its_samples(cluster, tmp_path):
+    pytest.importorskip("matplotlib")
+    out = tmp_path / "run"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", ["diffusion.py", "--steps=40", f"--out={out}"])
+        runpy.run_path(str(ROOT / "examples/diffusion.py"), run_name="__main__")
+    assert summary_of(out)["final"]["eval_loss_ema"] < 0.9  # predicting no noise gives 1
+    assert (out / "samples.png").read_bytes().startswith(b"\x89PNG")

@@ -50,6 +50,9 @@ def totals_of(config):
 def assert_same(found, expected, columns):
     models = (result.model.state_dict() for result in (found, expected))
     torch.testing.assert_close(*models, rtol=0, atol=0, equal_nan=True)
+    if expected.ema_model is not None:
+        models = (result.ema_model.state_dict() for result in (found, expected))
+        torch.testing.assert_close(*models, rtol=0, atol=0, equal_nan=True)
     ours, theirs = ({c: r.summary["final"][c] for c in columns} for r in (found, expected))
     assert ours == pytest.approx(theirs, rel=1e-9, nan_ok=True)
 
@@ -127,16 +130,18 @@ def the_saved_model_has_the_reported_loss(config, whole, step, folder):
     task = task_of(config)
     x, y = task.test[:]
     is_rounded = whole.config.dtype == "bfloat16" or config["task"].get("layer") == "base"
-    losses = whole.metrics.set_index("step").eval_loss
+    records = whole.metrics.set_index("step")
     last = whole.summary["final"]["step"]
     assert last == whole.config.steps or "epochs" in config  # absent workers lengthen an epoch
-    steps = {"model.pt": last}
+    losses = {"model.pt": records.eval_loss[last]}
+    if whole.config.ema is not None:
+        losses["ema.pt"] = records.eval_loss_ema[last]
     if whole.config.record.metric_for_best_model is not None:
-        steps["best_model.pt"] = whole.summary["best"]["step"]
-    for file, step in steps.items():
+        losses["best_model.pt"] = records.eval_loss[whole.summary["best"]["step"]]
+    for file, loss in losses.items():
         task.model.double().eval().load_state_dict(torch.load(whole.directory / file))
         expected = task.loss(task.model(x.double()), y).item()
-        assert losses[step] == pytest.approx(expected, rel=0.03 if is_rounded else 1e-4)
+        assert loss == pytest.approx(expected, rel=0.03 if is_rounded else 1e-4)
 
 
 def totals_never_fall(config, whole, step, folder):

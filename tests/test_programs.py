@@ -72,14 +72,37 @@ def averaged_tensors(model):
     return [p for p in model.parameters() if p.requires_grad] + buffers
 
 
-def plain_loop(name, config):
-    """Return the loss of each step and the mean model, given the run's batches and seeds."""
+def plain_loop(name, config, replaced_at=None):
+    """Return the loss of each step and the mean model, given the run's batches and seeds.
+
+    Worker 0 is replaced before the step `replaced_at`, and so is a worker that is not finite at an
+    average.
+    """
     sampler = build(config).data.sampler([*range(config.workers)])
     workers = [arguments_of(name) for _ in range(config.workers)]
     models = [each["model"] for each in workers]
+    if (sample := config.task.options.get("nan", -1)) >= 0:
+        for each in workers:
+            each["train"][sample][0].fill_(torch.nan)
     optimizers = [torch.optim.SGD(model.parameters(), **SGD) for model in models]
+
+    def weights_and_momenta(number):
+        weights = averaged_tensors(models[number])
+        return weights + [optimizers[number].state[p]["momentum_buffer"] for p in weights]
+
+    @torch.no_grad()
+    def replace(number):
+        others = [other for other in range(config.workers) if other != number]
+        for own, *theirs in zip(*map(weights_and_momenta, [number, *others]), strict=True):
+            own.copy_(torch.stack(theirs).mean(0))
+        states = (PROGRAMS[name].state(models[i], workers[i]["loss"]) for i in (number, others[0]))
+        for own, first in zip(*states, strict=True):
+            own.copy_(first)
+
     losses = [0.0] * STEPS
     for step in range(STEPS):
+        if step == replaced_at:
+            replace(0)
         for number, rows in enumerate(sampler.indices(step)):
             own = workers[number]
             seed_generators(sampler.seed(step, number))
@@ -89,11 +112,23 @@ def plain_loop(name, config):
             optimizers[number].step()
             losses[step] += loss.item() / config.workers
         if (step + 1) % PERIOD == 0 or step + 1 == STEPS:
+            for number, model in enumerate(models):
+                if any(tensor.isnan().any() for tensor in averaged_tensors(model)):
+                    replace(number)
             for tensors in zip(*map(averaged_tensors, models), strict=True):
                 mean = torch.stack(tensors).mean(0).detach()
                 for tensor in tensors:
                     tensor.detach().copy_(mean)
     return losses, models[0]
+
+
+def assert_same_model(name, found, expected):
+    tolerance = PROGRAMS[name].tolerance
+    states = found.state_dict(), expected.state_dict()
+    torch.testing.assert_close(*states, rtol=tolerance, atol=tolerance)
+    if PROGRAMS[name].state is not None:
+        loss = arguments_of(name)["loss"]
+        torch.testing.assert_close(*(PROGRAMS[name].state(m, loss) for m in (found, expected)))
 
 
 def assert_right_after_a_resume(name, config, out, monkeypatch):
@@ -108,10 +143,11 @@ def assert_right_after_a_resume(name, config, out, monkeypatch):
     tolerance = PROGRAMS[name].tolerance
     losses, model = plain_loop(name, result.config)
     assert [*result.metrics.loss] == pytest.approx(losses, rel=tolerance)
-    states = result.model.state_dict(), model.state_dict()
-    torch.testing.assert_close(*states, rtol=tolerance, atol=tolerance)
+    assert_same_model(name, result.model, model)
 
     arguments = arguments_of(name)
+    if isinstance(arguments["loss"], torch.nn.Module):
+        arguments["loss"].eval()
     draws = 100 if PROGRAMS[name].is_random else 1
     model = result.model
     if PROGRAMS[name].loss_refers_to_model:
@@ -174,6 +210,41 @@ def test_ray_trains_a_program(cluster, name, tmp_path, monkeypatch):
     config = config_of(name, engine="ray", workers=2, ray={"send_early": True, "ahead_s": 0})
     config["task"]["driver"] = os.getpid()
     assert_right_after_a_resume(name, config, tmp_path, monkeypatch)
+
+
+WITH_STATE = [name for name, program in PROGRAMS.items() if program.state is not None]
+
+
+def config_on(engine, name, request, **keys):
+    config = config_of(name, engine=engine, **keys)
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+        config |= {"ray": {"cpus_per_worker": 0}}
+    return config
+
+
+@pytest.mark.parametrize("engine", ["sim", "ray"])
+@pytest.mark.parametrize("name", WITH_STATE)
+@pytest.mark.nightly_except(*(f"{name}-sim" for name in WITH_STATE), "annealed_loss-ray")
+def test_a_replacement_of_worker_0_gets_the_state_of_a_program(name, engine, request):
+    faults = [{"kind": "kill", "worker": 0, "step": 4}]
+    result = decentral.run(config_on(engine, name, request, faults=faults))
+    losses, model = plain_loop(name, result.config, replaced_at=4)
+    assert [*result.metrics.loss] == pytest.approx(losses, rel=1e-9)
+    assert_same_model(name, result.model, model)
+
+
+@pytest.mark.parametrize("engine", ["sim", "ray"])
+@pytest.mark.parametrize("name", WITH_STATE)
+@pytest.mark.nightly_except(*(f"{name}-sim" for name in WITH_STATE), "momentum_teacher-ray")
+def test_a_worker_with_a_nan_batch_gets_the_state_of_a_program(name, engine, request):
+    config = config_on(engine, name, request, record={"every": 1})
+    sampler = build(load(config)).data.sampler([0, 1, 2])
+    samples = [{*sampler.indices(step)[0].tolist()} for step in range(STEPS)]
+    config["task"]["nan"] = min(samples[1] - samples[6] - samples[7])  # not after the last average
+    result = decentral.run(config)
+    assert result.summary["not_finite"] == "the loss of worker 0 is not finite at step 1"
+    assert_same_model(name, result.model, plain_loop(name, result.config)[1])
 
 
 # A sweep stores its options as YAML, which cannot hold a Namespace.

@@ -355,6 +355,9 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             "diagnostics: measures nothing; add gradient_norms={}, sharpness={}, trace={} or"
             " drift=true"
         )
+    if rule.asynchronous and config.ema is not None:
+        what = name if config.over is None else "over"
+        yield f"ema: needs common steps of all workers, and there are none with {what}; remove one"
     if rule.asynchronous and config.min_workers is not None:
         yield (
             f"workers: the number of workers cannot change with {name}, because they have no common"

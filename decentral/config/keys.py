@@ -34,9 +34,9 @@ MAX_SUGGESTIONS = 3
 def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, Any]:
     """Return `keys` with null values removed and abbreviations expanded.
 
-    `topology: ring` is short for `topology: {name: ring}`, and `workers: {min: 4, max: 16}` is
-    short for `workers: 16` with `min_workers: 4`. The options of a user's function keep their
-    form, including nested nulls.
+    `topology: ring` is short for `topology: {name: ring}`, `ema: 0.9` for `ema: {decay: 0.9}`, and
+    `workers: {min: 4, max: 16}` for `workers: 16` with `min_workers: 4`. The options of a user's
+    function keep their form, including nested nulls.
     """
     of_functions = user_options(keys, schema)
     keys = dict(as_plain(keys))
@@ -48,6 +48,8 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
         if section is not None and "name" in section.model_fields:
             is_name = isinstance(value, str) or is_object(value)
             keys[key] = {"name": value} if is_name else value
+    if isinstance(keys.get("ema"), int | float | str):
+        keys["ema"] = {"decay": keys["ema"]}
     workers = keys.get("workers")
     if isinstance(workers, dict):
         if set(workers) != {"min", "max"}:

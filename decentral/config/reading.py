@@ -144,6 +144,8 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
         for depth, parent in enumerate(parents, 1):
             if section.get(parent) is None:
                 section[key_in(section, parent)] = {}
+            elif parents == ["ema"] and not isinstance(section[parent], dict):
+                section[parent] = {"decay": section[parent]}
             elif isinstance(section[parent], str) or is_object(section[parent]):
                 # Expand a bare name or object to a section, so that it can take options.
                 has_kind = ".".join(parents[:depth]) in CHOSEN_BY_KIND

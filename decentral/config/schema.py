@@ -244,6 +244,15 @@ class GradientConfig(Keys):
     scaling."""
 
 
+class EmaConfig(Keys):
+    """Keep an exponential moving average of the averaged model; see docs/own_task.md."""
+
+    decay: Annotated[float, Field(ge=0, lt=1)]
+    """The share of the moving average that each step keeps."""
+    warmup: bool = False
+    """Whether the decay at step k is min(`decay`, (1 + k) / (10 + k))."""
+
+
 class ScaleConfig(Keys):
     """Scale the learning rate from the batch that it was tuned for to the batch of this run."""
 
@@ -578,6 +587,8 @@ class Config(Keys):
     buffers: Literal["average", "local", "recalibrate"] = "average"
     """How to treat BatchNorm's statistics: average them, keep them local, or recompute them before
     each evaluation."""
+    ema: Section[EmaConfig | None, float] = default(None)
+    """Keeps a moving average of the weights; `ema: 0.999` is short for `ema: {decay: 0.999}`."""
     norm_test: Section[NormTestConfig | None, None] = default(None)
     """Increases the batch size when the gradient is mostly noise."""
     scale_lr: Section[ScaleConfig | None, None] = default(None)

@@ -147,17 +147,29 @@ class Engine(Protocol):
         """Return per-worker lists of local model metrics like `evaluate`, without averaging."""
         ...
 
+    def evaluate_ema(self, grace_s: float = math.inf) -> dict[str, float]:
+        """Return the metrics of the moving average, named as in `evaluate`."""
+        ...
+
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps, by column."""
         ...
 
-    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
-        """Return the state_dict of the averaged model, with new tensors on the CPU.
+    def average_model(self, into: nn.Module | None = None, ema: bool = False) -> dict[str, Tensor]:
+        """Return the state_dict of the averaged model or its `ema`, with new tensors on the CPU.
 
         To save memory, an engine may instead overwrite and return the parameters and buffers of
         `into`, the module into which the caller will load the result.
         """
         ...
+
+    def changed_attributes(self) -> dict[str, Tensor]:
+        """Return the first worker's changed tensors that `average_model` lacks, on the CPU."""
+        return {}
+
+    def not_finite_tensors(self) -> dict[int, set[str]]:
+        """Return the names of each worker's untrained tensors that contain a NaN or an infinity."""
+        return {}
 
     def check_storage(self, storage: Storage) -> None:
         """Find the workers that cannot use `storage`, whose files then pass through the driver."""

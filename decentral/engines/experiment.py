@@ -42,6 +42,7 @@ from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
+from decentral.records.run_directory import EMA
 from decentral.tasks import (
     Task,
     narrowed,
@@ -54,9 +55,11 @@ from decentral.tasks.task import OWN_FUNCTIONS, model_and_loss
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
+from decentral.training.ema import Ema
 from decentral.training.interfaces import Gradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
+from decentral.training.model.changed_tensors import WorkerTensors, attribute_tensors, load_tensors
 from decentral.training.model.flat_model import FlatModel, Layout, dense_buffers, trained_parts
 from decentral.training.model.loss_parameters import with_trained_loss
 from decentral.training.model.loss_scaling import LossScaling
@@ -123,6 +126,16 @@ class Experiment:
         assert self.trial is not None, "the task must be tried first; see engines/preflight.py"
         return self.trial.evaluation
 
+    @property
+    def metric_names(self) -> list[str]:
+        """The names that an evaluation records for each held-out set, with those of the EMA."""
+        names = self.evaluation.names
+        return names if self.config.ema is None else [*names, *(name + EMA for name in names)]
+
+    def is_of_ema(self, name: str) -> bool:
+        """Return whether `name`, one of the `metric_names`, is measured on the moving average."""
+        return name not in self.evaluation.names
+
     @cached_property
     def topology_of(self) -> Callable[[Sequence[int]], Topology | None]:
         """A function that returns the topology for a subset of the workers."""
@@ -162,18 +175,18 @@ class Experiment:
         autocast = self.config.gradient.autocast
         return FlatModel(module, self.dtype, autocast=autocast, with_x=not self.is_large)
 
-    def module_for_user(self) -> torch.nn.Module:
-        """Return a copy of the task's model, in the precision in which the user gets it."""
+    def module_for_user(self, attributes: Mapping[str, Tensor] | None = None) -> torch.nn.Module:
+        """Return a copy of the task's model, in the precision in which the user gets it.
+
+        `attributes` are changed tensors to load, which the model's state_dict lacks.
+        """
         model = copy_module(self.task.model)
         vars(model_and_loss(model)[0]).pop(OWN_FUNCTIONS, None)
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
         cast_module(model, self.dtype, base)
-        return model
-
-    def module_with(self, state: Mapping[str, Any]) -> torch.nn.Module:
-        """Return a `module_for_user` with the values of `state`."""
-        model = self.module_for_user()
-        model.load_state_dict(state)
+        if attributes:
+            names = attribute_tensors(model).keys() & attributes.keys()
+            load_tensors(model, None, {name: attributes[name] for name in sorted(names)})
         return model
 
     @property
@@ -224,12 +237,13 @@ class Experiment:
         members: Sequence[int] | None = None,
         scaling: LossScaling | None = None,
         sender: StepSender | None = None,
+        tensors: WorkerTensors | None = None,
     ) -> SynchronousReplica:
         """Build the replica that holds the optimizer of `workers` and runs a synchronous method.
 
         `workers` is int64 [n] for the simulator's batch of workers, or int64 [] for a single
         worker. `members` are the present workers, by default all. On a cluster, `sender` starts the
-        average of each step.
+        average of each step. `tensors` lets a new or repaired worker copy the others' tensors.
         """
         algorithm = self.algorithm
         assert not isinstance(algorithm.rule, AsynchronousRule)
@@ -252,6 +266,9 @@ class Experiment:
             scaling=scaling,
             rescale=rescale_of(self.scaled_config),
         )
+        ema = None
+        if (chosen := self.config.ema) is not None:
+            ema = Ema(gradient.parameters, gradient.buffers, chosen.decay, chosen.warmup)
         return SynchronousReplica(
             algorithm.rule,
             optimizer,
@@ -261,6 +278,8 @@ class Experiment:
             Periods(algorithm.gossip_period, algorithm.schedule.group_period),
             Repair(workers.reshape(-1).tolist(), gradient.layout.name_at),
             algorithm.recipe(self.config.steps, optimizer.optimizer),
+            tensors,
+            ema,
         )
 
     @cached_property

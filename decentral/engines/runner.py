@@ -19,7 +19,7 @@ from decentral.config.schema import Config
 from decentral.config.storing import snapshot_of_objects
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoints import Checkpoints, NotResumable
-from decentral.engines.checkpoints.model_files import read_state, set_aside
+from decentral.engines.checkpoints.model_files import read_ema, read_module, set_aside
 from decentral.engines.checkpoints.restarting import cleared, resumed_or_cleared
 from decentral.engines.checkpoints.resume_command import resume_command
 from decentral.engines.checkpoints.resuming import Resumed, resumed_run
@@ -71,6 +71,7 @@ class Result:
         workers: One row per worker and evaluation, with the metrics of that worker's local model.
         best_model: The best averaged model by `record.metric_for_best_model`, or None.
         loss_module: The task's loss after the last step if it has trained parameters, or None.
+        ema_model: The moving average of `model` if the config has `ema`, or None.
     """
 
     config: Config
@@ -81,6 +82,7 @@ class Result:
     workers: "pandas.DataFrame"
     best_model: torch.nn.Module | None = None
     loss_module: torch.nn.Module | None = None
+    ema_model: torch.nn.Module | None = None
 
     def __repr__(self) -> str:
         rows = [f"  {name}: {value}" for name, value in result_rows(self)]
@@ -339,7 +341,16 @@ def _execute(
     if loop.exit is not None:
         raise loop.exit
     records = output.writer.records
-    return _result(experiment.config, out, summary, model, output.best, records, output.worker_rows)
+    return _result(
+        experiment.config,
+        out,
+        summary,
+        model,
+        loop.ema_model,
+        output.best,
+        records,
+        output.worker_rows,
+    )
 
 
 @contextmanager
@@ -377,7 +388,8 @@ def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
     out = resumed.directory
     step = summary["final"]["step"]
     try:
-        model = experiment.module_with(read_state(out, experiment.task.model))
+        model = read_module(experiment, out)
+        ema_model = None if experiment.config.ema is None else read_ema(experiment, out)
         records = run_directory.read(out / "metrics.jsonl")
         worker_rows = run_directory.read_workers(out)
     except Exception as error:  # torch does not document what damaged files raise
@@ -403,7 +415,7 @@ def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
     best = BestModel(out)
     if experiment.config.record.metric_for_best_model is not None:
         best.start(with_evaluation(experiment), step)
-    return _result(experiment.config, out, summary, model, best, records, worker_rows)
+    return _result(experiment.config, out, summary, model, ema_model, best, records, worker_rows)
 
 
 def _result(
@@ -411,6 +423,7 @@ def _result(
     out: Path | None,
     summary: dict[str, Any],
     model: torch.nn.Module,
+    ema_model: torch.nn.Module | None,
     best: BestModel,
     records: Sequence[Mapping[str, Any]],
     worker_rows: Sequence[dict[str, Any]],
@@ -429,6 +442,7 @@ def _result(
         workers.rename(columns={"workers": "worker"}),
         None if best.module is None else model_and_loss(with_one_dtype(best.module))[0],
         loss_module,
+        None if ema_model is None else with_one_dtype(ema_model),
     )
 
 

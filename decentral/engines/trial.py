@@ -15,7 +15,8 @@ class EvaluationPlan:
         batch_size: The number of samples in a batch.
         limits_memory: Whether a larger batch may not fit into memory.
         needs_grad: Whether the loss or a metric uses autograd.
-        changes_state: Whether passes write to parameters or integer buffers, and so need copies.
+        changes_state: Whether passes change the model or the loss, which must then be restored.
+        needs_copies: Whether they may also write to the parameters.
         loss_trains: Whether the loss needs the outputs of the model's training mode.
         drops_last: Whether to leave out an incomplete last batch of the training samples.
         follows_count: Whether a scaled or masked mean is weighted by its number of targets.
@@ -40,6 +41,7 @@ class EvaluationPlan:
     limits_memory: bool = False
     needs_grad: bool = False
     changes_state: bool = False
+    needs_copies: bool = False
     loss_trains: bool = False
     drops_last: bool = False
     follows_count: bool = False

@@ -10,6 +10,7 @@
 | `initial.json` | step 0, which metrics.jsonl and workers.jsonl omit | at the start |
 | `workers.jsonl` | per-worker metrics, one line per evaluation | during the run |
 | `model.pt` | state_dict of the averaged model | at the end |
+| `ema.pt` | state_dict of its moving average, with `ema` | at the end |
 | `best_model.pt`, `best.json` | see checkpoints/best_model.py | at evaluations |
 | `timeline.json` | each worker's activity over time, if configured | at the end |
 | `summary.json` | status, last record, failures, versions | at the end, even after an error |
@@ -64,6 +65,7 @@ DOUBTFUL_ACCURACY = "doubtful_accuracy"  # in the summary, if the loss does not 
 # The suffix of measurements that do not depend on where a record falls in the period.
 BEFORE_AVERAGE = "_before_average"
 CONSENSUS = "consensus_before_average"
+EMA = "_ema"  # the suffix of the columns of the moving average
 # Columns for monitoring, which are not ranked. In the simulator, the last three begin with `sim_`.
 GRADIENT_NORM = "gradient_norm"
 SAMPLES, TOKENS, GPU_PEAK = "samples_per_s", "tokens_per_s", "gpu_peak_gb"

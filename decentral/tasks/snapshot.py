@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -25,6 +25,7 @@ NOT_STATE = (type, FunctionType, ModuleType)
 MODULE_DICTS = ("_modules", "_parameters", "_buffers")  # their entries count as attributes
 # To stay fast, a snapshot does not descend into longer containers or copy larger arrays.
 MAX_ITEMS, MAX_BYTES = 2**10, 2**20
+SAMPLE_SIZE = 2**12  # numbers of a larger tensor, which show most writes through `.data`
 _ABSENT = object()
 
 
@@ -33,11 +34,15 @@ class Snapshot:
 
     Args:
         ignored: Tensors whose in-place changes are not tracked.
+        copied: Tensors whose values are saved even if they are large, or on a GPU.
         **roots: The objects. Each keyword, such as `model`, is the prefix of the reported names.
     """
 
-    def __init__(self, ignored: Iterable[Tensor] = (), **roots: object):
+    def __init__(
+        self, ignored: Iterable[Tensor] = (), copied: Iterable[Tensor] = (), **roots: object
+    ):
         self._seen = {id(tensor) for tensor in ignored}
+        self._copied = {id(tensor) for tensor in copied}
         # (name, dictionary, shallow copy) and (name, object, result of `_content`)
         self._mappings: list[tuple[str, dict[Any, Any], dict[Any, Any]]] = []
         self._contents: list[tuple[str, Any, Any]] = []
@@ -72,10 +77,6 @@ class Snapshot:
         """Iterate over the saved values of all attributes and dictionaries."""
         return (value for _, _, copied in self._mappings for value in copied.values())
 
-    def tensors(self) -> dict[str, Tensor]:
-        """Return the tracked tensors themselves, by name."""
-        return {name: obj for name, obj, _ in self._contents if isinstance(obj, Tensor)}
-
     def _assigned(self) -> Iterator[tuple[str, dict[Any, Any], Any, Any]]:
         """Yield (name, dictionary, key, old value) for each attribute or entry that has changed."""
         for name, mapping, copied in self._mappings:
@@ -94,7 +95,7 @@ class Snapshot:
             for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
                 self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
         elif isinstance(obj, (Tensor, np.ndarray, *RANDOM_STATES)):
-            self._contents.append((name, obj, _content(obj)))
+            self._contents.append((name, obj, _content(obj, id(obj) in self._copied)))
         elif isinstance(obj, list | deque | set | tuple):
             if not isinstance(obj, tuple):
                 self._contents.append((name, obj, _content(obj)))
@@ -113,7 +114,7 @@ class DataSnapshot(Snapshot):
 
     def __init__(self, *roots: object):
         self._roots = roots
-        super().__init__((), **{str(number): root for number, root in enumerate(roots)})
+        super().__init__((), (), **{str(number): root for number, root in enumerate(roots)})
         # The position in an open file cannot be restored, and an attribute may keep track of it.
         kinds = {type(value) for value in self.values()}
         if any(hasattr(kind, "read") or hasattr(kind, "__next__") for kind in kinds):
@@ -129,9 +130,11 @@ class DataSnapshot(Snapshot):
 
 
 @contextmanager
-def restoring(ignored: Iterable[Tensor] = (), **roots: object) -> Iterator[None]:
+def restoring(
+    ignored: Iterable[Tensor] = (), copied: Iterable[Tensor] = (), **roots: object
+) -> Iterator[None]:
     """Take a `Snapshot` of the objects `roots`, and undo the changes to their state on exit."""
-    snapshot = Snapshot(ignored, **roots)
+    snapshot = Snapshot(ignored, copied, **roots)
     try:
         yield
     finally:
@@ -154,14 +157,28 @@ def _same(new: object, old: object) -> bool:
     return new is old or (type(new) is type(old) and isinstance(old, PLAIN) and new == old)
 
 
-def _content(obj: Any) -> Any:
+class _SavedTensor(NamedTuple):
+    """A tensor's version, and its `values`. Of a large tensor, only a `sample` is saved."""
+
+    version: int
+    values: Tensor | None
+    sample: Tensor | None
+
+
+def _sample(tensor: Tensor) -> Tensor:
+    return tensor.detach().flatten()[:: tensor.numel() // SAMPLE_SIZE | 1]
+
+
+def _content(obj: Any, must_copy: bool = False) -> Any:
     """Return the saved state of a tensor, array, random generator, list, deque or set."""
     if isinstance(obj, Tensor):
         # The version counts writes, except through `.data`. Reading a GPU tensor would synchronize.
-        is_plain = type(obj) in (Tensor, nn.Parameter) and obj.layout is torch.strided
-        is_cheap = is_plain and obj.is_cpu and obj.nbytes <= MAX_BYTES
         version = 0 if obj.is_inference() else obj._version
-        return version, obj.detach().clone() if is_cheap else None
+        is_plain = type(obj) in (Tensor, nn.Parameter) and obj.layout is torch.strided
+        if is_plain and (must_copy or (obj.is_cpu and obj.nbytes <= MAX_BYTES)):
+            return _SavedTensor(version, obj.detach().to("cpu", copy=True), None)
+        has_sample = is_plain and obj.is_cpu and obj.is_contiguous()
+        return _SavedTensor(version, None, _sample(obj).clone() if has_sample else None)
     if isinstance(obj, np.ndarray):
         return obj.copy() if obj.nbytes <= MAX_BYTES else None
     if isinstance(obj, torch.Generator):
@@ -171,10 +188,11 @@ def _content(obj: Any) -> Any:
 
 def _differs(obj: Any, old: Any) -> bool:
     if isinstance(obj, Tensor):
-        version, values = old
-        if not obj.is_inference() and obj._version != version:
+        if not obj.is_inference() and obj._version != old.version:
             return True
-        return values is not None and not _equal(obj, values)
+        if old.sample is not None:
+            return not _equal(_sample(obj).cpu(), old.sample)
+        return old.values is not None and not _equal(obj.cpu(), old.values)
     if isinstance(obj, np.ndarray):
         return old is not None and obj.tobytes() != old.tobytes()
     if isinstance(obj, RANDOM_STATES):
@@ -189,8 +207,8 @@ def _equal(a: Tensor, b: Tensor) -> bool:
 
 def _restore_content(obj: Any, old: Any) -> None:
     if isinstance(obj, Tensor):
-        if old[1] is not None and old[1].shape == obj.shape:
-            obj.detach().copy_(old[1])
+        if old.values is not None and old.values.shape == obj.shape:
+            obj.detach().copy_(old.values)
     elif isinstance(obj, np.ndarray):
         obj[...] = old
     elif isinstance(obj, torch.Generator):

@@ -376,6 +376,22 @@ class Task:
             return model(*given[:-1], labels=given[-1])
         return model(*given[:-1])
 
+    @contextmanager
+    def evaluating_loss(self) -> Iterator[None]:
+        """Put the loss in evaluation mode within the context, if it is a module or its method."""
+        loss = getattr(self.loss, "__self__", self.loss)
+        if not (isinstance(loss, nn.Module) and loss.training):
+            yield
+            return
+        modes = {module: module.training for module in loss.modules()}
+        loss.eval()
+        try:
+            yield
+        finally:
+            loss.train()
+            for module, is_training in modes.items():
+                module.training = is_training
+
     def evaluate(
         self,
         model: Callable[..., Any],
@@ -438,7 +454,8 @@ class Task:
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 and "accuracy" in names else {}
         followed = TargetCounts()
-        with means, followed if follows_count else nullcontext():
+        loss_mode = nullcontext() if loss_trains else self.evaluating_loss()
+        with loss_mode, means, followed if follows_count else nullcontext():
             first = []
             if loss_trains:
                 with _training_outputs(model):

@@ -1,7 +1,8 @@
 """Provides a state for a worker that joins a run, or whose model is no longer finite.
 
 In both cases the worker takes the mean of the other workers. The state of an optimizer that needs
-shapes is copied from one of them instead, because a mean of preconditioners need not be one.
+shapes is copied from one of them instead, because a mean of preconditioners need not be one. So are
+the tensors of changed_tensors.py, which may be queues or counters.
 """
 
 from collections.abc import Callable, Sequence
@@ -15,6 +16,7 @@ from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 from decentral.network.checksums import checksum_bits, is_unanimous
 from decentral.network.comm import Comm
 from decentral.network.peer import PeerComm
+from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import local
 from decentral.training.shaped_optimizer import WORKERS, ShapedOptimizer, with_workers
 from decentral.training.synchronous import SynchronousReplica
@@ -109,15 +111,20 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
 def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
     """Give the `new` workers, bool [...], the mean of the other workers' models and states.
 
-    The states are those of the optimizer and the step rule. If the method keeps all models equal,
-    every worker takes the mean.
+    The states are those of the optimizer, the step rule and the moving average. If the method keeps
+    all models equal, every worker takes the mean.
     """
     comm = replica.comm
-    one_model, buffers = replica.rule.one_model, replica.buffers
-    if buffers.numel():
+    one_model = replica.rule.one_model
+    all_buffers = [replica.buffers]
+    tensors = [replica.x, replica.anchor]
+    if replica.ema is not None:
+        all_buffers.append(replica.ema.buffers)
+        tensors += [replica.ema.x, replica.ema.weight]
+    for buffers in filter(Tensor.numel, all_buffers):
         mean = replica.buffer_averages.mean(buffers, partial(comm.mean_of_others, new=new), comm.n)
         buffers.copy_(torch.where((new | one_model).unsqueeze(-1), mean, buffers))
-    tensors = [t for t in (replica.x, replica.anchor) if t is not None and t.numel()]
+    tensors = [t for t in tensors if t is not None and t.numel()]
     tensors += _state_tensors(replica)
     flats = [t.flatten(replica.x.dim() - 1) for t in tensors]  # an optimizer may keep matrices
     comm.give_mean_(
@@ -127,34 +134,60 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
         if not tensor.is_contiguous():
             tensor.copy_(flat.view_as(tensor).clone())
     if isinstance(replica.optimizer, ShapedOptimizer):
-        _copy_first_state(replica.optimizer, comm, new, to_all=one_model)
+        _copy_optimizer_state(replica.optimizer, comm, new, to_all=one_model)
+    if replica.tensors is not None:
+        _copy_changed_tensors(replica.tensors, comm, new)
 
 
-def _copy_first_state(optimizer: ShapedOptimizer, comm: Comm, new: Tensor, to_all: bool) -> None:
+def _copy_optimizer_state(
+    optimizer: ShapedOptimizer, comm: Comm, new: Tensor, to_all: bool
+) -> None:
     """Give the `new` workers, or all, the optimizer state of the first worker that is not new."""
     state = optimizer.state_dict()
-    if not isinstance(comm, PeerComm):
-        is_new = new.flatten().tolist()
-        if not all(is_new):
-            first = is_new.index(False)
-            rows = [first if takes or to_all else row for row, takes in enumerate(is_new)]
-            optimizer.load_state_dict(with_workers(state, rows))
-        return
+    if isinstance(comm, PeerComm):
+        received = _state_of_first(comm, new, lambda: state[WORKERS], takes=to_all or bool(new))
+        if received is not None:
+            optimizer.load_state_dict(state | {WORKERS: received})
+    elif not all(is_new := new.flatten().tolist()):
+        first = is_new.index(False)
+        rows = [first if takes or to_all else row for row, takes in enumerate(is_new)]
+        optimizer.load_state_dict(with_workers(state, rows))
+
+
+def _copy_changed_tensors(tensors: WorkerTensors, comm: Comm, new: Tensor) -> None:
+    """Give the `new` workers the changed tensors of the first worker that is not new."""
+    if isinstance(comm, PeerComm):
+        received = _state_of_first(comm, new, partial(tensors.read, 0), takes=bool(new))
+        if received is not None:
+            tensors.load(0, received)
+    elif new.any() and not new.all():
+        state = tensors.read(new.tolist().index(False))
+        for row in new.nonzero().flatten().tolist():
+            tensors.load(row, state)
+
+
+def _state_of_first(comm: PeerComm, new: Tensor, read: Callable[[], Any], takes: bool) -> Any:
+    """Broadcast the state `read()` of the first worker that is not `new`, tensor by tensor.
+
+    Returns:
+        The state if this worker `takes` it. None for all others, for the sender, and on failure.
+    """
     rank = torch.tensor([comm.n if new else comm.rank], dtype=torch.float32, device=new.device)
     root = int(comm.minimum(rank, 0, counted=False))
     if comm.failure is not None or root == comm.n:
-        return
-    takes = comm.rank != root and (to_all or bool(new))
-    own = tree_flatten(state[WORKERS])[0]
-    # The structure comes first, because a new worker's instance has not created its state yet.
-    leaves, structure = tree_flatten(comm.share(_without_values(state[WORKERS]), root, 0))
+        return None
+    is_root = comm.rank == root
+    takes = takes and not is_root
+    state = read() if is_root else None
+    own = tree_flatten(state)[0]
+    # The structure comes first, because the other workers do not know it.
+    leaves, structure = tree_flatten(comm.share(_without_values(state), root, 0))
     for index, leaf in enumerate(leaves):
         if isinstance(leaf, Tensor) and leaf.is_meta and comm.failure is None:
-            sent = own[index] if comm.rank == root else torch.empty_like(leaf, device="cpu")
+            sent = own[index] if is_root else torch.empty_like(leaf, device="cpu")
             received = comm.copy_of(sent.detach(), root, 0)
             leaves[index] = received if takes else None
-    if takes and comm.failure is None:
-        optimizer.load_state_dict(state | {WORKERS: tree_unflatten(leaves, structure)})
+    return tree_unflatten(leaves, structure) if takes and comm.failure is None else None
 
 
 def _make_others_equal_(v: Tensor, comm: Comm, new: Tensor) -> bool:
@@ -196,7 +229,8 @@ def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
     not reproduce constants exactly.
     """
     state = replica.state_dict() | {"bytes_sent": 0, "overlap": {}}
-    return _without_values(state) | {name: state[name] for name in ("buffers", "counters")}
+    kept = state.keys() & {"buffers", "ema_buffers", "counters"}
+    return _without_values(state) | {name: state[name] for name in kept}
 
 
 def _without_values(state: Any) -> Any:

@@ -21,10 +21,12 @@ from decentral.training.ddp_recipe import (
     initial_coefficient,
     update_coefficient_,
 )
+from decentral.training.ema import Ema
 from decentral.training.interfaces import PendingAverage
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
 from decentral.training.measurements import CHECK_EVERY, per_worker
+from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
@@ -65,6 +67,8 @@ class SynchronousReplica(Replica):
         periods: When to average between global averages.
         repair: Called after each step to restore workers whose model is not finite.
         recipe: The warm-up and the conversion of `algorithm.ddp_recipe`, if that is set.
+        tensors: Reaches the workers' other tensors, if the model or the loss has any.
+        ema: The moving average to update after each step, if the run keeps one.
 
     Attributes:
         has_mean_gradient: Whether the user's loop has already averaged this step's gradient.
@@ -80,10 +84,14 @@ class SynchronousReplica(Replica):
         periods: Periods,
         repair: Callable[["SynchronousReplica"], None],
         recipe: DdpRecipe | None = None,
+        tensors: WorkerTensors | None = None,
+        ema: Ema | None = None,
     ):
         super().__init__(optimizer, comm, keys, options)
         self._rule = rule
         self.recipe = recipe
+        self.tensors = tensors
+        self.ema = ema
         self.optimizer = optimizer.optimizer
         self.scaling = optimizer.scaling
         self.counters = self.passes.gradient.counters
@@ -195,6 +203,8 @@ class SynchronousReplica(Replica):
         if passes.measured.deviation is None and passes.measured.sketch is None:
             self.record(self.x)  # the rule has not averaged in this step
         self._repair(self)
+        if self.ema is not None:
+            self.ema.update(step, None if self.weighting is None else self.weighting.shares(step))
         ends_warmup = self.is_warmup(step) and not self.is_warmup(step + 1)
         if ends_warmup or (is_last and segment.global_average and self.overlap is None):
             self._set_anchor()
@@ -323,6 +333,8 @@ class SynchronousReplica(Replica):
             state["schedule_lead"] = self._local_optimizer.schedule_lead
         if self.scaling is not None:
             state["loss_scaling"] = self.scaling.state_dict()
+        if self.ema is not None:
+            state |= self.ema.state_dict()
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -343,6 +355,8 @@ class SynchronousReplica(Replica):
         load_optimizer(self.optimizer, state["optimizer"])
         if self.scaling is not None:
             self.scaling.load_state_dict(state["loss_scaling"])
+        if self.ema is not None:
+            self.ema.load_state_dict(state)
         taken = state.get("steps_taken")
         self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
         if (scheduler := self._local_optimizer.scheduler) is not None:

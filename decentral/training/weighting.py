@@ -91,6 +91,13 @@ class Weighting:
         activity = self.activity(step)
         return self._weights if activity is None else self._weights * activity
 
+    def shares(self, step: int) -> Tensor:
+        """Return the `weights` at `step`, scaled to a mean of 1 over all workers."""
+        weights = self.member_weights
+        if self._participation is not None:
+            weights = weights * self._participation.drawn(step, self._members)
+        return self._select_local(weights / weights.mean())
+
     def start_mean(
         self,
         comm: Comm,

@@ -33,6 +33,7 @@ class Program:
         is_random: Whether the loss of the test set depends on random numbers.
         tolerance: Relative; the default allows the rounding of float64.
         loss_refers_to_model: Whether the loss works only with the model that was built with it.
+        state: Returns the tensors of a model and a loss that training changes but never averages.
     """
 
     build: Callable
@@ -40,6 +41,7 @@ class Program:
     is_random: bool = False
     tolerance: float = 1e-9
     loss_refers_to_model: bool = False
+    state: Callable | None = None
 
 
 PROGRAMS: dict[str, Program] = {}
@@ -60,14 +62,19 @@ def arguments_of(name, **options):
     return arguments | {"train": data[:-8], "test": data[-8:]}
 
 
-def task(workers, seed, program, hidden=0, weights=None, args=None, driver=None, is_large=False):
+def task(
+    workers, seed, program, hidden=0, weights=None, args=None, driver=None, is_large=False, nan=-1
+):
     if driver not in (None, os.getpid()):  # so that workers send these small models in parts
         gradient_buckets.MIN_BUCKET_BYTES = 1
         if is_large:
             as_if_large.apply()
     given = {"hidden": hidden, "weights": weights, "args": args}
     options = {name: given[name] for name in PROGRAMS[program].options}
-    return decentral.Task(**arguments_of(program, **options))
+    arguments = arguments_of(program, **options)
+    if nan >= 0:
+        arguments["train"][nan][0].fill_(torch.nan)
+    return decentral.Task(**arguments)
 
 
 def points(*shape):
@@ -467,9 +474,74 @@ class Teacher(nn.Module):
         return F.mse_loss(self.student(x.sin()), self.teacher(x))
 
 
-@program()
+def teacher_of(model, loss):
+    return [*model.teacher.parameters()]
+
+
+@program(state=teacher_of)
 def momentum_teacher():
     return {"model": Teacher(), "loss": lambda model, batch: model(batch[0])}
+
+
+class SlowTeacher(Teacher):
+    """Follows the student only in every third pass, so the first pass does not show the change."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("step", torch.tensor(0))
+
+    def forward(self, x):
+        self.step += self.training
+        if self.training and self.step % 3 == 0:
+            for slow, fast in zip(
+                self.teacher.parameters(), self.student.parameters(), strict=True
+            ):
+                slow.lerp_(fast.detach(), 0.3)
+        return F.mse_loss(self.student(x.sin()), self.teacher(x))
+
+
+@program(state=teacher_of)
+def periodic_teacher():
+    return {"model": SlowTeacher(), "loss": lambda model, batch: model(batch[0])}
+
+
+class Centered(nn.Linear):
+    """Subtracts a running mean of its outputs, which is a plain attribute."""
+
+    def __init__(self):
+        super().__init__(4, 3)
+        self.center = torch.zeros(3, dtype=torch.float64)
+
+    def forward(self, x):
+        output = super().forward(x)
+        if self.training:
+            self.center = 0.5 * self.center + 0.5 * output.detach().mean(0)
+        return output - self.center
+
+
+@program(state=lambda model, loss: [model.center])
+def center_in_an_attribute():
+    return {"model": Centered()}
+
+
+class AnnealedLoss(nn.Module):
+    """Its penalty grows with the number of training steps, and applies only in training."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("step", torch.tensor(0))
+
+    def forward(self, output, target):
+        loss = F.cross_entropy(output, target)
+        if not self.training:
+            return loss
+        self.step += 1
+        return loss + self.step * output.square().mean() / 8
+
+
+@program(state=lambda model, loss: [loss.step])
+def annealed_loss():
+    return {"model": mlp(), "loss": AnnealedLoss()}
 
 
 class Recomputed(nn.Sequential):

@@ -147,7 +147,7 @@ def options(rng, make, always=None):
 def keys(rng, make, prefix="", share=0.25):
     """Yield some dotted keys of the section or function `make`, each with a value."""
     for name, annotation, default in parameters_of(make):
-        if name in NOT_DRAWN or name in ("workers", "algorithm", "faults"):
+        if name in NOT_DRAWN or name in ("workers", "algorithm", "faults", "ema"):
             continue
         if isinstance(default, BaseModel) or name == "task":
             yield from keys(rng, annotation, f"{name}.")
@@ -193,7 +193,9 @@ def draw(seed, workers=(1, 2, 3, 4, 4, 5, 7, 8), methods=METHODS, required=()):
     changes += [change for change in TOGETHER if rng.random() < 0.25]
     changes = [(key, drawn) for key, drawn in changes if drawn not in (None, "stop")]
     rng.shuffle(changes)
-    for key, drawn in [("workers", rng.choice(workers)), ("topology", None), *changes]:
+    changes[:0] = ("workers", rng.choice(workers)), ("topology", None)
+    changes.append(("ema", rng.choice([None, 0.7, {"decay": 0.9, "warmup": True}])))
+    for key, drawn in changes:
         with suppress(decentral.UserError):
             if 4 <= build(load(config, {key: drawn})).config.steps <= 2 * STEPS:
                 config = override(config, {key: drawn})

@@ -17,6 +17,7 @@ from decentral.records.run_directory import (
     BEFORE_AVERAGE,
     CONSENSUS,
     DISTANCE,
+    EMA,
     GAP,
     GPU_PEAK,
     GRADIENT_NORM,
@@ -108,6 +109,8 @@ def title(column: str) -> str:
         return TITLES[column]
     if column.startswith((f"{BEST}eval_", f"{BEST}validation_")):
         return f"{title(column.removeprefix(BEST))}, best model"
+    if column.endswith(EMA):
+        return f"{title(column.removesuffix(EMA))}, EMA"
     metric, _, suffix = column.rpartition("_")
     if suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES:
         return f"{TITLES.get(metric, TITLES[f'{metric}_workers'])}, {SUFFIX_TITLES[suffix]}"

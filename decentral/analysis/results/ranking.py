@@ -16,7 +16,7 @@ from decentral.analysis.results.runs import BEST, ROUNDING, Run, sweeps_of
 from decentral.analysis.results.scores import Column, final_column
 from decentral.analysis.results.statistics import comparable, comparable_means
 from decentral.analysis.results.sweep_config import VALIDATION
-from decentral.records.run_directory import DISTANCE, GAP, OF_TRAINING, TRAIN_LOSS
+from decentral.records.run_directory import DISTANCE, EMA, GAP, OF_TRAINING, TRAIN_LOSS
 
 MAIN = (GAP, "eval_accuracy", "eval_loss", TRAIN_LOSS, "loss")  # see `main_column`
 MIN_ROUNDING = 1e-7  # relative; accuracies are computed in float32
@@ -41,9 +41,20 @@ def main_column(groups: Sequence[Group]) -> str | None:
     preferred = [name for name in MAIN if not (skips_accuracy and name == "eval_accuracy")]
     if any(sweep.compare.one_machine for sweep in sweeps_of(runs)):
         preferred.insert(0, loss_column(runs))
+    if _is_about_ema(runs):
+        preferred[:0] = [name + EMA for name in preferred if name in known]
     if metric := _pick_metric(runs):
         preferred[:0] = metric.replace(VALIDATION, "eval_"), metric
     return next((judged(name, runs) for name in preferred if name in known), None)
+
+
+def _is_about_ema(runs: Sequence[Run]) -> bool:
+    """Return whether all `runs` keep a moving average, and vary it or choose their best by it."""
+    if any(run.config.ema is None for run in runs):
+        return False
+    is_varied = len({str(run.config.ema) for run in runs}) > 1
+    criteria = [run.config.record.metric_for_best_model or "" for run in runs]
+    return is_varied or all(name.endswith(EMA) for name in criteria)
 
 
 def loss_column(runs: Sequence[Run]) -> str:

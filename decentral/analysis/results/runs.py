@@ -7,7 +7,7 @@ import hashlib
 import json
 import math
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from pathlib import Path
@@ -225,7 +225,7 @@ def read(path: Path) -> Run:
     directions = records.read_directions(path)
     derived = workers.columns([*initial_worker_rows, *worker_rows], columns["step"], directions)
     summary = records.read_summary(path)
-    derived |= _of_best_model(summary.get("best"), columns)
+    derived |= _of_best_model(summary.get("best"), columns, config)
     has_changed = bool((columns["workers"] != config.workers).any() or summary.get("failures"))
     if config.steps_per_epoch is not None and config.steps_per_epoch <= MAX_MAGNITUDE:
         columns.setdefault("epoch", _epochs(columns, config.steps_per_epoch, has_changed))
@@ -305,7 +305,14 @@ def _worker_test(summary: Mapping[str, Any]) -> tuple[int, int] | None:
     return None
 
 
-def _of_best_model(best: Any, columns: Mapping[str, np.ndarray]) -> dict[str, np.ndarray]:
+def is_of_ema(name: str, columns: Collection[str]) -> bool:
+    """Return whether `name` is the moving average's counterpart of another of the `columns`."""
+    return name.endswith(records.EMA) and name.removesuffix(records.EMA) in columns
+
+
+def _of_best_model(
+    best: Any, columns: Mapping[str, np.ndarray], config: Config
+) -> dict[str, np.ndarray]:
     """Return the validation and test metrics of the summary's `best` model.
 
     The columns, such as `best_eval_f1`, have a value only in the last record.
@@ -314,6 +321,9 @@ def _of_best_model(best: Any, columns: Mapping[str, np.ndarray]) -> dict[str, np
     if not isinstance(best, dict) or best.get("step") not in steps.tolist():
         return {}
     row = steps.tolist().index(best["step"])
+    if config.ema is not None:  # only one of the two models of that step is the best model
+        is_ema = is_of_ema(str(best.get("metric")), columns)
+        columns = {n: values for n, values in columns.items() if is_of_ema(n, columns) == is_ema}
     return {
         BEST + name: np.where(steps == steps[-1], values[row], math.nan)
         for name, values in columns.items()

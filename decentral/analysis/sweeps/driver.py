@@ -400,7 +400,7 @@ def _check_pick_metric(experiment: Experiment, by: str) -> None:
     if not by.startswith(VALIDATION):
         return
     experiment = with_evaluation(experiment)
-    metric, names = by.removeprefix(VALIDATION), experiment.evaluation.names
+    metric, names = by.removeprefix(VALIDATION), experiment.metric_names
     if metric not in names:
         columns = [*(VALIDATION + name for name in names), TRAIN_LOSS, GAP, "loss"]
         raise UserError(f"the task has no metric {metric!r}; {allowed(by, columns)}", key)

@@ -16,14 +16,14 @@ import torch
 from torch import nn
 
 from decentral.config.options import allowed
-from decentral.engines.checkpoints.model_files import modules_by_file, read_state
+from decentral.engines.checkpoints.model_files import read_module, states_by_file
 from decentral.engines.evaluation.averaged_model import evaluate_module
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError, first_line
 from decentral.records import run_directory
 from decentral.records.disk_space import note_if_full
-from decentral.records.run_directory import Record
+from decentral.records.run_directory import EMA, Record
 from decentral.utils.messages import say, warn
 
 KEY = "record.metric_for_best_model"
@@ -47,7 +47,7 @@ def criterion_of(experiment: Experiment) -> Criterion | None:
     ]
     if not sets:
         raise UserError("needs held-out samples; give the Task `test`, or set task.validation", KEY)
-    names = experiment.evaluation.names
+    names = experiment.metric_names
     columns = {f"{prefix}_{name}": name for prefix in sets for name in names}
     column = f"{sets[0]}_{given}" if given in names else given
     if column not in columns:
@@ -77,6 +77,7 @@ class BestModel:
         self._batch_size = 0
         self._directory = directory
         self._criterion: Criterion | None = None
+        self._experiment: Experiment | None = None
         self._is_saved = True
 
     def start(self, experiment: Experiment, step: int) -> None:
@@ -87,6 +88,7 @@ class BestModel:
         self._criterion, directory = criterion_of(experiment), self._directory
         if self._criterion is None:
             return
+        self._experiment = experiment
         self._batch_size = experiment.evaluation.batch_size
         if directory is None:
             return
@@ -122,6 +124,8 @@ class BestModel:
         subject = f"the best model, of step {info['step']},"
         say(f"evaluating {subject} again, in batches of {size} samples")
         prefix, _, name = info["metric"].partition("_")
+        if experiment.is_of_ema(name):  # `module` is the moving average
+            name = name.removesuffix(EMA)
         try:
             value = evaluate_module(experiment, module, prefix)[name]
             if not math.isfinite(value):
@@ -143,14 +147,19 @@ class BestModel:
         )
         return value
 
-    def consider(self, record: Record, average_model: Callable[[], nn.Module]) -> None:
-        """Keep the averaged model if `record` has the best evaluation so far."""
+    def consider(self, record: Record, average_model: Callable[[bool], nn.Module]) -> None:
+        """Keep the averaged model if `record` has the best evaluation so far.
+
+        The argument of `average_model` says whether the criterion measures the moving average.
+        """
         criterion = self._criterion
         if criterion is None or (value := record.get(criterion.metric)) is None:
             return
         sign = 1 if criterion.greater_is_better else -1
         if math.isfinite(value) and (self.info is None or sign * value > sign * self.info["value"]):
-            self.module = average_model()
+            assert self._experiment is not None, "`start` comes first"
+            name = criterion.metric.partition("_")[2]
+            self.module = average_model(self._experiment.is_of_ema(name))
             self.info = {"metric": criterion.metric, "greater_is_better": sign > 0}
             self.info |= {"step": record["step"], "value": value, "batch_size": self._batch_size}
             self._is_saved = False
@@ -170,9 +179,10 @@ class BestModel:
     def _save(self, directory: Path) -> None:
         assert self.module is not None
         assert self.info is not None
-        for name, part in modules_by_file(self.module, PREFIX).items():
-            with run_directory.atomic(directory / f".{name}.{self.info['step']}") as file:
-                torch.save(dict(part.state_dict()), file)
+        assert self._experiment is not None
+        for name, state in states_by_file(self._experiment, self.module).items():
+            with run_directory.atomic(directory / f".{PREFIX}{name}.{self.info['step']}") as file:
+                torch.save(state, file)
         run_directory.write_atomically(directory / INFO, json.dumps(self.info).encode())
         _rename_committed(directory, self.info["step"])
         self._is_saved = True
@@ -185,9 +195,7 @@ class BestModel:
             self.info = info | {"step": int(info["step"]), "value": float(info["value"])}
             stored = Criterion(info["metric"], info["greater_is_better"])
             _rename_committed(directory, int(info["step"]))
-            self.module = experiment.module_with(
-                read_state(directory, experiment.task.model, PREFIX)
-            )
+            self.module = read_module(experiment, directory, PREFIX)
         except Exception as error:  # torch does not document what damaged files raise
             raise UserError(f"cannot read the best model: {error}; {remedy}", "--resume") from None
         if stored != self._criterion:

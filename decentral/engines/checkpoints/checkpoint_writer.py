@@ -220,7 +220,8 @@ class CheckpointWriter:
         experiment = engine.experiment
         model = experiment.task.model
         model_bytes = state_bytes([*model.parameters(), *dense_buffers(model).values()])
-        models = 1 if experiment.config.record.metric_for_best_model is None else 2
+        extras = experiment.config.record.metric_for_best_model, experiment.config.ema
+        models = 1 + sum(each is not None for each in extras)
         size = engine.checkpoint_bytes()
         check_room(self._storage, size, models * model_bytes, self.has_automatic)
 

@@ -16,13 +16,12 @@ import torch
 from torch import Tensor
 
 from decentral.config.objects import ObjectName
-from decentral.engines.checkpoints.state_files import state_bytes
 from decentral.engines.experiment import Experiment
 from decentral.errors import first_line
 from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
 from decentral.tasks.task import Task
-from decentral.training.model.changed_tensors import untrained_tensors
+from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
 from decentral.training.model.module_copies import copy_module, is_expanded
 from decentral.utils.files import atomic
 from decentral.utils.messages import say, warn
@@ -30,22 +29,12 @@ from decentral.utils.states import load_safely, save_state
 from decentral.utils.units import first_few
 
 NAME = "frozen_tensors.pt"
-MAX_COPIES = 2  # of the trained parameters, such as moving averages, beside the limits below
-MAX_BYTES = 2**27  # for storing all tensors
-MAX_PART_BYTES = 2**23  # for storing the smallest tensors of a larger model
 
 
 def write(directory: Path, experiment: Experiment) -> None:
     """Store the tensors that the size limits allow. Raise OSError if writing fails."""
-    tensors = _tensors(experiment)
-    trained = [p for p in experiment.task.model.parameters() if p.requires_grad]
-    room = MAX_COPIES * state_bytes(trained)
-    room += MAX_BYTES if state_bytes(tensors) <= room + MAX_BYTES else MAX_PART_BYTES
     stored = {}
-    for name, tensor in sorted(tensors.items(), key=lambda item: item[1].nbytes):
-        room -= tensor.nbytes
-        if room < 0:
-            break
+    for name, tensor in without_large_base(_tensors(experiment), experiment.task.model).items():
         is_view = tensor.untyped_storage().nbytes() != tensor.nbytes  # torch saves whole storages
         stored[name] = tensor.clone() if is_view else tensor
     if stored:

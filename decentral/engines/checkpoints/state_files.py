@@ -169,8 +169,7 @@ def is_resumable(state: dict[str, Any]) -> bool:
     x = state["x"]  # a shard may be empty
     if x.numel() and not torch.stack(x.aminmax()).isfinite().all():
         return False
-    leaves = tree_leaves(
-        {name: value for name, value in state.items() if name not in ("buffers", CHANGED)}
-    )
+    unchecked = "buffers", "ema_buffers", CHANGED
+    leaves = tree_leaves({name: value for name, value in state.items() if name not in unchecked})
     floats = [t for t in leaves if isinstance(t, Tensor) and t.is_floating_point() and t.numel()]
     return not any(t.amax().isnan() for t in floats)

@@ -53,7 +53,8 @@ def copies_per_worker(experiment: Experiment) -> float:
     remembered = len((algorithm.outer or algorithm.rule).remembers)
     anchor = algorithm.bits is not None
     gradient_point = algorithm.rule.asynchronous  # the model at which a gradient was begun
-    return 2 + _optimizer_copies(experiment) + remembered + anchor + gradient_point
+    ema = experiment.config.ema is not None
+    return 2 + _optimizer_copies(experiment) + remembered + anchor + gradient_point + ema
 
 
 def _optimizer_copies(experiment: Experiment) -> float:

@@ -366,6 +366,9 @@ class RayEngine(Engine):
     def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
         return self._evaluation.evaluate_workers(grace_s)
 
+    def evaluate_ema(self, grace_s: float = math.inf) -> dict[str, float]:
+        return self._evaluation.evaluate(grace_s, ema=True)[0]
+
     def _last_positions(self, worker: int, machine: str) -> list[Position]:
         """Return what a failed worker's processes were evaluating, unless `machine` is lost."""
         if not _is_alive(machine):
@@ -377,11 +380,22 @@ class RayEngine(Engine):
     def diagnose(self, step: int) -> dict[str, float]:
         return self._evaluation.diagnose(step)
 
-    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+    def average_model(self, into: nn.Module | None = None, ema: bool = False) -> dict[str, Tensor]:
         """Return the state_dict of the mean of the workers' models, in the tensors of `into`."""
         here = ray.util.get_node_ip_address()
         nearby = [worker for worker, machine in self.machines.items() if machine == here]
-        return self._evaluation.average_model(into, nearby)
+        return self._evaluation.average_model(into, nearby, ema)
+
+    def changed_attributes(self) -> dict[str, Tensor]:
+        while True:
+            first = self.members[0]
+            answers = self._call_members(ClusterWorker.changed_attributes, only=first)
+            if first in answers:
+                return answers[first][0]
+
+    def not_finite_tensors(self) -> dict[int, set[str]]:
+        answers = self._call_members(ClusterWorker.not_finite_tensors)
+        return {worker: set().union(*of_processes) for worker, of_processes in answers.items()}
 
     def check_storage(self, storage: Storage) -> None:
         self._transfers.check_storage(storage)

@@ -81,29 +81,38 @@ class SharedEvaluation:
         self._call = call
         self._members = members
         self._states: Answers | None = None  # each worker's private state, while a mean is held
+        self._is_ema = False  # whether that mean is the one of the moving averages
         self._counters = count()
 
     def forget_mean(self) -> None:
         """Note that the workers' models change, so that the next call averages again."""
         self._states = None
 
+    def _choose_mean(self, ema: bool) -> None:
+        """Let the next calls use the mean of the moving averages if `ema`, else of the models."""
+        if ema != self._is_ema:
+            self._is_ema = ema
+            self.forget_mean()
+
     def evaluate(
-        self, grace_s: float = math.inf
+        self, grace_s: float = math.inf, ema: bool = False
     ) -> tuple[dict[str, float], dict[str, list[float]]]:
         """Return the averaged model's metrics, and per-worker lists of local model metrics.
 
-        If a worker fails, the remaining workers evaluate the same averaged model again.
+        With `ema`, only the moving average is evaluated. If a worker fails, the remaining workers
+        evaluate the same averaged model again.
 
         Raises:
             EvaluationError: If the user's code fails, if a worker fails in each attempt, or if
                 a held-out sample kills workers.
             EvaluationInterrupted: If the run stops, after at least `grace_s` seconds.
         """
+        self._choose_mean(ema)
         for _ in range(MAX_ATTEMPTS):
             self._refuse_poison()
             evaluators = self._evaluators()
             defers_own_models = self._is_test_set_risky
-            own_models = [] if defers_own_models else [*self._members()]
+            own_models = [] if ema or defers_own_models else [*self._members()]
             answers = self._evaluate(own_models, evaluators, grace_s)
             if answers.keys() >= {*evaluators}:
                 break
@@ -120,7 +129,7 @@ class SharedEvaluation:
             scores[name].append(part)
         for name in scores:
             self.suspects.note_complete(name)
-        if defers_own_models:
+        if defers_own_models and not ema:
             answers = self._evaluate([*self._members()], [], grace_s)
         return columns_of(self._experiment.task, scores), _own_metrics(answers)
 
@@ -209,18 +218,21 @@ class SharedEvaluation:
 
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps."""
+        self._choose_mean(ema=False)
         while True:
             worker = self._first_or_equal(())
             if results := self._call(ClusterWorker.diagnose, step, only=worker).get(worker):
                 return results[0] or {}
 
     def average_model(
-        self, into: nn.Module | None = None, nearby: Sequence[int] = ()
+        self, into: nn.Module | None = None, nearby: Sequence[int] = (), ema: bool = False
     ) -> dict[str, Tensor]:
         """Return the averaged model's state_dict, from one of the `nearby` workers if possible.
 
-        The result reuses the parameters and buffers of `into`, and overwrites them.
+        The result reuses the parameters and buffers of `into`, and overwrites them. With `ema`, it
+        is that of the moving average.
         """
+        self._choose_mean(ema)
         while True:
             if (state := self._fetch_model(self._first_or_equal(nearby), into)) is not None:
                 return state
@@ -256,7 +268,7 @@ class SharedEvaluation:
     def _differences(self) -> dict[int, list[str]]:
         """Average if needed, and return in what each worker differs from the first worker."""
         while self._states is None or any(None in each for each in self._states.values()):
-            self._states = self._call(ClusterWorker.average)
+            self._states = self._call(ClusterWorker.average, self._is_ema)
         states = {worker: self._states[worker] for worker in self._members()}
         first = states[min(states)]
         return {worker: _differing(first, state) for worker, state in states.items()}

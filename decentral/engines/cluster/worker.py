@@ -24,7 +24,7 @@ from decentral.engines.cluster.stream_replay import NEXT_BATCH, catch_up
 from decentral.engines.cluster.worker_evaluation import Request, Share, WorkerEvaluation
 from decentral.engines.cluster.worker_files import Route, WorkerFiles
 from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
-from decentral.engines.evaluation.averaged_model import mean_of_workers
+from decentral.engines.evaluation.averaged_model import mean_ema, mean_of_workers
 from decentral.engines.evaluation.diagnostics import diagnostics_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import (
@@ -47,11 +47,12 @@ from decentral.records.storage import StorageError, Written
 from decentral.tasks import Sampler, Stream
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
-from decentral.training.model.changed_tensors import ChangedTensors
+from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.segment import Report, Segment, combine_reports
 from decentral.training.synchronous import SynchronousReplica
+from decentral.utils.states import copy_to_host
 
 # Fields of a `Report` that cannot be measured again after a failed exchange.
 UNREPEATABLE_FIELDS = ("moved", "gradient_square", "variance")
@@ -115,6 +116,7 @@ class ClusterWorker:
         self._order: DataOrder | None = None  # of the sampler
         self._files = WorkerFiles(number, self._local_rank)
         self._changed = ChangedTensors(self._model.module, experiment.task.loss)
+        self._tensors = self._changed.of_worker(self._model.module, experiment.task.loss)
         self._gauges = None
         if any(logger.name == "ray" for logger in experiment.config.loggers):
             # Imported here because the fork server, which imports this module, must not import Ray.
@@ -171,7 +173,7 @@ class ClusterWorker:
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
         self._gradient = self._parts.gradient(sampler)
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
-        self._built_replica = self._parts.replica(self._gradient, comm, store)
+        self._built_replica = self._parts.replica(self._gradient, comm, store, self._tensors)
 
     def _free_gradient(self) -> None:
         """Make room for something of the model's size, between two steps."""
@@ -237,6 +239,14 @@ class ClusterWorker:
     def bytes_sent(self) -> int:
         return self._replica.comm.bytes_sent
 
+    def changed_attributes(self) -> dict[str, torch.Tensor]:
+        """Return copies of the changed tensors that the model's state_dict lacks."""
+        return copy_to_host(self._changed.attributes(self._model.module))
+
+    def not_finite_tensors(self) -> set[str]:
+        """Return the names of the untrained tensors that contain a NaN or an infinity."""
+        return not_finite_names(self._model.module, self._experiment.task.loss)
+
     # Collective methods, which all workers call together.
 
     def run(
@@ -287,18 +297,21 @@ class ClusterWorker:
             self._use_sampler(order)
         self._order = order
 
-    def average(self) -> dict[str, Any] | None:
-        """Compute the averaged model, and hold it for the next three methods until `run`.
+    def average(self, ema: bool = False) -> dict[str, Any] | None:
+        """Compute the averaged model or its `ema`, and hold it for the next three methods.
 
         Returns:
             A summary of the state that is not averaged, or None if the connections have failed.
         """
         self._evaluation.hold(None)
         self._free_gradient()
-        size = self._experiment.parameters
-        mean = self._collective(
-            "evaluation", lambda: mean_of_workers(self._replica, self.steps, size)
-        )
+
+        def exchange() -> tuple[torch.Tensor, torch.Tensor]:
+            if ema:
+                return mean_ema(self._replica, self.steps)
+            return mean_of_workers(self._replica, self.steps, self._experiment.parameters)
+
+        mean = self._collective("evaluation", exchange)
         self._evaluation.hold(mean)
         return None if mean is None else self._evaluation.private_state()
 
@@ -326,7 +339,8 @@ class ClusterWorker:
         if not self._computes_results:
             return None
         assert self._diagnostics is not None, "called only if diagnostics are configured"
-        return self._diagnostics.measure(step, *self._evaluation.averaged(), self._members)
+        mean = self._evaluation.averaged()
+        return self._diagnostics.measure(step, *mean, self._members, self._model)
 
     def model_for_driver(self, known: Checksums | None) -> Piece | None:
         """Return a piece of the averaged model. See `WorkerEvaluation.next_piece`."""
@@ -483,7 +497,9 @@ class ClusterWorker:
         """Rebuild the replica if it was built for other workers. All have the same model."""
         if self._replica.comm is not self._comm:
             store = self._rendezvous.store_of(assignment)
-            self._built_replica = self._parts.replica(self._gradient, self._comm, store)
+            self._built_replica = self._parts.replica(
+                self._gradient, self._comm, store, self._tensors
+            )
             self._set_weights(assignment.members)
 
     def transfer_state(self, assignment: Assignment, root: int) -> None:

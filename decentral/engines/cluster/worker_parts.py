@@ -26,6 +26,7 @@ from decentral.network.peer import PeerComm
 from decentral.tasks import Sampler
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.asynchronous import AsynchronousRule
+from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.model.module_gradient import ModuleGradient
@@ -123,7 +124,11 @@ class WorkerParts:
         )
 
     def replica(
-        self, gradient: ModuleGradient, comm: PeerComm, store: dist.Store | None
+        self,
+        gradient: ModuleGradient,
+        comm: PeerComm,
+        store: dist.Store | None,
+        tensors: WorkerTensors | None = None,
     ) -> SynchronousReplica | PeerReplica:
         """Build the replica in its initial state. Only asynchronous methods require `store`."""
         experiment, rule = self.experiment, self.experiment.algorithm.rule
@@ -135,7 +140,7 @@ class WorkerParts:
                     gradient, self._early_steps, experiment.algorithm.quantized_bits
                 )
             return experiment.replica(
-                gradient, comm, number, scaling=gradient.scaling, sender=sender
+                gradient, comm, number, scaling=gradient.scaling, sender=sender, tensors=tensors
             )
         assert experiment.matchings is not None, "set for asynchronous methods"
         assert store is not None, "set for asynchronous methods"

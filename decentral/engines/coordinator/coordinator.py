@@ -32,6 +32,7 @@ from decentral.records.failures import Failure
 from decentral.records.run_directory import TRAIN_LOSS, Record
 from decentral.records.time_split import TimeSplit
 from decentral.training.measurements import deviation_of, mean_of_finite
+from decentral.training.model.changed_tensors import attribute_tensors
 from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
 from decentral.utils.messages import say, warn
@@ -77,6 +78,7 @@ class Coordinator:
         self._observers = observers
         self._segments: deque[Segment] = deque()  # planned, but not yet reported
         self._step_s = math.inf  # seconds per step, measured over the last batch of segments
+        self._may_need_repair = False  # whether a loss was not finite since the last repair
 
         self._clock = clock = clock_of(experiment, step_seconds(experiment, engine))
         self._queue = queue_of(experiment, clock, engine)
@@ -117,6 +119,7 @@ class Coordinator:
                 self._planner.learn(
                     segment, report, len(members), self._experiment.topology_of(members)
                 )
+                self._repair_if_due(segment)
                 yield None if record is None else self._with_evaluation(record, before_evaluation)
 
     def _plan_segments(self) -> None:
@@ -187,10 +190,21 @@ class Coordinator:
 
     def _check_losses(self, report: Report) -> None:
         if np.isfinite(report.not_finite_at).any():
+            self._may_need_repair = not self._experiment.algorithm.rule.asynchronous
             row = int(np.argmin(report.not_finite_at))
             worker = self._engine.members[row]
             step = int(report.not_finite_at[row])
             self._note_not_finite(f"the loss of worker {worker} is not finite at step {step}")
+
+    def _repair_if_due(self, segment: Segment) -> None:
+        """Repair the workers' untrained tensors, unless a global average will do so in time."""
+        if not self._may_need_repair or not self.may_stop or self.stop_reason is not None:
+            return
+        will_average = self._experiment.algorithm.schedule.next_average(self.step) is not None
+        if self.evaluates or self.is_last_step or segment.global_average or not will_average:
+            self._may_need_repair = False
+            with self.times.counting("recovery"):
+                self._membership.repair_tensors()
 
     def _note_not_finite(self, what: str) -> None:
         """Store `what`, a description of a NaN or infinity, if it is the first in this run.
@@ -304,10 +318,12 @@ class Coordinator:
         """Make workers pause at each step that records metrics, instead of running ahead."""
         self._planner.pause_at_records()
 
-    def average_model(self) -> nn.Module:
-        """Return a new module that holds the mean of the workers' models."""
-        module = self._experiment.module_for_user()
-        module.load_state_dict(self._engine.average_model(module))
+    def average_model(self, ema: bool = False) -> nn.Module:
+        """Return a new module that holds the mean of the workers' models, or of their `ema`."""
+        has_attributes = attribute_tensors(self._experiment.task.model)
+        attributes = self._engine.changed_attributes() if has_attributes else None
+        module = self._experiment.module_for_user(attributes)
+        module.load_state_dict(self._engine.average_model(module, ema))
         return module
 
     def state(self) -> dict[str, Any]:

@@ -19,7 +19,7 @@ from decentral.engines.evaluation.optimality import optimality_of
 from decentral.engines.evaluation.scoring import FailedValue
 from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationInterrupted, RunError, WorkerError
-from decentral.records.run_directory import OF_TRAINING, Record
+from decentral.records.run_directory import EMA, OF_TRAINING, TRAIN_LOSS, Record
 from decentral.records.summary import has_diverged
 from decentral.utils.messages import warn
 
@@ -77,6 +77,9 @@ class Evaluator:
                 columns, per_worker = self._engine.evaluate(grace_s)
                 if self._optimality is not None:
                     columns |= self._optimality.columns(self._engine.average_model(), columns)
+                if self._experiment.config.ema is not None:
+                    of_ema = self._engine.evaluate_ema(grace_s)
+                    columns |= {name + EMA: value for name, value in of_ema.items()}
         except EvaluationInterrupted:
             raise
         except Exception as error:
@@ -99,7 +102,9 @@ class Evaluator:
     def _add_columns(
         self, record: Record, columns: dict[str, float], per_worker: dict[str, list[float]]
     ) -> None:
-        of_training = {name: columns.pop(name) for name in OF_TRAINING if name in columns}
+        of_training = {
+            name: columns.pop(name) for name in (*OF_TRAINING, TRAIN_LOSS + EMA) if name in columns
+        }
         record.update(columns)
         directions = directions_of(self._experiment)
         with_losses = self._experiment.evaluation.scores_positions

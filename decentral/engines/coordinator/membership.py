@@ -54,6 +54,22 @@ class Membership:
         self._change_workers(step)
         self._update_order(batch)
 
+    def repair_tensors(self) -> None:
+        """Restart each worker with an untrained tensor that is not finite, unlike the others'.
+
+        Gossip restores such a worker's weights, but only a global average would restore a tensor
+        such as a queue of features.
+        """
+        names = self._engine.not_finite_tensors()
+        if not names:
+            return
+        on_all = set.intersection(*names.values())  # masks, or a run that has diverged
+        broken = [worker for worker in names if names[worker] != on_all]
+        if broken and len(broken) < len(names):
+            name = min(names[broken[0]] - on_all)
+            say(f"{name} is not finite, so worker {_names(broken)} continues from the others")
+            self._regroup(self._engine.members, broken)
+
     def _update_order(self, batch: int) -> None:
         if self.order is not None:
             self.order = self.order.changed(batch, self._engine.members)

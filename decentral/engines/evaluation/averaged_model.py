@@ -18,8 +18,10 @@ from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Task, fetch
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousReplica
+from decentral.training.model.changed_tensors import changed_attributes, load_tensors
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
+from decentral.training.model.trials import restoring_module
 from decentral.training.synchronous import SynchronousReplica
 from decentral.training.weighting import start_weighted_mean
 from decentral.utils.counter_random import hash64, shuffled
@@ -63,6 +65,22 @@ def mean_of_workers(
         else:
             x = mean(x)
     return x, replica.buffer_averages.mean(replica.buffers, mean, comm.n)
+
+
+def mean_ema(replica: SynchronousReplica | AsynchronousReplica, step: int) -> tuple[Tensor, Tensor]:
+    """Return the mean of the workers' moving averages, like `mean_of_workers` for their models."""
+    assert isinstance(replica, SynchronousReplica), "other methods refuse `ema`"
+    ema, comm = replica.ema, replica.comm
+    assert ema is not None, "the config has `ema`"
+
+    def mean(v: Tensor) -> Tensor:
+        if replica.weighting is None:
+            return comm.mean(v, step, counted=False)
+        return start_weighted_mean(comm, v, ema.weight.squeeze(-1), step, counted=False)()
+
+    x = ema.x if ema.x.numel() and is_equal(ema.x, comm, step) else mean(ema.x)
+    buffers = replica.buffer_averages.mean(ema.buffers, mean, comm.n)
+    return x.to(replica.x.dtype), buffers.to(replica.x.dtype)
 
 
 def scorings_of(
@@ -112,6 +130,7 @@ def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> d
     # Unlike `module`, the task's model holds the loss and the metrics that refer to it.
     copied = copy_module(task.model)
     cast_module(copied, experiment.dtype, frozen_base(copied, autocast))
+    load_tensors(copied, None, changed_attributes(module, task.model))
     copied.load_state_dict(module.state_dict())
     model = FlatModel(copied, experiment.dtype, device, autocast)
     scoring = Scoring(task, experiment.evaluation, *experiment.evaluation_data.held_out[prefix])
@@ -179,7 +198,7 @@ def recalibrated(
             yield partial(torch.enable_grad()(task.compute), batch=batch)  # a loss may need it
 
     tensors = model.parameters.views(x), views | counters
-    with model.precision():
+    with model.precision(), restoring_module(model, task.loss):
         model(*tensors, lambda module: update_bn(losses(), model.caller))
     for name in names:
         result_views[name].copy_(views[name])

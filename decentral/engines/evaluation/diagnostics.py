@@ -19,8 +19,10 @@ from decentral.engines.experiment import Experiment
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Sampler
 from decentral.training.measurements import squared_norm
+from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel
-from decentral.training.model.module_copies import copy_module
+from decentral.training.model.module_copies import copy_module, is_expanded
+from decentral.training.model.trials import restoring_module
 from decentral.utils.counter_random import hash64, normal, signs
 from decentral.utils.generators import forked_generators
 from decentral.utils.messages import warn
@@ -66,19 +68,28 @@ class Diagnostics:
         self._sample = fixed_sample(shards, max_samples, config.seed, self._weights)
 
     def measure(
-        self, step: int, x: Tensor, buffers: Tensor, members: Sequence[int] | None = None
+        self,
+        step: int,
+        x: Tensor,
+        buffers: Tensor,
+        members: Sequence[int] | None = None,
+        worker: FlatModel | None = None,
     ) -> dict[str, float]:
         """Return the configured diagnostics, by name, for parameters `x` [D] and `buffers` [B].
 
-        `step` seeds the random batches and vectors. `members` lists the present workers.
+        `step` seeds the random batches and vectors. `members` lists the present workers. The
+        model of a `worker` provides the tensors that are not averaged.
         """
+        if worker is not None:
+            self._copy_state_of(worker)
         if (shards := self._experiment.data.split_of(members)) is not self._shards:
             self._use_shards(shards)
         device = self._model.device
         config = self._config
         metrics: dict[str, float] = {}
         x, buffers = x.to(self._model.dtype), buffers.to(self._model.dtype)
-        with forked_generators(device):
+        restoring = restoring_module(self._model, self._task.loss)
+        with forked_generators(device), restoring, self._task.evaluating_loss():
             if config.gradient_norms is not None:
                 gradients = self._gradients(step, x, buffers, config.gradient_norms.batches)
                 norms = gradient_norms(gradients)._asdict()
@@ -99,6 +110,15 @@ class Diagnostics:
                 trace, error = hutchinson(product, vectors)
                 metrics |= {"hessian_trace": trace, "hessian_trace_error": error}
         return metrics
+
+    @torch.no_grad()
+    def _copy_state_of(self, worker: FlatModel) -> None:
+        """Copy the integer buffers and untrained tensors of `worker`, in this model's precision."""
+        values = worker.counters() | untrained_tensors(worker.module)
+        own = self._model.counters() | untrained_tensors(self._model.module)
+        for name, tensor in own.items():
+            if name in values and values[name].shape == tensor.shape and not is_expanded(tensor):
+                tensor.copy_(values[name])
 
     def _gradients(self, step: int, x: Tensor, buffers: Tensor, m: int) -> Iterator[Tensor]:
         """Yield `m` stochastic gradients [D] at `x`, each averaged over one batch per worker."""

@@ -2,15 +2,18 @@
 
 from decentral.engines.experiment import Experiment
 from decentral.records.directions import Directions, direction_of, is_well_known, metric_of
+from decentral.records.run_directory import EMA
 from decentral.utils.messages import say, warn
 
 
 def directions_of(experiment: Experiment) -> Directions:
     """Return the declared directions, and those that the other metrics' names suggest."""
     by_name = {name: direction_of(name, {}) for name in experiment.evaluation.names}
-    return {name: each for name, each in by_name.items() if each is not None} | _declared(
-        experiment
-    )
+    directions = {name: each for name, each in by_name.items() if each is not None}
+    directions |= _declared(experiment)
+    if experiment.config.ema is not None:
+        directions |= {name + EMA: each for name, each in directions.items()}
+    return directions
 
 
 def announce_directions(experiment: Experiment) -> None:
@@ -41,5 +44,8 @@ def _declared(experiment: Experiment) -> dict[str, bool]:
     if isinstance(given, bool):
         given = {record.metric_for_best_model or "": given}
     for name, higher in (given or {}).items():
-        declared[name if name in plan.names else metric_of(name)] = higher
+        metric = name if name in plan.names else metric_of(name)
+        if metric in experiment.metric_names and experiment.is_of_ema(metric):
+            metric = metric.removesuffix(EMA)
+        declared[metric] = higher
     return declared

@@ -47,6 +47,7 @@ from decentral.engines.evaluation.single_process import checking_collectives, si
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.network.checksums import digest
+from decentral.records.run_directory import EMA
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.collation import Batch, Collated, require_target, size_of, target_of
 from decentral.tasks.batches.nests import moved, tensors_in
@@ -65,7 +66,8 @@ from decentral.tasks.task import (
 )
 from decentral.tasks.weights import Alignment, Compared, find_alignment
 from decentral.training.model import trials
-from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
+from decentral.training.model.flat_model import FlatModel, local
 from decentral.utils.generators import seed_generators
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
@@ -125,6 +127,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         (len(indices) for _, indices in experiment.evaluation_data.held_out.values()), default=0
     )
     counters = [*map(digest, model.counters().values())]
+    untrained = _untrained_state(model, task)
     with checking_collectives(), single_process():
         with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
             seed_generators(0)
@@ -143,9 +146,15 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
         )
     changes_counters = counters != [*map(digest, model.counters().values())]
-    changes_state = changes_counters or _has_changed_parameters(model, task)
-    plan = replace(trial.plan(size), changes_state=changes_state)
+    # New attributes do not count, because they are caches, or outputs that a hook has stored.
+    now = _untrained_state(model, task)
+    changes_untrained = any(now.get(name, value) != value for name, value in untrained.items())
+    needs_copies = changes_counters or _has_changed_parameters(model, task)
+    changes_state = needs_copies or changes_untrained
+    plan = replace(trial.plan(size), changes_state=changes_state, needs_copies=needs_copies)
     check_distinct(plan.names)
+    if config.ema is not None and (taken := {name + EMA for name in plan.names} & {*plan.names}):
+        raise UserError(f"records {min(taken)}, but the task has such a metric; rename that", "ema")
     trial_samples = (
         samples
         if len(samples) >= MIN_TRIAL_SAMPLES
@@ -197,6 +206,12 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     messages += augmentation_warnings(task, data, samples) if count else ()
     messages += [*trial.warnings(), *validation_warnings(experiment)]
     return replace(plan, warnings=(*plan.warnings, *messages), notes=tuple(notes))
+
+
+def _untrained_state(model: FlatModel, task: Task) -> dict[str, int]:
+    """Return a digest of each untrained tensor of the model and the loss, except a large base."""
+    tensors = without_large_base(untrained_tensors(model.module, task.loss), model.module)
+    return {name: digest(local(tensor)) for name, tensor in tensors.items()}
 
 
 def _has_changed_parameters(model: FlatModel, task: Task) -> bool:

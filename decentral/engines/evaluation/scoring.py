@@ -31,6 +31,7 @@ from decentral.tasks import Data, Task, fetch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import is_collated
 from decentral.tasks.metrics import numbers_of
+from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
 from decentral.training.model.flat_model import FlatModel, is_misaligned_pair
@@ -168,6 +169,7 @@ class Scoring:
         size, is_shared = self._plan.batch_size, samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
         values = x.new_empty(len(batches), 2, len(averaged), len(x), dtype=torch.float64)
+        loss_state = Snapshot(loss=self._task.loss)
         model.module.eval()
         try:
             for place, number in enumerate(batches):
@@ -189,6 +191,7 @@ class Scoring:
                     )
         finally:
             model.module.train()
+            loss_state.restore()
         states = {name: to_cpu(state) for name, state in states.items()}
         return Scores(names, averaged, self._gathered, values.cpu(), predictions, states, errors)
 
@@ -207,7 +210,9 @@ class Scoring:
         If `is_shared`, all models use the same batch. Otherwise `batch` stacks one batch per model.
         `skip_metric` gets the name and the error of each metric that fails.
         """
-        needs_grad, changes_state = self._plan.needs_grad, self._plan.changes_state
+        needs_grad = self._plan.needs_grad
+        changes_state = self._plan.changes_state
+        needs_copies = self._plan.needs_copies
 
         def call(
             parameters: dict[str, Tensor],
@@ -223,10 +228,10 @@ class Scoring:
         def evaluate_one(x: Tensor, buffers: Tensor, batch: tuple[Tensor, ...]) -> Tensor:
             # As in a plain module: a loss may select or differentiate the trainable parameters.
             parameters: dict[str, Tensor] = {
-                name: Parameter(view.clone() if changes_state or is_misaligned_pair(view) else view)
+                name: Parameter(view.clone() if needs_copies or is_misaligned_pair(view) else view)
                 for name, view in model.parameters.views(x).items()
             }
-            with restoring_module(model) if changes_state else nullcontext():
+            with restoring_module(model, self._task.loss) if changes_state else nullcontext():
                 return call(parameters, buffers, batch, skip_metric)
 
         may_stack = model.takes_vmap and model.evaluates_stacked and len(x) > 1

@@ -27,19 +27,32 @@ class Progress:
         step: The number of steps that the workers have taken.
         metrics: The record of this step (read-only), including metrics from earlier callbacks.
         model: The mean of the workers' models, as a torch module. It is computed on first access.
+        ema_model: Its moving average, likewise. It is None unless the config has `ema`.
     """
 
-    def __init__(self, record: Record, average_model: Callable[[], nn.Module]):
+    def __init__(
+        self,
+        record: Record,
+        average_model: Callable[[], nn.Module],
+        ema_model: Callable[[], nn.Module | None] = lambda: None,
+    ):
         assert isinstance(record["step"], int), "every record has a step"
         self.step = record["step"]
         self.metrics: Mapping[str, Any] = MappingProxyType(record)
         self.stopped = False
         self._average_model = average_model
+        self._ema_model = ema_model
 
     @cached_property
     def model(self) -> nn.Module:
         """The mean of the workers' models, computed on first access."""
         return with_one_dtype(self._average_model())
+
+    @cached_property
+    def ema_model(self) -> nn.Module | None:
+        """The moving average of `model`, computed on first access, or None without `ema`."""
+        model = self._ema_model()
+        return None if model is None else with_one_dtype(model)
 
     def stop(self) -> None:
         """Pause the run after this record, with an evaluation, a checkpoint and a summary."""
@@ -64,17 +77,23 @@ class Callbacks:
         self._users: set[str] = set()  # the columns that callbacks have returned so far
         self._recorded: set[str] = set()  # all columns so far
 
-    def call(self, record: Record, average_model: Callable[[], nn.Module]) -> bool:
+    def call(
+        self,
+        record: Record,
+        average_model: Callable[[], nn.Module],
+        ema_model: Callable[[], nn.Module | None] = lambda: None,
+    ) -> bool:
         """Call each function with a `Progress`, and add the metrics that it returns to `record`.
 
-        Return whether a callback has asked to stop the run. `average_model` is only called if a
-        callback reads the model.
+        Return whether a callback has asked to stop the run. `average_model` and `ema_model` are
+        only called if a callback reads that model.
 
         Raises:
             TypeError: If a callback returns anything but None or a mapping of names to numbers.
             ValueError: If the name of a metric is reserved, or another callback has returned it.
         """
-        progress, self._returned = Progress(record, average_model), {}
+        progress = Progress(record, average_model, ema_model)
+        self._returned = {}
         for callback in self.functions:
             name = getattr(callback, "__name__", type(callback).__name__)
             with in_callback():

@@ -12,7 +12,7 @@ from decentral.config.schema import Config
 from decentral.engines.checkpoints import frozen_file, task_file
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
-from decentral.engines.checkpoints.model_files import modules_by_file
+from decentral.engines.checkpoints.model_files import EMA_FILE, states_by_file
 from decentral.engines.clock.timeline import Timeline
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
@@ -159,27 +159,35 @@ class Output:
             with suppress(OSError):  # writing the checkpoint will report the disk error
                 run_directory.write_format(path, self._files, self._directions)
 
-    def save(self, model: nn.Module, timeline: Timeline | None) -> None:
-        """Write the trained `model`, and the `timeline` if given, to the run directory."""
+    def save(
+        self,
+        experiment: Experiment,
+        model: nn.Module,
+        ema_model: nn.Module | None,
+        timeline: Timeline | None,
+    ) -> None:
+        """Write the trained `model` to the run directory, and the others if they are given."""
         if (directory := self.writer.directory) is None:
             return
         if timeline is not None:
             timeline.write(directory.path / "timeline.json")
+        states = {} if ema_model is None else {EMA_FILE: ema_model.state_dict()}
+        states |= states_by_file(experiment, model)
         try:
-            _save_model(directory, model)
+            _save_states(directory, states)
         except RunError:
-            _rescue(model)
+            _rescue(states)
             raise
 
 
-def _save_model(directory: run_directory.RunDirectory, model: nn.Module) -> None:
-    for name, part in modules_by_file(model).items():
-        directory.save_model(part.state_dict(), name)
+def _save_states(directory: run_directory.RunDirectory, states: dict[str, dict[str, Any]]) -> None:
+    for name, state in states.items():
+        directory.save_model(state, name)
 
 
-def _rescue(model: nn.Module) -> None:
-    """Try to write `model` to a temporary folder, since no checkpoint may be deleted for room."""
+def _rescue(states: dict[str, dict[str, Any]]) -> None:
+    """Try to write the files to a temporary folder, since no checkpoint may be deleted for room."""
     with suppress(OSError, RunError):
         folder = Path(tempfile.mkdtemp(prefix="decentral-model-"))
-        _save_model(run_directory.RunDirectory(folder), model)
+        _save_states(run_directory.RunDirectory(folder), states)
         warn(f"the model could not be written to the run directory, so it is in {folder}")

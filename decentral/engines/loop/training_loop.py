@@ -37,6 +37,7 @@ class TrainingLoop:
     Attributes:
         exit: The exit to raise after a stop: a callback's `sys.exit(0)`, as in Ray Tune, or that of
             SIGTERM if the run's machine is shutting down.
+        ema_model: The final moving average, if the run keeps one.
     """
 
     def __init__(
@@ -64,6 +65,7 @@ class TrainingLoop:
         self._model: nn.Module | None = None
         self._uploads = UploadDelay(self._times, coordinator.step)
         self.exit: SystemExit | None = None
+        self.ema_model: nn.Module | None = None
 
     def run(self) -> tuple[str, nn.Module]:
         """Train, and return the status, "done" or "stopped", and the averaged model."""
@@ -242,10 +244,17 @@ class TrainingLoop:
 
     def _call_callbacks(self, record: Record, uses_final_model: bool) -> None:
         """Call the user's callbacks, which may stop the run or make it fail."""
-        model = self._final_model if uses_final_model else self._coordinator.average_model
+
+        def model() -> nn.Module:
+            module = self._final_model() if uses_final_model else self._coordinator.average_model()
+            return model_and_loss(module)[0]
+
+        def ema_model() -> nn.Module | None:
+            return self.ema_model if uses_final_model else self._fetch_ema()
+
         try:
             with self._coordinator.evaluator.evaluating():
-                if self._callbacks.call(record, lambda: model_and_loss(model())[0]):
+                if self._callbacks.call(record, model, ema_model):
                     self._lifecycle.end(State.STOPPED)
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and error.code in (0, None):
@@ -301,12 +310,20 @@ class TrainingLoop:
         return self._checkpoints.describe()
 
     def _final_model(self) -> nn.Module:
-        """Return the averaged model. The first call fetches and saves it."""
+        """Return the averaged model. The first call fetches and saves it, and `ema_model`."""
         if self._model is None:
             with self._times.counting("end"):
+                self.ema_model = self._fetch_ema()
                 self._model = self._coordinator.average_model()
-                self._output.save(self._model, self._coordinator.timeline)
+                timeline = self._coordinator.timeline
+                self._output.save(self._engine.experiment, self._model, self.ema_model, timeline)
         return self._model
+
+    def _fetch_ema(self) -> nn.Module | None:
+        """Return the user's model with the current moving average, or None without `ema`."""
+        if self._config.ema is None:
+            return None
+        return model_and_loss(self._coordinator.average_model(ema=True))[0]
 
     @property
     def _has_checkpoint(self) -> bool:

@@ -27,6 +27,7 @@ from decentral.engines.engine import STOP_DELAY_S, Engine
 from decentral.engines.evaluation.averaged_model import (
     averaged_buffers,
     averaged_metrics,
+    mean_ema,
     mean_of_workers,
 )
 from decentral.engines.evaluation.diagnostics import diagnostics_of
@@ -43,6 +44,7 @@ from decentral.records.storage import Storage, Written
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.model import trials
+from decentral.training.model.changed_tensors import WorkerTensors, not_finite_names
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.recovery import change_workers, rows_of
 from decentral.training.segment import Report, Segment
@@ -131,7 +133,10 @@ class Simulator(Engine):
             return StackedReplicas(
                 *parts, *factories, **options, loss_scale=experiment.loss_scale(workers)
             )
-        return experiment.replica(gradient, comm, workers, self.members, scaling=gradient.scaling)
+        tensors = WorkerTensors(gradient.changed_tensors, gradient.load_changed_tensors)
+        return experiment.replica(
+            gradient, comm, workers, self.members, scaling=gradient.scaling, tensors=tensors
+        )
 
     @contextmanager
     def _using_threads(self, threads: int | None = None) -> Iterator[None]:
@@ -158,7 +163,6 @@ class Simulator(Engine):
         if (order := segment.order) is not None and order.has_changed and order != self._order:
             self._order, members = order, self.members
             self._gradient.sampler = self.experiment.data.sampler([*members], members, order=order)
-        self._gradient.begin_segment()
         segment = segment.of_workers(self.members)
         began = time.monotonic()
 
@@ -166,7 +170,7 @@ class Simulator(Engine):
             is_long = time.monotonic() - began >= STOP_DELAY_S
             return is_long and (self._wants_stop() or self._wants_pause())
 
-        with self._using_threads(self._step_threads):
+        with self._using_threads(self._step_threads), self._gradient.segment():
             if isinstance(self.replica, SynchronousReplica):
                 return self.replica.run(segment, stops_before)
             return self.replica.run(segment)
@@ -177,7 +181,7 @@ class Simulator(Engine):
         state = self.replica.state_dict()
         device = self.replica.x.device
         row_of = {worker: row for row, worker in enumerate(before) if worker not in new}
-        donor = next(iter(row_of.values()))  # new workers copy the counters of this row
+        donor = next(row_of[worker] for worker in members if worker in row_of)  # of the counters
         rows = torch.tensor([row_of.get(worker, donor) for worker in members], device=device)
         self._members = tuple(members)
         if (modules := self._gradient.modules) is not None:
@@ -202,12 +206,15 @@ class Simulator(Engine):
         self, grace_s: float = math.inf
     ) -> tuple[dict[str, float], dict[str, list[float]]]:
         check_stop = self._stop_check(grace_s)
+        return self._averaged_metrics(check_stop), self._own_metrics(check_stop)
+
+    def evaluate_ema(self, grace_s: float = math.inf) -> dict[str, float]:
+        return self._averaged_metrics(self._stop_check(grace_s), ema=True)
+
+    def _averaged_metrics(self, check_stop: BeforeBatch, ema: bool = False) -> dict[str, float]:
         with self._using_threads():
-            mean = self._mean()
-            values = averaged_metrics(
-                self._gradient.model_of(0), self.experiment, *mean, check_stop
-            )
-        return values, self._own_metrics(check_stop)
+            mean = self._mean(ema)
+            return averaged_metrics(self._gradient.model_of(0), self.experiment, *mean, check_stop)
 
     def evaluate_workers(self, grace_s: float = math.inf) -> dict[str, list[float]]:
         return self._own_metrics(self._stop_check(grace_s))
@@ -239,11 +246,22 @@ class Simulator(Engine):
     def diagnose(self, step: int) -> dict[str, float]:
         assert self._diagnostics is not None, "the config enables diagnostics"
         with self._using_threads():
-            return self._diagnostics.measure(step, *self._mean(), self.members)
+            mean = self._mean()
+            return self._diagnostics.measure(step, *mean, self.members, self._gradient.model_of(0))
 
-    def average_model(self, into: nn.Module | None = None) -> dict[str, Tensor]:
+    def average_model(self, into: nn.Module | None = None, ema: bool = False) -> dict[str, Tensor]:
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
-        return self._gradient.model_of(0).state_dict(*self._mean(), first)
+        return self._gradient.model_of(0).state_dict(*self._mean(ema), first)
+
+    def changed_attributes(self) -> dict[str, Tensor]:
+        modules = self._gradient.modules
+        return {} if modules is None else modules.attributes(self.members[0])
+
+    def not_finite_tensors(self) -> dict[int, set[str]]:
+        if (modules := self._gradient.modules) is None:
+            return {}
+        loss = self.experiment.task.loss
+        return {w: not_finite_names(modules.model_of(w).module, loss) for w in self.members}
 
     def checkpoint_bytes(self) -> int:
         with failing_only_the_checkpoint():
@@ -273,9 +291,8 @@ class Simulator(Engine):
     def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:
         """Load a checkpoint's `state`, keeping only the rows of the workers' `sources`."""
         saved, changed = state.pop("members"), state.pop(CHANGED, {})
-        for worker in self.members:
-            if tensors := changed.get(sources[worker]):
-                self._gradient.separate_modules().load_tensors(worker, tensors)
+        for row, worker in enumerate(self.members):
+            self._gradient.load_changed_tensors(row, changed.get(sources[worker], {}))
         if saved != (wanted := [sources[worker] for worker in self.members]):
             rows = torch.tensor([*map(saved.index, wanted)])
             state = rows_of(state, rows, len(saved))
@@ -286,10 +303,13 @@ class Simulator(Engine):
         if self._gradient.modules is not None:
             self._gradient.modules.restore_loss()
 
-    def _mean(self) -> tuple[Tensor, Tensor]:
-        """Return the parameters and buffers of the averaged model."""
+    def _mean(self, ema: bool = False) -> tuple[Tensor, Tensor]:
+        """Return the parameters and buffers of the averaged model, or of its `ema`."""
         replica = self.replica
-        x, buffers = mean_of_workers(replica, replica.step, self.experiment.parameters)
+        if ema:
+            x, buffers = mean_ema(replica, replica.step)
+        else:
+            x, buffers = mean_of_workers(replica, replica.step, self.experiment.parameters)
         outer_model = replica.common if isinstance(replica, StackedReplicas) else None
         x, buffers = x[0] if outer_model is None else outer_model, buffers[0]
         return x, averaged_buffers(self._gradient.model_of(0), self.experiment, x, buffers)

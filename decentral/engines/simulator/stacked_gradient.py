@@ -3,7 +3,8 @@
 import functools
 import logging
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import Literal
 
@@ -27,11 +28,13 @@ from decentral.engines.simulator.stacking_check import (
     obstacle_from_error,
 )
 from decentral.engines.simulator.worker_modules import WorkerModules
+from decentral.errors import RunError
 from decentral.tasks import FullSampler, Sampler, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.weights import nonzero
 from decentral.training.measurements import squared_norm
+from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
@@ -119,6 +122,7 @@ class StackedGradient:
         self._check_next_pass = False
         self.modules = modules
         self.chunk = 1  # workers per pass
+        self._untrained = untrained_tensors(model.module, task.loss)
         self._snapshot_constants()
 
         def chunk() -> int:
@@ -152,7 +156,29 @@ class StackedGradient:
         if records and self.chunk > 1:
             self._recorded = RecordedPasses()
 
-    def begin_segment(self) -> None:
+    @contextmanager
+    def segment(self) -> Iterator[None]:
+        """Enclose the steps between two calls of the user's callbacks.
+
+        Raises:
+            RunError: If the steps change an untrained tensor that the workers share.
+        """
+        self._begin_segment()
+        before = Snapshot((), (), **self._shared_tensors())
+        yield
+        shared = self._shared_tensors()  # the workers may have got their own modules meanwhile
+        if shared and (changed := [name for name in before.changes() if name in shared]):
+            raise RunError(
+                f"training changes {changed[0]}, which the simulated workers share. Set engine=ray,"
+                " or change it in the first pass too: each worker then gets its own copy"
+            )
+
+    def _shared_tensors(self) -> dict[str, Tensor]:
+        if len(self.parameters) == 1:
+            return {}
+        return self._untrained if self.modules is None else self.modules.base
+
+    def _begin_segment(self) -> None:
         """Prepare for the next steps, in case a user callback has changed the model or the loss.
 
         Recorded passes and CUDA graphs are discarded if the loss, targets or global hooks changed.
@@ -197,12 +223,23 @@ class StackedGradient:
         if self._passes_read:
             self._stacked = replace(self._stacked, least_target=least_target(train))
 
-    def separate_modules(self) -> WorkerModules:
+    def _separate_modules(self) -> WorkerModules:
         """Give each worker its own module, to load tensors in which they differ."""
         if self.modules is None:
             self._use_modules(Obstacle("training has changed the state of the model", True))
         assert self.modules is not None
         return self.modules
+
+    def changed_tensors(self, row: int) -> dict[str, Tensor]:
+        """Return the tensors that the worker in `row` has changed. Stacked workers have none."""
+        if self.modules is None:
+            return {}
+        return self.modules.changed_tensors(self.sampler.workers[row])
+
+    def load_changed_tensors(self, row: int, tensors: Mapping[str, Tensor]) -> None:
+        """Load the result of `changed_tensors` into the worker in `row`."""
+        if tensors:
+            self._separate_modules().load_tensors(self.sampler.workers[row], tensors)
 
     def _use_modules(self, obstacle: Obstacle) -> None:
         """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
@@ -212,8 +249,9 @@ class StackedGradient:
         self.chunk = 1
         self._graphs = self._parallel = self._recorded = None
         counts_targets = self.reduction.targets is not None
+        workers = len(self.parameters)
         self.modules = WorkerModules(
-            self._model, self._task, self._autocast, not obstacle.has_state, counts_targets
+            self._model, self._task, self._autocast, workers, obstacle.has_state, counts_targets
         )
 
     def useful_threads(self, allowed: int) -> int:

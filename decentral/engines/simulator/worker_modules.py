@@ -7,7 +7,11 @@ from torch import Tensor
 
 from decentral.tasks import Task
 from decentral.tasks.snapshot import Snapshot
-from decentral.training.model.changed_tensors import ChangedTensors
+from decentral.training.model.changed_tensors import (
+    ChangedTensors,
+    untrained_tensors,
+    without_large_base,
+)
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_pass import ModulePass
 from decentral.utils.states import copy_to_host
@@ -20,8 +24,11 @@ class WorkerModules:
     All workers call the user's single loss object, because a callback may modify it. Attributes
     that the loss modifies itself are saved and restored per worker.
 
-    With `shares_frozen`, the modules also share their frozen parameters. `ModulePass` describes
-    `counts_targets`.
+    The modules also share a frozen base that is too large to copy for all `workers`, unless the
+    model `has_state`. `ModulePass` describes `counts_targets`.
+
+    Attributes:
+        base: The untrained tensors that the workers share, by path.
     """
 
     def __init__(
@@ -29,17 +36,25 @@ class WorkerModules:
         model: FlatModel,
         task: Task,
         autocast: str | None,
-        shares_frozen: bool,
+        workers: int,
+        has_state: bool,
         counts_targets: bool = False,
     ):
         self._counts_targets = counts_targets
         self._model, self._task, self._autocast = model, task, autocast
-        frozen = model.module.parameters() if shares_frozen else ()
-        self._shared = [*ModulePass(model, task).tensors, *frozen]
+        untrained = untrained_tensors(model.module, task.loss)
+        small = without_large_base(untrained, model.module, workers)
+        parameters = set() if has_state else {*model.module.parameters()}
+        base = {name: t for name, t in untrained.items() if name not in small and t in parameters}
+        self._shared = [*ModulePass(model, task).tensors, *base.values()]
+        of_loss = {name: t for name, t in untrained.items() if name.startswith("loss.")}
+        base |= {name: t for name, t in of_loss.items() if name not in small and not has_state}
+        self.base = base
+        self._of_loss = {name: t for name, t in of_loss.items() if name not in base}
         self._passes: dict[int, ModulePass] = {}  # by worker
         self._losses: dict[int, Snapshot] = {}  # the state of each worker's loss
         self._changed = ChangedTensors(model.module, task.loss)
-        self._initial_loss = Snapshot(loss=task.loss)
+        self._initial_loss = Snapshot(copied=self._of_loss.values(), loss=task.loss)
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
 
     def __call__(
@@ -60,6 +75,10 @@ class WorkerModules:
         with self._changing_loss(worker):
             return self._pass_of(worker).of_row(models, batch, seed, differentiates, scale)
 
+    def attributes(self, worker: int) -> dict[str, Tensor]:
+        """Return copies of the tensors in the model's attributes that `worker` has changed."""
+        return copy_to_host(self._changed.attributes(self.model_of(worker).module))
+
     def changed_tensors(self, worker: int) -> dict[str, Tensor]:
         """Return copies of the tensors that the passes of `worker` have changed."""
         return copy_to_host(self._changed.state_dict(self.model_of(worker).module, self._task.loss))
@@ -77,7 +96,8 @@ class WorkerModules:
         yield
         self._per_worker_names.update(before.changes())
         if self._per_worker_names:
-            self._losses[worker] = Snapshot(loss=self._task.loss)
+            copied = [t for name, t in self._of_loss.items() if name in self._per_worker_names]
+            self._losses[worker] = Snapshot(copied=copied, loss=self._task.loss)
 
     def model_of(self, worker: int) -> FlatModel:
         """Return the model of `worker`, and load that worker's state into the shared loss."""

@@ -1,20 +1,35 @@
 """Finds the tensors that training has changed outside of the flat parameters and buffers.
 
-Examples are a moving average in frozen parameters, and the buffers of a loss. Checkpoints include
-them, but not the tensors that are unchanged, such as the frozen base of a fine-tuned model.
+Examples are a momentum teacher in frozen parameters, and the buffers of a loss. Such a tensor
+belongs to one worker, only training changes it, and it goes wherever the weights go: into
+checkpoints, to new and repaired workers, and into each model that the user gets. Unchanged
+tensors, such as the frozen base of a fine-tuned model, stay where they are.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from itertools import pairwise
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 from decentral.network.checksums import digest
+from decentral.network.comm import all_finite
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import local
 from decentral.training.model.module_copies import is_expanded
+
+# The limits of `without_large_base`.
+MAX_COPIES = 2  # of the trained parameters, such as moving averages, beside the limits below
+MAX_BYTES = 2**27  # for all tensors
+MAX_PART_BYTES = 2**23  # for the smallest tensors of a larger model
+
+
+class WorkerTensors(NamedTuple):
+    """Reads and loads the changed tensors of the worker in a given row of a replica."""
+
+    read: Callable[[int], dict[str, Tensor]]
+    load: Callable[[int, Mapping[str, Tensor]], None]
 
 
 class ChangedTensors:
@@ -27,9 +42,24 @@ class ChangedTensors:
         # torch's version counter would miss changes through `.data`.
         self._sums = {n: digest(t) for n, t in held.dense().items() if n not in self._aliases}
 
+    def of_worker(self, model: nn.Module, loss: Any) -> WorkerTensors | None:
+        """Return access to the tensors of a process's only worker, or None if it has none."""
+        if not self._shapes:
+            return None
+        return WorkerTensors(
+            read=lambda row: self.state_dict(model, loss),
+            load=lambda row, state: self.load_state_dict(model, loss, state),
+        )
+
     def state_dict(self, model: nn.Module, loss: Any) -> dict[str, Tensor]:
         """Return the changed tensors. Those that are new or have another shape count as caches."""
-        held = _HeldTensors(model, loss)
+        return self._changed_in(_HeldTensors(model, loss))
+
+    def attributes(self, model: nn.Module) -> dict[str, Tensor]:
+        """Return the part of `state_dict` that the model's own state_dict lacks."""
+        return self._changed_in(_HeldTensors(model, None, with_parameters=False))
+
+    def _changed_in(self, held: "_HeldTensors") -> dict[str, Tensor]:
         still_aliases = dict(held.aliases().items() & self._aliases.items())
         return {
             name: tensor.contiguous()  # `load_safely` refuses a tensor that is much expanded
@@ -39,49 +69,101 @@ class ChangedTensors:
         }
 
     def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
-        """Load the result of `state_dict` into the model and the loss.
-
-        Values are copied in place, so that views stay views. But training may have replaced a
-        tensor that cannot hold its successor: one that is expanded, has another dtype, or shares
-        memory with a tensor that now differs. Such a tensor gets its own memory.
-        """
-        held = _HeldTensors(model, loss)
-        for name in held.aliases().keys() & state.keys():
-            held.separate(name)
-            held = _HeldTensors(model, loss)  # the tuples may be new
-        tensors, aliases = held.dense(), held.aliases()
-        written = {_memory(tensors[name]) for name in state}
-        unchanged = {
-            name: tensor.clone()
-            for name, tensor in tensors.items()
-            if name not in state and name not in aliases and _memory(tensor) in written
-        }
-        for name, value in state.items():
-            if tensors[name].dtype == value.dtype and not is_expanded(tensors[name]):
-                tensors[name].copy_(value)
+        """Call `load_tensors`, and count the loaded tensors as changed from now on."""
+        load_tensors(model, loss, state)
+        for name in state:
             self._sums.pop(name, None)
-        for name, saved in {**unchanged, **state}.items():
-            tensor, value = tensors[name], saved.to(tensors[name].device)
-            if tensor.dtype != value.dtype or digest(tensor) != digest(value):
-                held.by_name[name].data = value.clone()
 
 
-def untrained_tensors(model: nn.Module) -> dict[str, Tensor]:
-    """Return the dense frozen parameters of `model` and the tensors in its attributes, by path."""
-    held = _HeldTensors(model, None)
+def load_tensors(model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
+    """Load changed tensors into the model and the loss.
+
+    Values are copied in place, so that views stay views. But training may have replaced a tensor
+    that cannot hold its successor: one that is expanded, has another dtype, or shares memory with a
+    tensor that now differs. Such a tensor gets its own memory.
+    """
+    held = _HeldTensors(model, loss)
+    for name in held.aliases().keys() & state.keys():
+        held.separate(name)
+        held = _HeldTensors(model, loss)  # the tuples may be new
+    tensors, aliases = held.dense(), held.aliases()
+    # A forward pass may have replaced the others with results that it computes again each time.
+    state = {name: state[name] for name in state if name in tensors or name not in held.by_name}
+    written = {_memory(tensors[name]) for name in state}
+    unchanged = {
+        name: tensor.clone()
+        for name, tensor in tensors.items()
+        if name not in state and name not in aliases and _memory(tensor) in written
+    }
+    for name, value in state.items():
+        if tensors[name].dtype == value.dtype and not is_expanded(tensors[name]):
+            tensors[name].copy_(value)
+    for name, saved in {**unchanged, **state}.items():
+        tensor, value = tensors[name], saved.to(tensors[name].device)
+        if tensor.dtype != value.dtype or digest(tensor) != digest(value):
+            held.by_name[name].data = value.clone()
+
+
+def untrained_tensors(model: nn.Module, loss: Any = None) -> dict[str, Tensor]:
+    """Return the dense frozen parameters of `model`, and the tensors in attributes, by path."""
+    held = _HeldTensors(model, loss)
     aliases = held.aliases()
     return {name: held.by_name[name] for name in held.dense() if name not in aliases}
+
+
+def attribute_tensors(model: nn.Module) -> dict[str, Tensor]:
+    """Return the dense tensors of `model` that are neither parameters nor buffers, by path."""
+    return _HeldTensors(model, None, with_parameters=False).dense()
+
+
+def changed_attributes(model: nn.Module, initial: nn.Module) -> dict[str, Tensor]:
+    """Return the `attribute_tensors` of `model` that differ from those of its `initial` copy."""
+    before = attribute_tensors(initial)
+    return {
+        name: tensor.contiguous()
+        for name, tensor in attribute_tensors(model).items()
+        if name in before and digest(tensor) != digest(before[name])
+    }
+
+
+def not_finite_names(model: nn.Module, loss: Any) -> set[str]:
+    """Return the paths of the `untrained_tensors` that contain a NaN or an infinity."""
+    tensors = untrained_tensors(model, loss).items()
+    return {name for name, t in tensors if t.is_floating_point() and not all_finite(local(t))}
+
+
+def without_large_base(
+    tensors: Mapping[str, Tensor], model: nn.Module, workers: int = 1
+) -> dict[str, Tensor]:
+    """Return those of the untrained `tensors` of `model` that are small enough to copy.
+
+    The others are its large frozen base. Each of the `workers` in this process needs one copy.
+    """
+    room = MAX_COPIES * sum(local(p).nbytes for p in model.parameters() if p.requires_grad)
+    sizes = {name: local(tensor).nbytes for name, tensor in tensors.items()}
+    has_room_for_all = sum(sizes.values()) <= room + MAX_BYTES // workers
+    room += (MAX_BYTES if has_room_for_all else MAX_PART_BYTES) // workers
+    small = {}
+    for name in sorted(sizes, key=sizes.__getitem__):
+        room -= sizes[name]
+        if room < 0:
+            break
+        small[name] = tensors[name]
+    return small
 
 
 class _HeldTensors(Snapshot):
     """The tensors of a model and its loss, except trained ones and the model's buffers.
 
+    `with_parameters` says whether the model's frozen parameters are included.
+
     Attributes:
-        by_name: The tensors. Unlike `tensors()`, this lists a tensor under each of its names.
+        by_name: The tensors, each under all of its names.
     """
 
-    def __init__(self, model: nn.Module, loss: Any):
-        ignored = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()]
+    def __init__(self, model: nn.Module, loss: Any, with_parameters: bool = True):
+        ignored = [p for p in model.parameters() if p.requires_grad or not with_parameters]
+        ignored += model.buffers()
         self.by_name: dict[str, Tensor] = {}
         self._ignored = {*map(id, ignored)}
         self._path: list[tuple[str, Any]] = []  # from the root to the object that is visited
@@ -120,9 +202,10 @@ class _HeldTensors(Snapshot):
 
     def _visit(self, obj: Any, name: str) -> None:
         self._path.append((name, obj))
-        if isinstance(obj, Tensor) and id(obj) not in self._ignored:
+        if not isinstance(obj, Tensor):
+            super()._visit(obj, name)
+        elif id(obj) not in self._ignored:
             self.by_name[name], self._paths[name] = obj, [*self._path]
-        super()._visit(obj, name)
         self._path.pop()
 
 

@@ -22,6 +22,7 @@ from decentral.tasks import Task, fetch
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.snapshot import DataSnapshot, restoring
+from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
 from decentral.training.model.flat_model import FlatModel, copy_tensors, local
 from decentral.training.model.gradients import autograd_nodes, parameters_of
 from decentral.training.model.module_copies import copy_module
@@ -49,9 +50,11 @@ def isolated(task: Task, data: DataSnapshot | None = None) -> Iterator[None]:
     """
     data = data or task.data_snapshot()
     parameters = [*task.model.parameters()]
+    untrained = untrained_tensors(task.model, task.loss)
+    of_loss = {name: tensor for name, tensor in untrained.items() if name.startswith("loss.")}
     with (
         forked_generators(),
-        restoring(loss=task.loss),
+        restoring(copied=without_large_base(of_loss, task.model).values(), loss=task.loss),
         restoring(parameters, model=task.model),
         _without_gradients(parameters),
     ):
@@ -77,11 +80,13 @@ def restoring_module(model: FlatModel, loss: object = None) -> Iterator[None]:
     """On exit, restore the state of the module and of `loss`.
 
     Trained parameters are not restored, because each pass gets their values from a flat vector.
+    Nor is a large frozen base.
     """
     counters = [*model.counters().values()]
     before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
     trained = [p for p in model.module.parameters() if p.requires_grad]
-    with restoring(trained, model=model.module, loss=loss, caches=model.caches):
+    copied = without_large_base(untrained_tensors(model.module, loss), model.module).values()
+    with restoring(trained, copied, model=model.module, loss=loss, caches=model.caches):
         yield
     copy_tensors(before, counters)
 

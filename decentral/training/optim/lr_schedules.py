@@ -21,6 +21,7 @@ from decentral.training.optim.own_schedule import (
     OwnSchedule,
     OwnWarmUp,
     own_function,
+    plateau_refusal,
     replay,
     without_own_warmup,
 )
@@ -418,6 +419,8 @@ def lr_schedule(
     """
     if is_own := ":" in name:
         kind = own_function(name)
+    elif "plateau" in name.lower():
+        raise plateau_refusal()
     else:
         kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
     written, options = options, without_own_warmup(name, options)

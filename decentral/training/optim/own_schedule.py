@@ -7,6 +7,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from decentral.config.objects import ObjectName
 from decentral.config.user_code import error_with_line, import_function
@@ -15,6 +16,15 @@ from decentral.training.local_optimizer import SCHEDULED
 
 KEY = "lr_schedule.name"
 EXAMPLE = "such as lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, ...)"
+
+
+def plateau_refusal() -> UserError:
+    """Return the error for `ReduceLROnPlateau`."""
+    return UserError(
+        "ReduceLROnPlateau needs a metric, and the schedule of a run depends only on the step; use"
+        " it in your own training loop with decentral.wrap (docs/wrapper.md), or choose cosine",
+        KEY,
+    )
 
 
 def own_function(name: str) -> Callable[..., Any]:
@@ -80,6 +90,8 @@ class OwnSchedule:
                 self._scheduler = self._create()
         except Exception as error:
             raise UserError(f"fails: {error_with_line(error)}", KEY) from None
+        if isinstance(self._scheduler, ReduceLROnPlateau):
+            raise plateau_refusal()
         if getattr(self._scheduler, "optimizer", None) is not self._optimizer:
             got = f"{self._scheduler!r:.80}"
             raise UserError(f"must return a scheduler of its argument, {EXAMPLE}; got {got}", KEY)

@@ -7,6 +7,7 @@ from torch import nn
 import decentral
 from decentral import UserError
 from decentral.engines.checkpoints import frozen_file
+from decentral.training.model import changed_tensors
 from tests.helpers.runs import small_config, stop_at
 
 pytestmark = pytest.mark.slow
@@ -52,8 +53,8 @@ def test_a_restart_gives_the_model_of_an_uninterrupted_run(request, tmp_path, wa
 
 
 def test_a_large_base_is_verified_instead_of_stored(tmp_path, monkeypatch):
-    monkeypatch.setattr(frozen_file, "MAX_BYTES", 10**5)
-    monkeypatch.setattr(frozen_file, "MAX_PART_BYTES", 10**3)
+    monkeypatch.setattr(changed_tensors, "MAX_BYTES", 10**5)
+    monkeypatch.setattr(changed_tensors, "MAX_PART_BYTES", 10**3)
     script(1, 10**5, out=tmp_path, callbacks=stop_at(6))
     assert (tmp_path / frozen_file.NAME).stat().st_size < 10**4
     with pytest.raises(UserError, match=r"parameter base, which .* with the same seed$"):

@@ -16,7 +16,6 @@ from decentral.engines.cluster.shared_evaluation import SharedEvaluation
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_evaluation import WorkerEvaluation
 from decentral.engines.cluster.worker_parts import build_model
-from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.experiment import build
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.snapshot import Snapshot
@@ -110,8 +109,9 @@ class Driver:
         )
 
     def fetch(self) -> Any:
-        driver: Any = self
-        return Coordinator.average_model(driver)
+        module = self._experiment.module_for_user()
+        module.load_state_dict(self._engine.average_model(module))
+        return module
 
     def _call(self, method, *arguments, only=None) -> Any:
         if method is ClusterWorker.average:

@@ -1,0 +1,79 @@
+"""The exponential moving average (EMA) of a worker's model, for the config key `ema`.
+
+    ema <- ema + (1 - decay) (x - ema)
+
+This is linear, so the mean of the workers' EMAs is the EMA of their mean model. Workers therefore
+exchange their EMAs only for an evaluation, and when a worker joins or is repaired.
+"""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from decentral.network.comm import BLOCK_BYTES, accumulation_dtype
+
+MIN_BLOCK_SIZE = 2**10  # per worker; many stacked workers would otherwise get very short rows
+
+
+class Ema:
+    """The moving average of parameters `x`, [..., D], and float `buffers`, [..., B].
+
+    As in torch's `AveragedModel`, the first update is a copy.
+
+    Args:
+        x: The parameters, which the caller trains in place.
+        buffers: The float buffers, likewise.
+        decay: The share of the average that an update keeps.
+        warmup: Whether the decay at step k is min(decay, (1 + k) / (10 + k)).
+
+    Attributes:
+        x: The average of the parameters, in float32 at least.
+        buffers: The average of the buffers, likewise.
+        weight: The moving average of the worker's weight in the mean model, float64 [..., 1]. The
+            workers' EMAs have these weights in their mean.
+    """
+
+    def __init__(self, x: Tensor, buffers: Tensor, decay: float, warmup: bool = False):
+        self._model = x, buffers
+        self._decay = decay
+        self._warmup = warmup
+        dtype = accumulation_dtype(x.dtype)
+        self.x = x.to(dtype, copy=True)
+        self.buffers = buffers.to(dtype, copy=True)
+        self.weight = x.new_ones(*x.shape[:-1], 1, dtype=torch.float64)
+
+    def update(self, step: int, weight: Tensor | None = None) -> None:
+        """Add the model after the step with index `step`. Values that are not finite are skipped.
+
+        `weight`, [...], is the worker's weight in this step's mean model. The default is 1.
+        """
+        decay = min(self._decay, (1 + step) / (10 + step)) if self._warmup else self._decay
+        share = 1.0 if step == 0 else 1 - decay
+        rate: Tensor | float = share
+        if weight is not None:
+            weight = weight.unsqueeze(-1)
+            self.weight.lerp_(weight, share)
+            rate = (share * weight / self.weight).nan_to_num_().to(self.x.dtype)
+        x, buffers = self._model
+        _move_(self.x, x, rate)
+        if buffers.numel():
+            # A buffer such as a running minimum may begin as an infinity.
+            self.buffers.copy_(torch.where(self.buffers.isfinite(), self.buffers, buffers))
+            _move_(self.buffers, buffers, rate)
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the entries for the replica's state. The tensors are not copied."""
+        return {"ema": self.x, "ema_buffers": self.buffers, "ema_weight": self.weight}
+
+    def load_state_dict(self, state: dict[str, Any]) -> None:
+        for name, tensor in self.state_dict().items():
+            tensor.copy_(state[name])
+
+
+def _move_(average: Tensor, values: Tensor, rate: Tensor | float) -> None:
+    """Move `average` towards the finite `values`, in blocks, so that it needs little memory."""
+    workers = average.shape[:-1].numel()
+    size = max(MIN_BLOCK_SIZE, BLOCK_BYTES[average.device.type] // average.itemsize // workers)
+    for block, target in zip(average.split(size, -1), values.split(size, -1), strict=True):
+        block += (target - block).nan_to_num_(0.0, 0.0, 0.0).mul_(rate)
