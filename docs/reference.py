@@ -69,7 +69,8 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.Config": "",
         "decentral.run": "",
         "decentral.resume": "",
-        "decentral.Result": "config metrics model summary directory workers best_model loss_module",
+        "decentral.Result": """
+            config metrics model summary directory workers best_model loss_module ema_model""",
         "decentral.Progress": "step metrics model stop",
         "decentral.Watcher": """
             begin advance evaluate end say showing_wait wants_stop""",

@@ -73,6 +73,7 @@ MOVED_NAMES = {
     "decentral.config.load": "decentral.config.reading",
     "decentral.results.verdicts.Answer": "decentral.compat.sweeps:DiscardedResult",
     "decentral.results.verdicts.Standing": "decentral.compat.sweeps:DiscardedResult",
+    "decentral.topology.describe": "decentral.engines.clock.topology_costs",
     "decentral.training.interfaces.Compressor": "decentral.network.codecs.encoding",
 }
 # The paths under which configs store the functions and classes of modules that have moved. A
@@ -95,6 +96,10 @@ def moved_names(module: str) -> Callable[[str], Any]:
 
     def find(name: str) -> Any:
         path = f"{module}.{name}"
+        if name == "__all__":  # for `import *`
+            moved = [old.rpartition(".") for old in MOVED_NAMES]
+            own = [each for each in vars(sys.modules[module]) if each[0] != "_"]
+            return own + [each for owner, _, each in moved if owner == module]
         if path in MOVED_NAMES:
             current, _, new_name = MOVED_NAMES[path].partition(":")
             return getattr(import_module(current), new_name or name)

@@ -7,8 +7,14 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
-# Former titles in figures, which `--label` still accepts.
-OLD_TITLES = {"workers' loss on their own batches": "training loss"}
+
+def old_title(title: str, column: str) -> str:
+    """Return the former title of `column` in figures, which `--label` still accepts."""
+    if title == "workers' loss on their own batches":
+        return "training loss"
+    suffix = next((s for s in (", before averaging", ", best model") if title.endswith(s)), "")
+    name = column.removesuffix("_before_average").removeprefix("best_")
+    return name.replace("_", " ") + suffix
 
 
 def arguments(given: Sequence[str]) -> list[str]:

@@ -18,6 +18,7 @@ import numpy as np
 from pydantic import BaseModel, ValidatorFunctionWrapHandler
 
 from decentral.compat.import_paths import stored_path
+from decentral.utils.matrices import as_array
 
 _DATA = (
     *(str, bytes, int, float, complex, list, tuple, set, date, type(None)),
@@ -78,7 +79,8 @@ def _description(value: Any, levels: int = 2) -> str:
     """
     import networkx as nx  # slow to import, and only needed here
 
-    graphs = [*value] if isinstance(value, list | tuple) else [value]
+    items = value if isinstance(value, list | tuple) else [value]
+    graphs = [item if (array := as_array(item)) is None else array for item in items]
     if all(isinstance(graph, nx.Graph | np.ndarray) for graph in graphs):
         links = repr(
             [

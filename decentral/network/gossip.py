@@ -27,6 +27,9 @@ MIN_SMALL_PIECE_BYTES, MAX_SMALL_PIECE_BYTES = 2**18, 2**24
 # The share of x that the window's buffers may take. During a backward pass, they must hold a
 # gradient bucket, or else the pass would wait for the link.
 WINDOW_SHARE, WINDOW_SHARE_IN_PARTS = 1 / 16, 1 / 4
+# NCCL launches a kernel for each piece, so it always has the larger share, and larger pieces.
+MAX_NCCL_PIECE_BYTES = 2**26
+ALIGNMENT = 16  # bytes; NCCL copies a message at any other address one byte at a time
 # A GPU averages this share of x at a time, and at least this many bytes.
 BLOCK_SHARE, MIN_BLOCK_BYTES = 1 / 32, 2**22
 
@@ -160,7 +163,10 @@ class InPlaceGossip:
         # The pieces must not depend on the worker's device, or on its number of neighbours.
         self._small_piece_size = None
         if scratch is not None and comm.mixing.max_senders > 1:
-            self._small_piece_size = _small_piece_size(x, comm.mixing.max_senders, in_parts)
+            uses_nccl = not transport.in_host_memory
+            self._small_piece_size = _small_piece_size(
+                x, comm.mixing.max_senders, in_parts, uses_nccl
+            )
         self._scratch = scratch
         self._receives_in_scratch = scratch is not None and not transport.copies_from_gpu
         self._whole_buffers: list[Tensor] = []  # one for each neighbour
@@ -174,11 +180,20 @@ class InPlaceGossip:
             if transport.copies_from_gpu:
                 self._staging = transport.buffer(x.shape, x.dtype)
         elif self._receives_in_scratch and self._small_piece_size is not None and senders > 1:
-            shape = senders - 1, min(self._small_piece_size, len(x))
+            shape = senders - 1, min(self._small_piece_size, _aligned(len(x), x))
             self._window.extend(x.new_empty(shape) for _ in range(WINDOW))
 
     def send(self, part: slice) -> None:
-        """Start exchanging `x[part]`. If the window is full, this waits for earlier pieces."""
+        """Start exchanging `x[part]`. If the window is full, this waits for earlier pieces.
+
+        The parts go from the end of x to its beginning. The first few values of a part leave with
+        the next part, so that all messages are aligned.
+        """
+        x = self._x
+        start, stop = (min(_aligned(end, x), len(x)) for end in (part.start, part.stop))
+        if start == stop > 0:
+            return
+        part = slice(start, stop)
         for place in self._pieces_of(part):
             if self._window and len(self._in_flight) == len(self._window):
                 self._average_oldest(self._x)
@@ -223,7 +238,7 @@ class InPlaceGossip:
 
     def _pieces_of(self, part: slice) -> list[slice]:
         if self._small_piece_size is not None:
-            return _equal_pieces(part, self._small_piece_size)
+            return _equal_pieces(part, self._small_piece_size, self._x)
         if self._in_parts or not self._transport.in_host_memory:
             return [part]
         return tapered_pieces(self._x)
@@ -275,16 +290,22 @@ def tapered_pieces(x: Tensor) -> list[slice]:
     return [slice(start, stop) for start, stop in pairwise(ends)]
 
 
-def _small_piece_size(x: Tensor, max_senders: int, in_parts: bool) -> int:
+def _aligned(index: int, x: Tensor) -> int:
+    """Round an `index` of x up to a multiple of `ALIGNMENT` bytes."""
+    return index + -index % (ALIGNMENT // x.itemsize)
+
+
+def _small_piece_size(x: Tensor, max_senders: int, in_parts: bool, uses_nccl: bool) -> int:
     """Return the maximum number of values in a piece of a window."""
-    share = WINDOW_SHARE_IN_PARTS if in_parts else WINDOW_SHARE
+    share = WINDOW_SHARE_IN_PARTS if in_parts or uses_nccl else WINDOW_SHARE
     size = int(share * nbytes(x)) // (WINDOW * max(2, max_senders - 1))
-    return min(max(size, MIN_SMALL_PIECE_BYTES), MAX_SMALL_PIECE_BYTES) // x.itemsize
+    max_size = MAX_NCCL_PIECE_BYTES if uses_nccl else MAX_SMALL_PIECE_BYTES
+    return _aligned(min(max(size, MIN_SMALL_PIECE_BYTES), max_size) // x.itemsize, x)
 
 
-def _equal_pieces(part: slice, max_size: int) -> list[slice]:
-    """Cut `part` into the fewest pieces of nearly equal size that do not exceed `max_size`."""
+def _equal_pieces(part: slice, max_size: int, x: Tensor) -> list[slice]:
+    """Cut `part` of x into the fewest aligned pieces of nearly equal size, up to `max_size`."""
     size = part.stop - part.start
     count = max(1, math.ceil(size / max_size))
-    ends = [part.start + size * k // count for k in range(count + 1)]
-    return [slice(start, stop) for start, stop in pairwise(ends)]
+    starts = [_aligned(part.start + size * k // count, x) for k in range(count)]
+    return [slice(start, stop) for start, stop in pairwise([*starts, part.stop])]

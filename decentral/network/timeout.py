@@ -1,6 +1,8 @@
 """Timeouts of exchanges: how long a worker waits for its peers before the exchange fails."""
 
+from concurrent.futures import Future
 from datetime import timedelta
+from typing import Any
 
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 
@@ -25,6 +27,7 @@ class AdaptiveTimeout:
         self._is_blocked = False
         self._since = clock.now()  # the start of the current phase: computing, or waiting
         self._computed_s = 0.0  # in earlier phases since the last exchange
+        self._open: tuple[Future[Any], float] | None = None  # see `watch`
 
     def __enter__(self) -> None:
         now = self._clock.now()
@@ -40,6 +43,24 @@ class AdaptiveTimeout:
         """Forget the time spent computing, after an exchange or a pause in training."""
         self._since = self._clock.now()
         self._computed_s = 0.0
+        self._open = None
+
+    def watch(self, exchange: Future[Any]) -> None:
+        """Note that the GPU's stream waits for `exchange`, which ends after all earlier ones."""
+        self._open = exchange, self._clock.now()
+
+    @property
+    def may_be_waiting(self) -> bool:
+        """Whether the worker waits for its peers, or its GPU does.
+
+        If the GPU's queue of launches is full, the latter blocks the host in any call.
+        """
+        if self.remaining_s > 0:
+            return True
+        if (watched := self._open) is None:
+            return False
+        exchange, since = watched
+        return not exchange.done() and self._clock.now() - since < self.seconds
 
     @property
     def seconds(self) -> float:

@@ -653,6 +653,7 @@ class Exchange:
         if (waiter := self.transport.waiter) is not None:
             timeout = self.transport.timeout.duration
             self._deadline = waiter.submit(partial(_wait_for, self.works[0], timeout))
+            self.transport.timeout.watch(self._deadline)
 
     def wait(self) -> list[Tensor]:
         """Wait for the operations of the next round.

@@ -9,6 +9,7 @@ from typing import Any
 
 import networkx as nx
 
+from decentral.compat.import_paths import moved_names
 from decentral.compat.programs import step_cost_s
 from decentral.config.options import call, choose
 from decentral.config.schema import MAX_WORKERS
@@ -16,7 +17,6 @@ from decentral.config.shipped import shipped_graph
 from decentral.errors import UserError
 from decentral.topology.check import check, require, require_damped
 from decentral.topology.core import Topology
-from decentral.topology.describe import describe
 from decentral.topology.draw import plot
 from decentral.topology.files import READERS, nodes_in_words, read
 from decentral.topology.generators import GENERATORS
@@ -120,3 +120,6 @@ def _generate(name: str, n: int | None, options: dict[str, Any]) -> list[nx.Grap
         return own_graphs(call_named(GENERATORS, name, options, "topology", (), n=n), n, name)
     graphs = call(GENERATORS, name, options, "topology", "topology", n=n)
     return graphs if isinstance(graphs, list) else [graphs]
+
+
+__getattr__ = moved_names(__name__)  # provides `describe`, which needs the simulated clock

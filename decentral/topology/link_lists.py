@@ -10,8 +10,9 @@ import networkx as nx
 import numpy as np
 
 from decentral.config.decoding import NUMBER, check_commas
+from decentral.errors import UserError
 from decentral.topology.link_units import UNITS, column_name, is_amount
-from decentral.topology.own import from_matrix
+from decentral.topology.own import MAX_ROUNDING, from_matrix
 
 ENDPOINT_COLUMNS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
 KNOWN_COLUMNS = {*UNITS, "mixing", "weight"}
@@ -182,8 +183,10 @@ def _graph_of(matrix: np.ndarray, attribute: str | None) -> nx.Graph:
         return graph
     try:
         return from_matrix(matrix, n)
-    except ValueError:
+    except UserError as error:
         sums = matrix.sum(axis=1)
+        if np.allclose(sums, 1, atol=MAX_ROUNDING) and matrix.min() < 0:
+            raise ValueError(error.message) from None
         raise ValueError(
             f"it is a {n} x {n} matrix, but neither an adjacency matrix of 0 and 1, nor a mixing"
             f" matrix whose rows sum to 1 (they sum to {sums.min():.7g} to {sums.max():.7g})."

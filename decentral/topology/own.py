@@ -10,12 +10,14 @@ from scipy.sparse import csr_array, dia_array
 from decentral.errors import UserError
 from decentral.topology.core import ROUND_OFF
 from decentral.topology.link_units import convert_units
+from decentral.utils.matrices import as_array
 from decentral.utils.messages import warn_once
 
 NUMBER = (int, float, np.integer, np.floating)
 ROW_SUM_TOLERANCE = 1e-5  # allows for matrices that were computed in float32
 MAX_ROUNDING = 0.025  # the largest error of a row's sum that is attributed to rounded entries
 MAX_SCALINGS = 1000  # Sinkhorn iterations that repair a rounded matrix
+WITHOUT_NEGATIVE = "use weights from 0 to 1, or give only the graph, with weights: metropolis"
 
 
 def own_graphs(value: Any, n: int, name: str) -> list[nx.Graph]:
@@ -23,6 +25,7 @@ def own_graphs(value: Any, n: int, name: str) -> list[nx.Graph]:
 
     Args:
         value: a networkx graph, a mixing matrix [n, n], or a list of these with one for each step.
+            A matrix is an array or a tensor, and may be sparse.
         n: the number of workers.
         name: the name of the topology, for error messages.
 
@@ -33,7 +36,7 @@ def own_graphs(value: Any, n: int, name: str) -> list[nx.Graph]:
     if not items:
         raise UserError(f"{name} returned an empty list", key="topology.name")
     return [
-        from_matrix(item, n) if isinstance(item, np.ndarray) else _from_graph(item, n, name)
+        _from_graph(item, n, name) if (W := as_array(item)) is None else from_matrix(W, n)
         for item in items
     ]
 
@@ -145,13 +148,16 @@ def _from_graph(graph: Any, n: int, name: str) -> nx.Graph:
             key="topology.name",
         )
     loops = [weight for *_, weight in nx.selfloop_edges(graph, data="weight")]
+    weights = [weight for *_, weight in graph.edges(data="weight") if isinstance(weight, NUMBER)]
     graph = of_workers(graph, list(graph))
     convert_units(graph)
     is_matrix = any(isinstance(weight, NUMBER) and 0 < weight < 1 for weight in loops)
     if is_matrix and not all("mixing" in data for *_, data in graph.edges(data=True)):
+        problem = "the weights that a node receives do not sum to 1; give the array itself"
+        if min(weights) < 0:
+            problem = f"one is negative, {min(weights):.6g}; {WITHOUT_NEGATIVE}"
         raise UserError(
-            f"the weights of {name}, with its self-loops, look like a mixing matrix, but the"
-            " weights that a node receives do not sum to 1; give the array itself",
+            f"the weights of {name}, with its self-loops, look like a mixing matrix, but {problem}",
             key="topology.name",
         )
     return graph
@@ -163,13 +169,20 @@ def from_matrix(W: np.ndarray, n: int) -> nx.Graph:
     W_ij becomes the attribute `mixing` of the edge j -> i.
     """
     is_number = np.issubdtype(W.dtype, np.floating) or np.issubdtype(W.dtype, np.integer)
-    if W.shape != (n, n) or not is_number or not (W >= 0).all():
+    if W.shape != (n, n) or not is_number or np.isnan(W).any():
         raise UserError(
             f"a mixing matrix of {n} workers has the shape [{n}, {n}] and numbers from 0 to 1; got"
             f" {W.dtype} {list(W.shape)}" + (f" from {W.min()} to {W.max()}" if is_number else ""),
             key="topology.name",
         )
-    W = W.astype(np.float64)
+    if W.min() < -ROUND_OFF:
+        row, column = np.unravel_index(W.argmin(), W.shape)
+        raise UserError(
+            f"a mixing matrix has numbers from 0 to 1, but the weight in row {row} and column"
+            f" {column} is negative, {W.min():.6g}; {WITHOUT_NEGATIVE}",
+            key="topology.name",
+        )
+    W = W.astype(np.float64).clip(min=0)
     if (repaired := _repair_rounding(csr_array(W))) is not None:
         W = repaired.toarray()
     sums = W.sum(axis=1)

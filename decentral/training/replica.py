@@ -44,6 +44,8 @@ NOT_PASSED = (
 class Sender(Protocol):
     """Computes a step's gradient, and starts its average. step_sender.py has the details."""
 
+    sends_models: bool
+
     def step_and_send(
         self, replica: "Replica", optimizer: torch.optim.Optimizer, encoded: ModelAverage | None
     ) -> PendingAverage: ...
@@ -225,20 +227,13 @@ class Replica:
             The average that has started, or None. Pass it to `average` before x changes again.
         """
         sender = self._options.sender
-        if sends and sender is not None and correction is None and self._is_average_plain:
+        averages = self.averaging is not Averaging.NOBODY and self.comm.n > 1 and self.x.numel() > 0
+        if sends and averages and correction is None and sender is not None and sender.sends_models:
             encoded = self._averages.get(self.averaging)
             self._started = sender.step_and_send(self, self._local_optimizer.optimizer, encoded)
             return self._started
         self.start_local_step(correction)()
         return None
-
-    @property
-    def _is_average_plain(self) -> bool:
-        """Whether this step averages x with peers, without weights, overlap, wire or clipping."""
-        options = self._options
-        has_peers = self.averaging is not Averaging.NOBODY and self.comm.n > 1
-        extras = self.weighting, self.overlap, options.wire, options.clips
-        return has_peers and self.x.numel() > 0 and all(extra is None for extra in extras)
 
     def start_local_step(self, correction: Tensor | None = None) -> Callable[[], None]:
         """Compute the gradient now, and return a function that takes the optimizer step later.

@@ -31,13 +31,21 @@ class StepSender:
 
     Args:
         gradient: The worker's gradient.
-        early_steps: The steps in which parts may leave during the backward pass.
+        sends_early: `SendingPlan.sends_early`, which says when a message leaves in parts.
+        sends_models: Whether the replica may call `step_and_send`.
         bits: The bits to which the method quantizes its messages, or None.
     """
 
-    def __init__(self, gradient: ModuleGradient, early_steps: range, bits: MessageBits | None):
+    def __init__(
+        self,
+        gradient: ModuleGradient,
+        sends_early: Callable[[int, Averaging, bool], bool],
+        sends_models: bool,
+        bits: MessageBits | None,
+    ):
         self._gradient = gradient
-        self._early_steps = early_steps
+        self._sends_early = sends_early
+        self.sends_models = sends_models
         self._bits: MessageBits | None = bits
         self._has_stepped = False
 
@@ -127,15 +135,8 @@ class StepSender:
     def _parts(self, replica: Replica, is_quantized: bool) -> list[slice]:
         """Return the ranges in which this step's message leaves. All workers choose the same."""
         comm, ranges = _comm_of(replica), self._gradient.ranges
-        is_whole = (
-            replica.step not in self._early_steps
-            or len(ranges) < 2
-            or comm.n == 1
-            or comm.transport.connections > 1  # distant workers split a message among these
-            or replica.averaging is Averaging.GROUP
-            or replica.passes.measured.wants_gradient_norm
-        )
-        if is_whole:
+        is_distant = comm.transport.connections > 1
+        if comm.n == 1 or not self._sends_early(replica.step, replica.averaging, is_distant):
             return [slice(0, len(replica.x))]
         if is_quantized:
             return [slice(each[-1].start, each[0].stop) for each in merge_buckets(ranges)]

@@ -751,6 +751,7 @@ EDITS = {
     "seed": 1,
     "engine": "ray",
     "pace": "by_speed",
+    "ema": {"decay": 0.5},
     "weighting": "samples",
     "participation": 0.5,
     "task": {"dim": 5},

@@ -53,14 +53,13 @@ def _best(results: Results) -> Iterator[str]:
 
 
 def _unequal_times(results: Results) -> Iterator[str]:
-    """Yield sentences on the condition under which the times differ most, if they differ much."""
+    """Yield sentences on the condition under which the best method is slowest, if it is slow."""
     unequal = [answer for answer in results.answers if answer.needs_race]
     if not unequal:
         return
-    answer = max(unequal, key=lambda each: max(each.times.values()) / min(each.times.values()))
-    fastest, *_, slowest = sorted(answer.times, key=answer.times.__getitem__)
-    ratio = written(answer.times[slowest] / answer.times[fastest], digits=2)
-    fact = f"{results.variants[slowest]} takes {ratio} times as long as {results.variants[fastest]}"
+    answer = max(unequal, key=lambda each: each.time_ratio)
+    best, fastest = (results.variants[row] for row in answer.best_and_fastest)
+    fact = f"{best} takes {written(answer.time_ratio, digits=2)} times as long as {fastest}"
     if len(results.answers) == 1:
         yield f"However, {fact}, so only a race in equal time can show which one to train."
         return

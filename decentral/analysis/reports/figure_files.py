@@ -137,14 +137,18 @@ def _chart(chart: Chart, axis: Axis, layout: Layout) -> StyledFigure:
         [replace(c, group=layout.entries[c.group]) for c in chart.curves if c.group in rows]
         for _, rows in layout.panels
     ]
-    y_axis = Axis(chart.column, chart.column, chart.title, "number")
+    title = chart.title
+    limits = _limits(chart.curves)
+    if limits and any(c.mean.min() < limits[0] or c.mean.max() > limits[1] for c in chart.curves):
+        title += "\n(early values are cut off)"
+    y_axis = Axis(chart.column, chart.column, title, "number")
     figure = draw(
         [panel.name for panel in layout.panels],
         curves,
         layout.legends,
         layout.looks,
         Scale(axis),
-        Scale(y_axis, chart.log, limits=_limits(chart.curves)),
+        Scale(y_axis, chart.log, limits=limits),
         kind="steps" if chart.steps else "line",
         together=layout.methods,
     )

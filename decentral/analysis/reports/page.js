@@ -90,7 +90,10 @@
       this.plot = figure.querySelector(".plot");
       this.logY = figure.querySelector(".log");
       this.logX = figure.querySelector(".logx");
-      for (const button of [this.logY, this.logX]) {
+      this.zoom = figure.querySelector(".zoom");
+      this.cut = figure.querySelector(".cut");
+      this.zoom.hidden = content.curves.every((c) => (c.floor ?? c.ceiling) === null);
+      for (const button of [this.logY, this.logX, this.zoom]) {
         button.addEventListener("click", () => {
           button.setAttribute("aria-pressed", String(button.ariaPressed !== "true"));
           drawAll(); // other charts may share its range
@@ -137,7 +140,7 @@
       const values = (some) => some.flatMap((c) => [c.mean, c.low, c.high]);
       // The early values of a curve with a floor or a ceiling may be outside the chart.
       const inRange = (c) =>
-        (c.floor ?? c.ceiling) === null
+        (c.floor ?? c.ceiling) === null || this.zoom.ariaPressed !== "true"
           ? values([c])
           : [[c.floor ?? Math.min(...c.low), c.ceiling ?? Math.max(...c.high)]];
       const all = charts.flatMap((chart) => chart.shownCurves());
@@ -161,6 +164,8 @@
         const room = (yHigh - yLow) * 0.06 || Math.abs(yHigh) * 0.5 || 1;
         [yLow, yHigh] = [yLow >= 0 && yLow < room * 4 ? 0 : yLow - room, yHigh + room];
       }
+      const [lowest, highest] = range(curves.map((c) => c.mean), logY);
+      this.cut.hidden = lowest >= yLow && highest <= yHigh;
       const start = logX ? xLow : 0;
       const x = scale(start, xHigh > start ? xHigh : start * 2 || 1, left, right, logX);
       const y = scale(yLow, yHigh, bottom, top, logY);
@@ -361,6 +366,7 @@
       : matchMedia("(prefers-color-scheme: dark)").matches;
     root.dataset.theme = dark ? "light" : "dark";
   });
+  document.getElementById("workers")?.addEventListener("toggle", drawAll);
   let width = 0;
   new ResizeObserver(() => {
     if (document.body.clientWidth === width) return;

@@ -78,6 +78,7 @@ def html(
         [variant, *(short(group.config[key]) if key in group.config else "–" for key in keys)]
         for group, variant in zip(groups, results.variants, strict=True)
     ]
+    finals, folded = for_page(results)
     return environment.get_template("page.html").render(
         script=Markup(script),
         script_hash=digest,
@@ -93,7 +94,8 @@ def html(
         attendance=[
             each for run in runs if run.sites for each in (Table(*run.sites), attendance(run))
         ],
-        finals=for_page(results),
+        finals=finals,
+        folded=folded,
         methods=by_method(groups),
         differences=[
             differences(results, c, ["p", "seeds needed"]) for c in (results.main, *others)

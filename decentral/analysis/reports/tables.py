@@ -26,6 +26,12 @@ MAX_HEADER_CHARS = 16  # per line of a column title in LaTeX
 DEFAULT_CONDITIONS = "default conditions"  # the heading of groups without the varied keys
 P_HOLM = "p (Holm)"
 MAX_ROWS = 500  # in the attendance table of sites
+# The captions of the further tables on the page.
+TARGETS = "What targets cost."
+OF_EMA = "The moving average of the weights."
+VALIDATION = "On the validation set."
+TRAINING = "The workers at the end."
+WORKERS = "The mean of the workers' results, and the worst result."
 
 
 @dataclass(frozen=True)
@@ -195,41 +201,48 @@ def _moments(columns: Sequence[Column], results: Results) -> list[str]:
     subjects = {"loss": "The workers' loss", "consensus_distance": "The consensus distance"}
     sentences = {}
     for column in columns:
-        if not column.is_target and (moment := names.moment(column.name)):
+        if not column.is_target and (moment := names.moment(column.name, results.groups)):
             subject = subjects.get(names.at_record(column.name), column.title.capitalize())
-            subject = (
-                "Each worker's own model" if names.is_local_model_metric(column.name) else subject
-            )
+            if names.is_local_model_metric(column.name, results.groups):
+                subject = "Each worker's own model"
             sentences[f"{subject} is measured {moment}."] = None
     noise = worker_noise.explanation(results.groups, [column.name for column in columns])
     return [*sentences, *([f"Note that {noise}."] if noise else []), *bounds]
 
 
-def for_page(results: Results) -> list[Table]:
+def for_page(results: Results) -> tuple[list[Table], list[Table]]:
     """Split the final results into tables that fit a browser window.
 
-    The tables hold the mean model's results and their costs, the costs of reaching the targets, the
-    workers' results, and the results on the validation set.
+    Returns:
+        The tables to show, beginning with the mean model's results and their costs, and the tables
+        of the workers' own models, which the page folds away.
     """
-    targets = [column for column in results.columns if column.is_target]
-    others = [c for c in results.columns if not c.is_target and c is not results.main]
-    worker_columns = [column for column in others if names.is_worker_metric(column.name)]
-    validation = [column for column in others if "validation_" in column.name]
-    rest = [column for column in others if column not in (*worker_columns, *validation)]
-    rest.sort(key=lambda column: column.unit == "number")
-    tables = [finals(results, [results.main, *rest])]
+    by_caption: dict[str, list[Column]] = defaultdict(list)
+    for column in results.columns:
+        if column is not results.main:
+            by_caption[_caption_of(column, results.groups)].append(column)
+    first = sorted(by_caption.pop("", []), key=lambda column: column.unit == "number")
+    shown, folded = [finals(results, [results.main, *first])], []
     repeated = ["runs", *settings_columns(results)]
-    for about, columns in (
-        ("What targets cost.", targets),
-        ("The workers at the end.", worker_columns),
-        ("On the validation set.", validation),
-    ):
-        if columns:
-            caption = " ".join([about, *_moments(columns, results)])
-            tables.append(
-                replace(drop_columns(finals(results, columns), repeated), caption=caption)
-            )
-    return tables
+    for about in filter(by_caption.__contains__, (TARGETS, OF_EMA, VALIDATION, TRAINING, WORKERS)):
+        columns = by_caption[about]
+        table = drop_columns(finals(results, columns), repeated)
+        table = replace(table, caption=" ".join([about, *_moments(columns, results)]))
+        (folded if about == WORKERS else shown).append(table)
+    return shown, folded
+
+
+def _caption_of(column: Column, groups: Sequence[Group]) -> str:
+    """Return the caption of the page's table for `column`, or "" for the first table."""
+    if column.is_target:
+        return TARGETS
+    if names.is_local_model_metric(column.name, groups):
+        return WORKERS
+    if names.is_worker_metric(column.name):
+        return TRAINING
+    if "validation_" in column.name:
+        return VALIDATION
+    return OF_EMA if names.is_ema(column.name, groups) else ""
 
 
 def format_column(column: Column, cells: Sequence[Sequence[Run]]) -> list[str]:

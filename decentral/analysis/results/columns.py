@@ -1,6 +1,7 @@
 """Titles and properties of the columns of metrics.jsonl.
 
-A report shows every numeric column. A column that is not in TITLES is titled by its name.
+A report shows every numeric column. A column that is not in TITLES is titled by its name, with the
+user's spelling of a metric.
 """
 
 import math
@@ -10,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.analysis.results.groups import Group
-from decentral.analysis.results.runs import BEST
+from decentral.analysis.results.runs import BEST, is_of_ema
 from decentral.errors import UserError
 from decentral.records.directions import direction_of
 from decentral.records.run_directory import (
@@ -40,16 +41,10 @@ MONITORS = {
 TITLES = {
     GAP: "optimality gap",
     DISTANCE: "distance to the optimum",
-    TRAIN_LOSS: "training loss of the mean model",
-    "loss": "workers' loss on their own batches",
     "eval_loss": "test loss",
     "eval_accuracy": "test accuracy",
-    "eval_accuracy_workers": "test accuracy, workers' own",
-    "own_accuracy": "test accuracy on own data",
-    "own_accuracy_workers": "test accuracy on own data",
-    "eval_loss_workers": "test loss, workers' own",
-    "own_loss": "test loss on own data",
-    "own_loss_workers": "test loss on own data",
+    TRAIN_LOSS: "training loss of the mean model",
+    "loss": "workers' loss on their own batches",
     "consensus_distance": "consensus distance",
     "period": "period H",
     "lr": "learning rate",
@@ -59,8 +54,11 @@ TITLES = {
 }
 
 
+# The titles of a metric on each data set, by the prefix of its column.
+SET_TITLES = {"eval": "test {}", "validation": "validation {}", "own": "test {} on own data"}
 # Titles for the suffixes of per-worker statistics, such as eval_accuracy_p10.
 SUFFIX_TITLES = {
+    "workers": "workers' own",
     "worst": "worst worker",
     "best": "best worker",
     "spread": "spread over workers",
@@ -101,20 +99,40 @@ def at_record(column: str) -> str:
     return "consensus_distance" if column == CONSENSUS else column.replace(BEFORE_AVERAGE, "")
 
 
-def title(column: str) -> str:
-    """Return the display title of a column."""
+def title(column: str, groups: Sequence[Group] = ()) -> str:
+    """Return the display title of a column of `groups`."""
     if (counterpart := at_record(column)) != column:
-        return f"{title(counterpart)}, before averaging"
+        return f"{title(counterpart, groups)}, before averaging"
     if column in TITLES:
         return TITLES[column]
     if column.startswith((f"{BEST}eval_", f"{BEST}validation_")):
-        return f"{title(column.removeprefix(BEST))}, best model"
-    if column.endswith(EMA):
-        return f"{title(column.removesuffix(EMA))}, EMA"
-    metric, _, suffix = column.rpartition("_")
-    if suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES:
-        return f"{TITLES.get(metric, TITLES[f'{metric}_workers'])}, {SUFFIX_TITLES[suffix]}"
-    return column.replace("_", " ")
+        return f"{title(column.removeprefix(BEST), groups)}, best model"
+    if is_ema(column, groups):
+        return f"{title(column.removesuffix(EMA), groups)}, EMA"
+    data_set, _, name = column.partition("_")
+    if data_set not in SET_TITLES or not name:
+        return column.replace("_", " ")
+    if not is_local_model_metric(column, groups):
+        return SET_TITLES[data_set].format(name)
+    name, _, suffix = name.rpartition("_")
+    metric = SET_TITLES[data_set].format(name)
+    is_implied = data_set == "own" and suffix == "workers"
+    return metric if is_implied else f"{metric}, {SUFFIX_TITLES[suffix]}"
+
+
+def _is_recorded(column: str, groups: Sequence[Group]) -> bool:
+    return any(column in run.columns for group in groups for run in group.runs)
+
+
+def is_ema(column: str, groups: Sequence[Group]) -> bool:
+    """Return whether a column measures the moving average, and not a user's metric of that name."""
+    runs = [run for group in groups for run in group.runs if run.config.ema is not None]
+    return any(is_of_ema(column.removeprefix(BEST), run.columns) for run in runs)
+
+
+def without_ema(column: str, groups: Sequence[Group]) -> str:
+    """Return the counterpart of a column of the moving average, or else `column` itself."""
+    return column.removesuffix(EMA) if is_ema(column, groups) else column
 
 
 def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
@@ -126,18 +144,25 @@ def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
     return None if len(stored) > 1 else next(iter(stored), direction_of(column, {}))
 
 
-def is_local_model_metric(column: str) -> bool:
-    """Return whether a column measures the workers' local models rather than the mean model."""
+def is_local_model_metric(column: str, groups: Sequence[Group] = ()) -> bool:
+    """Return whether a column measures the workers' local models rather than the mean model.
+
+    A user's metric may end with `_worst` too. The columns of `groups` tell the two apart.
+    """
     metric, _, suffix = at_record(column).rpartition("_")
-    return suffix == "workers" or (suffix in SUFFIX_TITLES and f"{metric}_workers" in TITLES)
+    if suffix not in SUFFIX_TITLES:
+        return False
+    is_built_in = metric in ("eval_loss", "eval_accuracy", "own_loss", "own_accuracy")
+    return suffix == "workers" or is_built_in or _is_recorded(f"{metric}_workers", groups)
 
 
-def is_worker_metric(column: str) -> bool:
+def is_worker_metric(column: str, groups: Sequence[Group] = ()) -> bool:
     """Return whether a column is the training loss, consensus distance or a local-model metric."""
-    return at_record(column) in ("loss", "consensus_distance") or is_local_model_metric(column)
+    is_of_training = at_record(column) in ("loss", "consensus_distance")
+    return is_of_training or is_local_model_metric(column, groups)
 
 
-def moment(column: str) -> str:
+def moment(column: str, groups: Sequence[Group] = ()) -> str:
     """Return a caption phrase for how a metric is measured, such as "after the step's average".
 
     The phrase is empty for metrics that need no explanation.
@@ -152,7 +177,7 @@ def moment(column: str) -> str:
         return "one step before the latest global average"
     if column == "consensus_distance" or column.startswith("drift_"):
         return "before the step's average"
-    return "after the step's average" if is_local_model_metric(column) else ""
+    return "after the step's average" if is_local_model_metric(column, groups) else ""
 
 
 def quantity(column: str) -> str:
@@ -180,7 +205,15 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
     names -= {*MONITORS} - {*asked}
     places = {name: place for place, name in enumerate(TITLES)}
-    return sorted(names, key=lambda name: (places.get(at_record(name), len(places)), name))
+
+    def place(name: str) -> tuple[bool, bool, float, str]:
+        plain = at_record(without_ema(name, groups))
+        # The user's own test metrics follow the built-in ones.
+        default = places["eval_accuracy"] + 0.5 if plain.startswith("eval_") else len(places)
+        kind = is_worker_metric(name, groups), is_local_model_metric(name, groups)
+        return *kind, places.get(plain, default), name.casefold()
+
+    return sorted(sorted(names), key=place)
 
 
 def monitors(groups: Sequence[Group]) -> list[str]:

@@ -46,7 +46,7 @@ class Chart:
     """The curves of all groups for one column.
 
     If `steps` is true, each value holds until the next record. `moment` and `quantity` come from
-    the functions of these names in `columns.py`.
+    the functions of these names in `columns.py`. The page hides a chart that `is_folded` at first.
     """
 
     column: str
@@ -56,30 +56,33 @@ class Chart:
     curves: list[Curve]
     moment: str = ""
     quantity: str = ""
+    is_folded: bool = False
 
 
 def charts(groups: Sequence[Group], main: str = "", asked: Collection[str] = ()) -> list[Chart]:
     """Build a chart for each result column and for each setting that changes during a run.
 
     The chart of the column `main` comes first. Like a chart of single evaluations, it shares its
-    range with no other chart. `asked` names optional columns to include.
+    range only with that of its moving average. `asked` names optional columns to include.
     """
     result = []
     settings = names.changing(groups)
     columns = dict.fromkeys([*names.measured(groups, asked), *names.monitors(groups), *settings])
-    for column in sorted(columns, key=lambda c: c != main):
+    metrics = {column: names.without_ema(column, groups) for column in (*columns, main)}
+    for column in sorted(columns, key=lambda c: (c != main, metrics[c] != metrics[main])):
+        metric = metrics[column]
         candidates = [curve(number, group, column) for number, group in enumerate(groups)]
         curves = [line for line in candidates if line is not None]
         if curves:
             log = is_log(column, [line.mean for line in curves], groups)
-            if column == main and not log:
+            if metric == metrics[main] and not log:
                 curves = [_zoomed(line, names.higher_is_better(column, groups)) for line in curves]
-            has_own_range = column == main or all(len(line.mean) == 1 for line in curves)
-            quantity = f"only {column}" if has_own_range else names.quantity(column)
-            about = names.moment(column), quantity
-            result.append(
-                Chart(column, names.title(column), log, column in settings, curves, *about)
-            )
+            has_own_range = metric == metrics[main] or all(len(line.mean) == 1 for line in curves)
+            quantity = f"only {metric}" if has_own_range else names.quantity(metric)
+            is_folded = names.is_local_model_metric(column, groups) and column != main
+            about = names.moment(column, groups), quantity, is_folded
+            title = names.title(column, groups)
+            result.append(Chart(column, title, log, column in settings, curves, *about))
     logs = {chart.quantity for chart in result if chart.log}
     return [replace(chart, log=chart.quantity in logs) for chart in result]
 

@@ -66,7 +66,7 @@ def warnings(groups: Sequence[Group], shown: Collection[str]) -> Iterator[str]:
         if group.config["engine"] != "launch" and any(map(_has_period, group.runs))
     ]
     runs = [run for group in periodic for run in group.runs]
-    columns = [name for name in shown if _depends_on_phase(name, runs)]
+    columns = [name for name in shown if _depends_on_phase(name, periodic)]
     if not columns:
         return
     recorded = set.intersection(*({*run.columns} for run in runs))
@@ -80,10 +80,11 @@ def warnings(groups: Sequence[Group], shown: Collection[str]) -> Iterator[str]:
     )
 
 
-def _depends_on_phase(column: str, runs: Sequence[Run]) -> bool:
-    """Return whether `runs` have measured how their workers differ at the steps of the records."""
-    is_of_workers = is_worker_metric(column) and column != "loss" and at_record(column) == column
-    return is_of_workers and any(column in run.columns for run in runs)
+def _depends_on_phase(column: str, groups: Sequence[Group]) -> bool:
+    """Return whether `groups` have measured how workers differ at the steps of the records."""
+    if column == "loss" or at_record(column) != column or not is_worker_metric(column, groups):
+        return False
+    return any(column in run.columns for group in groups for run in group.runs)
 
 
 def _first_step(run: Run, column: str) -> float:

@@ -58,7 +58,9 @@ def final_column(name: str, groups: Sequence[Group]) -> Column:
     for axis in names.AXES:
         if axis.column == name:
             return Column(name, axis.title, value, axis.unit)
-    return Column(name, names.title(name), value, higher=names.higher_is_better(name, groups))
+    return Column(
+        name, names.title(name, groups), value, higher=names.higher_is_better(name, groups)
+    )
 
 
 def cost(axis: names.Axis, column: str, target: float, groups: Sequence[Group]) -> Column:
@@ -67,7 +69,7 @@ def cost(axis: names.Axis, column: str, target: float, groups: Sequence[Group]) 
     `axis` selects the kind of cost, such as steps, bytes or time.
     """
     higher = bool(names.higher_is_better(column, groups))
-    goal = f"{names.title(column)} {'≥' if higher else '≤'} {target:g}"
+    goal = f"{names.title(column, groups)} {'≥' if higher else '≤'} {target:g}"
     name = f"{axis.column} to {column} {target:g}"
     title = f"{axis.title} to {goal}"
     value = partial(first_at, column=column, target=target, axis=axis.column, higher=higher)

@@ -20,7 +20,7 @@ from decentral.analysis.results.statistics import (
 )
 
 MIN_SIGN_SEEDS = 6  # six equal signs have the two-sided probability 2 / 2**6, which is below 0.05
-MAX_TIME_RATIO = 1.5  # if one rival takes this much longer than another, only a race can decide
+MAX_TIME_RATIO = 1.5  # if the best takes this much longer than a rival, only a race can decide
 
 
 class Verdict(Enum):
@@ -84,11 +84,22 @@ class Answer(NamedTuple):
         return [self.ranked[0], *undecided] if undecided else []
 
     @property
+    def best_and_fastest(self) -> tuple[int, int]:
+        """The best of the groups with `times`, and the fastest."""
+        return next(iter(self.times)), min(self.times, key=self.times.__getitem__)
+
+    @property
+    def time_ratio(self) -> float:
+        """The time of the best group, divided by that of the fastest."""
+        best, fastest = self.best_and_fastest
+        return self.times[best] / self.times[fastest]
+
+    @property
     def needs_race(self) -> bool:
-        """Whether the groups had no budget, and their times differ too much to name a winner."""
+        """Whether the groups had no budget, and a rival is so much faster that it might win."""
         if not self.times or (self.held_equal and self.held_equal[0] in ("seconds", "bytes")):
             return False
-        return max(self.times.values()) > MAX_TIME_RATIO * min(self.times.values())
+        return self.time_ratio > MAX_TIME_RATIO
 
     def test_of(self, row: int, other: int) -> Comparison | None:
         """Return the test of the group `row` against `other`, if this answer has made it."""

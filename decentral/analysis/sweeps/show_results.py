@@ -64,7 +64,8 @@ def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group]
     prefix = BEST if results.main.name.startswith(BEST) else ""
     for name in dict.fromkeys([results.main.name, *(prefix + name for name in METRICS)]):
         if name in known:
-            columns.append((title(name.removeprefix(BEST)), partial(_spread, known[name])))
+            heading = title(name.removeprefix(BEST), results.groups)
+            columns.append((heading, partial(_spread, known[name])))
     if compare.one_machine:
         columns.append(("worth", lambda group: str(results.worths.of(group))))
     for name, heading in COSTS.items():

@@ -1,6 +1,5 @@
 """When the buckets of a message leave during the backward pass, for the simulated clock."""
 
-import sys
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import NamedTuple
@@ -8,7 +7,7 @@ from typing import NamedTuple
 import numpy as np
 
 from decentral.algorithms import Algorithm
-from decentral.algorithms.early_sending import early_steps
+from decentral.algorithms.early_sending import SendingPlan
 from decentral.config.schema import Config
 from decentral.training.model.gradient_buckets import merge_buckets, split_buckets
 
@@ -21,15 +20,13 @@ class EarlySending(NamedTuple):
     Attributes:
         buckets: For the moment at which each bucket is ready, the share of the step that remains to
             be computed, and the share of the message in this and all later buckets.
-        at_any_distance: Whether distant workers also send early, as they do over NCCL.
+        plan: Says which messages leave in these buckets.
         is_quantized: Whether the buckets are encoded. A global average then has direct messages.
-        steps: The steps in which buckets leave early.
     """
 
     buckets: Sequence[tuple[float, float]]
-    at_any_distance: bool
+    plan: SendingPlan
     is_quantized: bool = False
-    steps: range = range(sys.maxsize)
 
     def in_two_stages(self, latency: np.ndarray) -> list[tuple[np.ndarray, float]]:
         """Return the schedule of a quantized mean, in the format of `buckets`.
@@ -63,8 +60,8 @@ def early_sending(
     `network.overlap` replaces this model.
     """
     sizes = [sum(tensor_bytes[bucket]) for bucket in split_buckets(tensor_bytes)]
-    steps = early_steps(config, algorithm)
-    if len(sizes) < 2 or config.network.overlap is not None or not steps:
+    plan = SendingPlan(config, algorithm, len(sizes))
+    if config.network.overlap is not None or not plan.may_send_early:
         return None
     if is_quantized := algorithm.quantized_bits is not None:
         sizes = [*map(sum, merge_buckets(sizes))]
@@ -76,4 +73,4 @@ def early_sending(
         if is_quantized or not is_inner:
             buckets.append((backward_share(config) * (unsent - size) / total, unsent / total))
         unsent -= size
-    return EarlySending(buckets, config.ray.peer_backend == "nccl", is_quantized, steps)
+    return EarlySending(buckets, plan, is_quantized)

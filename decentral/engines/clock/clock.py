@@ -18,7 +18,7 @@ from decentral.engines.clock.jitter import Variation
 from decentral.engines.clock.links import RING, AllReduce, Links, Nodes
 from decentral.engines.clock.timeline import Slice, Timeline
 from decentral.network.codecs.encoding import count_pieces
-from decentral.network.comm import Event, consecutive_groups
+from decentral.network.comm import Averaging, Event, consecutive_groups
 from decentral.network.faults import Faults, MessageFaults
 from decentral.network.tcp.distance import halvings
 from decentral.topology import Topology
@@ -336,10 +336,11 @@ class Clock:
         """
         early, step_s = self._early, self._just_computed_s
         share, self._second_stage = self._second_stage, 1.0
-        if early is None or step_s is None or not (self.sends_early and event.step in early.steps):
+        if early is None or step_s is None or not self.sends_early:
             return [(self.now, round(share * event.size))]
-        may_split = event.kind in ("neighbours", "direct" if early.is_quantized else "everyone")
-        if not may_split or (self._are_distant and not early.at_any_distance):
+        averaging = Averaging.EVERYONE if event.kind == "direct" else Averaging(event.kind)
+        is_model = event.kind != ("everyone" if early.is_quantized else "direct")  # not buffers
+        if not (is_model and early.plan.sends_early(event.step, averaging, self._are_distant)):
             return [(self.now, event.size)]
         buckets = early.buckets
         if event.kind == "direct" and count_pieces(len(self._members)) > 1:

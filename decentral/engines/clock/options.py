@@ -21,7 +21,7 @@ from decentral.network.codecs.encoding import count_pieces
 from decentral.network.comm import consecutive_groups
 from decentral.network.faults import Faults
 from decentral.topology import Topology, nodes_in_words, read
-from decentral.topology.describe import warn_of_unknown_columns
+from decentral.topology.facts import warn_of_unknown_columns
 from decentral.topology.files import EDGE_ATTRIBUTES
 from decentral.utils.messages import warn_once
 

@@ -21,6 +21,7 @@ from torch import Tensor
 from decentral.engines.cluster.pieces import PIECE_BYTES, blocks_of, in_pieces, is_dense
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.model.module_copies import is_expanded
+from decentral.utils.uncopyable import copy_error
 
 # Ray requests an object again, often from another node, if it has not arrived after 10 seconds. On
 # a slow link a large piece would arrive several times, so a value is cut into `PIECES` small ones.
@@ -68,7 +69,13 @@ class Shipped:
 
     def __init__(self, value: object):
         pickler = _ScriptPickler(file := io.BytesIO())
-        pickler.dump(value)
+        try:
+            pickler.dump(value)
+        except (TypeError, RuntimeError, pickle.PicklingError) as error:
+            refusal = copy_error("Ray's workers get a copy of what you pass", value, "", error)
+            if refusal is None:
+                raise
+            raise refusal from error
         pickler.dump([*pickler.definitions])  # as references into the first pickle
         pickled = file.getvalue()
         size = _piece_bytes(len(pickled))

@@ -11,7 +11,7 @@ from typing import Any
 
 import ray
 
-from decentral.algorithms.early_sending import recipe_sends_early, why_not_early
+from decentral.algorithms.early_sending import LEAVE_LATE, SendingPlan, recipe_sends_early
 from decentral.engines.checks.first_batches import warn_of_equal_batches
 from decentral.engines.checks.lost_settings import expected_of
 from decentral.engines.cluster import placement
@@ -27,12 +27,14 @@ from decentral.engines.cluster.worker_start import (
     try_on_worker,
     weights_of,
 )
+from decentral.engines.coordinator.simulated_time import tensor_bytes_of
 from decentral.engines.experiment import Experiment
 from decentral.engines.preflight import with_trial
 from decentral.engines.trial import Trial
 from decentral.errors import UserError
 from decentral.topology import Topology
 from decentral.training.freed_memory import release_freed_memory
+from decentral.training.model.gradient_buckets import split_buckets
 from decentral.utils.messages import say
 
 
@@ -124,10 +126,11 @@ class Startup:
         say(line)
         if algorithm.overlap or algorithm.rule.overlaps or algorithm.rule.asynchronous:
             return  # these methods compute while their messages travel
-        if reason := why_not_early(self._experiment.config, algorithm):
+        buckets = len(split_buckets(tensor_bytes_of(self._experiment)))
+        if reason := SendingPlan(self._experiment.config, algorithm, buckets).why_not_early():
             if recipe_sends_early(self._experiment.config, algorithm):
                 reason += "; with algorithm.ddp_recipe=true, it does not"
-            say(f"messages leave only after the backward pass, because {reason}")
+            say(LEAVE_LATE.format(reason))
 
     def _describe_backend(self) -> None:
         """Tell the user why workers with GPUs do not use NCCL, if so."""

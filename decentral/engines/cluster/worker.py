@@ -14,6 +14,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from decentral.algorithms.early_sending import LEAVE_LATE
 from decentral.config.user_code import user_traceback
 from decentral.engines.checkpoints.shared_tensors import Digests, digests, file_bytes
 from decentral.engines.checkpoints.state_files import CHANGED, failing_only_the_checkpoint
@@ -52,6 +53,7 @@ from decentral.training.model.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.segment import Report, Segment, combine_reports
 from decentral.training.synchronous import SynchronousReplica
+from decentral.utils.messages import say_once
 from decentral.utils.states import copy_to_host
 
 # Fields of a `Report` that cannot be measured again after a failed exchange.
@@ -480,6 +482,7 @@ class ClusterWorker:
                 PeerComm, mixing, on_any_process=self.on_any_process, survives_failure=True
             ),
             matrices=() if mixing is None else mixing.matrices,
+            sends_to_everyone=experiment.algorithm.quantized_bits is not None,
         )
 
     def switch_to(self, assignment: Assignment, comm: PeerComm) -> None:
@@ -492,6 +495,10 @@ class ClusterWorker:
         elif self._order is None:
             self._use_sampler(None)
         self._set_weights(assignment.members)
+        if comm.transport.connections > 1 and comm.rank == self._local_rank == 0:
+            plan = self._parts.sending_plan(self._gradient)
+            if plan.why_not_early() is None:  # otherwise, the driver has given the reason
+                say_once(LEAVE_LATE.format(plan.why_not_early(is_distant=True)))
 
     def begin_together(self, assignment: Assignment, root: int) -> None:
         """Rebuild the replica if it was built for other workers. All have the same model."""

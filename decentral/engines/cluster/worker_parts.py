@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 import torch
 import torch.distributed as dist
 
-from decentral.algorithms.early_sending import early_message, early_steps
+from decentral.algorithms.early_sending import SendingPlan, early_message
 from decentral.algorithms.fragments import cut_shard
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.engines.cluster.asynchronous_peer import PeerReplica
@@ -88,9 +88,10 @@ class WorkerParts:
     model: FlatModel
     local_rank: tuple[int, int] = (0, 1)
 
-    @property
-    def _early_steps(self) -> range:
-        return early_steps(self.experiment.config, self.experiment.algorithm)
+    def sending_plan(self, gradient: ModuleGradient | None = None) -> SendingPlan:
+        """Return the plan for the buckets of `gradient`, or for any number of buckets."""
+        buckets = None if gradient is None else len(gradient.ranges)
+        return SendingPlan(self.experiment.config, self.experiment.algorithm, buckets)
 
     def sampler(
         self, members: Sequence[int] | None = None, order: DataOrder | None = None
@@ -120,7 +121,7 @@ class WorkerParts:
             before_fork=self.experiment.unread_data.restore,
             releases_early=bool(config.ray.send_early),
             # Small buckets pay only on the network. Within a machine, they only add messages.
-            bucket_bytes=None if self._early_steps else MAX_BUCKET_BYTES,
+            bucket_bytes=None if self.sending_plan().may_send_early else MAX_BUCKET_BYTES,
         )
 
     def replica(
@@ -136,9 +137,9 @@ class WorkerParts:
         if not isinstance(rule, AsynchronousRule):
             sender = None
             if early_message(rule) is not None:
-                sender = StepSender(
-                    gradient, self._early_steps, experiment.algorithm.quantized_bits
-                )
+                plan = self.sending_plan(gradient)
+                bits = experiment.algorithm.quantized_bits
+                sender = StepSender(gradient, plan.sends_early, plan.sends_models, bits)
             return experiment.replica(
                 gradient, comm, number, scaling=gradient.scaling, sender=sender, tensors=tensors
             )

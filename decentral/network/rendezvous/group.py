@@ -36,6 +36,7 @@ class ConnectionPlan(NamedTuple):
         create_comm: Returns the communicator, given the transport and the worker's subgroup.
         has_peers: False if other processes of the worker exchange on behalf of this process.
         matrices: The mixing matrices, whose links NCCL connects in advance.
+        sends_to_everyone: Whether NCCL must connect all pairs of workers, as for a quantized mean.
     """
 
     worker: int
@@ -46,6 +47,7 @@ class ConnectionPlan(NamedTuple):
     create_comm: Callable[[Transport, dist.ProcessGroup | None], PeerComm]
     has_peers: bool = True
     matrices: Sequence[csr_array] = ()
+    sends_to_everyone: bool = False
 
 
 class Trainee(Protocol):
@@ -249,4 +251,4 @@ def _start_nccl(comm: PeerComm, assignment: Assignment, plan: ConnectionPlan) ->
     torch.cuda.empty_cache()  # NCCL cannot use the memory that torch has cached in earlier steps
     comm.start_nccl(assignment.step)
     if not assignment.is_ending:  # a failure would prevent the checkpoint
-        connect_neighbours(comm, plan.matrices, assignment.step)
+        connect_neighbours(comm, plan.matrices, assignment.step, plan.sends_to_everyone)

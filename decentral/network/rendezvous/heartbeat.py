@@ -116,7 +116,7 @@ class Heartbeat:
             status = Status(
                 beat=beat,
                 progress=progress,
-                is_waiting=self.gate.is_waiting or self.timeout.remaining_s > 0,
+                is_waiting=self.gate.is_waiting or self.timeout.may_be_waiting,
                 timeout_s=self.timeout.seconds,
                 location=user_location(thread) if progress == status.progress else None,
                 request=self.gate.request,

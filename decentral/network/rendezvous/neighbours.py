@@ -19,15 +19,23 @@ from decentral.network.transport import MIN_NCCL_START_S, Exchange, Transport, T
 MAX_MEAN_NEIGHBOURS = 32  # each link takes GPU memory, and a short run may not use all of them
 
 
-def connect_neighbours(comm: PeerComm, matrices: Sequence[csr_array], step: int) -> None:
-    """Send one number over the `first_links` of `matrices`, without counting the traffic.
+def connect_neighbours(
+    comm: PeerComm, matrices: Sequence[csr_array], step: int, to_everyone: bool = False
+) -> None:
+    """Send one number over the `first_links` of `matrices`, or `to_everyone`, without counting it.
 
     All workers must call this. Each posts its sends and receives as one batch, so no graph can
     cause a deadlock. An error is stored in `comm.failure`.
     """
-    if matrices:
-        wait = comm.start_part(step, None, _start, comm.transport, first_links(matrices, comm.rank))
-        wait()
+    if to_everyone:
+        targets = sources = [rank for rank in range(comm.n) if rank != comm.rank]
+    elif matrices:
+        links = first_links(matrices, comm.rank)
+        targets, sources = links.targets, links.sources
+    else:
+        return
+    wait = comm.start_part(step, None, _start, comm.transport, targets, sources)
+    wait()
 
 
 def first_links(matrices: Sequence[csr_array], rank: int) -> Links:
@@ -44,11 +52,11 @@ def first_links(matrices: Sequence[csr_array], rank: int) -> Links:
     return links_of(union, rank)
 
 
-def _start(transport: Transport, links: Links) -> Exchange:
+def _start(transport: Transport, targets: Sequence[int], sources: Sequence[int]) -> Exchange:
     """Post the messages in a thread that can be abandoned, since NCCL blocks while it connects."""
     assert transport.waiter is not None, "the transport has a `disconnected` event"
     message = torch.zeros(1, device=transport.device)
-    post = partial(transport.start_exchange, message, links.targets, links.sources)
+    post = partial(transport.start_exchange, message, targets, sources)
     timeout = FixedTimeout(max(MIN_NCCL_START_S, transport.timeout.seconds))
     try:
         with timeout:

@@ -1,6 +1,7 @@
 """Copies and casts a user's module without losing its hooks, attributes or complex buffers."""
 
 import copy
+import pickle
 from collections.abc import Iterable
 from typing import Any
 
@@ -9,6 +10,7 @@ from torch import Tensor, nn
 
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.closures import Rebinder
+from decentral.utils.uncopyable import copy_error
 
 
 def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
@@ -29,7 +31,13 @@ def copy_with_memo(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
     for buffer in module.buffers():
         if buffer.layout is not torch.strided and id(buffer) not in memo:
             memo[id(buffer)] = buffer.clone()  # deepcopy rejects compressed sparse layouts
-    copied = copy.deepcopy(module, memo)
+    try:
+        copied = copy.deepcopy(module, memo)
+    except (TypeError, RuntimeError, pickle.PicklingError) as error:
+        refusal = copy_error("each worker needs a copy of the model", module, "model", error)
+        if refusal is None:
+            raise
+        raise refusal from error
     rebinder = Rebinder(memo)
     rebinder.rebind_all()
     for old, new in zip(module.parameters(), copied.parameters(), strict=True):

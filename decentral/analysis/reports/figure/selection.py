@@ -11,7 +11,7 @@ from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import Run
 from decentral.analysis.results.scores import Column, cost
-from decentral.compat.programs import OLD_TITLES
+from decentral.compat.programs import old_title
 from decentral.errors import UserError
 from decentral.utils.messages import say
 
@@ -86,7 +86,8 @@ class Texts:
     def replaced(self, text: str) -> str | None:
         """Return the user's replacement for `text`, or None if there is none."""
         self._seen[text] = None
-        for known in (text, self._names.get(text, text), OLD_TITLES.get(text, text)):
+        name = self._names.get(text, text)
+        for known in (text, name, old_title(text, name)):
             for label in self._labels:
                 if label.startswith(f"{known}="):
                     self._used.add(label)
@@ -140,9 +141,9 @@ def known_columns(run_groups: Sequence[Group]) -> dict[str, Axis]:
     by_name, by_column = ({getattr(a, of): a for a in axes} for of in ("name", "column"))
     if "rounds_closed" in recorded:  # recorded by sites
         by_column["rounds_closed"] = by_name["rounds"]
-    return by_name | axes_of(names) | by_column
+    return by_name | axes_of(names, run_groups) | by_column
 
 
-def axes_of(names: Sequence[str]) -> dict[str, Axis]:
+def axes_of(names: Sequence[str], run_groups: Sequence[Group] = ()) -> dict[str, Axis]:
     """Return an axis without a unit for each column name."""
-    return {name: Axis(name, name, columns.title(name), "number") for name in names}
+    return {name: Axis(name, name, columns.title(name, run_groups), "number") for name in names}

@@ -1,11 +1,11 @@
-"""Collects the metrics of a topology that `decentral topology` prints."""
+"""Collects the metrics and times of a topology. The public name is `topology.describe`."""
 
 import math
 from typing import Any
 
-import numpy as np
-
+from decentral.engines.clock.step_times import communication_s
 from decentral.topology.core import Topology
+from decentral.topology.facts import GAMMAS, PARAMETER_BYTES, degrees_of, warn_of_unknown_columns
 from decentral.topology.theory import (
     Transient,
     beta,
@@ -16,10 +16,6 @@ from decentral.topology.theory import (
     effective_neighbours,
     transient_steps,
 )
-from decentral.utils.messages import warn_once
-
-GAMMAS = (0.9, 0.99)  # the values of gamma at which effective neighbours are reported
-PARAMETER_BYTES = 4  # float32
 
 
 def describe(
@@ -58,9 +54,6 @@ def describe(
         - `latency_ms`, `bandwidth_gbps`: the highest latency and the lowest bandwidth of a link.
         - `transient_s`: the product of `transient_steps` and `step_cost_s`.
     """
-    # The clock is built on this package, and imports torch.
-    from decentral.engines.clock.step_times import communication_s
-
     size = PARAMETER_BYTES * parameters
     cost, tcp_limited = communication_s(topology, period, size, latency_ms, bandwidth_gbps)
     degrees = degrees_of(topology)
@@ -114,21 +107,6 @@ def describe(
         "transient_steps": {method: _scaled(order, 1) for method, order in steps.items()},
         "transient_s": {method: _scaled(order, cost[method]) for method, order in steps.items()},
     }
-
-
-def degrees_of(topology: Topology) -> np.ndarray:
-    """Return the number of messages that each worker receives in each step of the sequence."""
-    return np.concatenate([np.diff(W.indptr) - 1 for W in topology.matrices])
-
-
-def warn_of_unknown_columns(topology: Topology) -> None:
-    """Warn if the topology's links have unused attributes that seem meant for the clock."""
-    if columns := topology.graphs[0].graph.get("unknown_columns"):
-        warn_once(
-            f"the simulated clock does not know the columns {', '.join(columns)} of"
-            f" {topology.name}; it takes latencies from latency_ms, and bandwidths from"
-            " bandwidth_gbps"
-        )
 
 
 def _scaled(order: Transient, factor: float) -> dict[str, float | None]:
