@@ -71,7 +71,7 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.resume": "",
         "decentral.Result": """
             config metrics model summary directory workers best_model loss_module ema_model""",
-        "decentral.Progress": "step metrics model stop",
+        "decentral.Progress": "step metrics model ema_model stop",
         "decentral.Watcher": """
             begin advance evaluate end say showing_wait wants_stop""",
         "decentral.Task": "",

@@ -23,7 +23,12 @@ class OtherName(NamedTuple):
 _LOCAL = "algorithm.name=local_sgd", "algorithm.period=8"
 _FEDAVG = *_LOCAL, "weighting=samples", "participation=0.1"
 OTHER_NAMES = (
-    OtherName(("fedavg",), _FEDAVG, "The period counts steps, not epochs."),
+    OtherName(
+        ("fedavg",),
+        _FEDAVG,
+        "The period counts steps, not epochs. Workers keep their optimizer's state between rounds,"
+        " unlike in many implementations.",
+    ),
     OtherName(("fedavgm",), (*_FEDAVG, "algorithm.outer={name: sgd, lr: 1.0, momentum: 0.9}")),
     OtherName(
         ("fedadam", "fedopt"),

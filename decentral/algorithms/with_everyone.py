@@ -150,8 +150,8 @@ def streaming_diloco(
 ) -> Algorithm:
     """DiLoCo that sends one fragment of the model at a time, while training continues.
 
-    Take it when the network is too slow for DiLoCo, with `bits: 4`. A fragment's average
-    is applied `delay` steps after it was sent.
+    Take it when the network is too slow for DiLoCo, with `wire: {name: int4}`. A fragment's
+    average is applied `delay` steps after it was sent.
     """
     codec = None if wire is None else call_chosen(COMPRESSORS, wire, "algorithm.wire", "wire")
     step = choose_outer({"name": "diloco"} if outer is None else outer, "algorithm.outer")
@@ -176,5 +176,6 @@ def sparseloco(
     step = diloco_step(lr, momentum=0.0)
     rule = OuterSteps(step, period, fragments, delay, keep, TopKTwoBits(density), decay)
     rule.equation = "e <- decay e + phi - theta;  phi <- phi - lr mean Q(e);  e <- e - Q(e)"
+    rule.sends = "density D / fragments numbers of 14 bits to all, every period / fragments steps"
     source = "Sarfi et al. 2025, arXiv 2508.15706"
     return Algorithm(rule, Averaging.NOBODY, Never(), source=source)

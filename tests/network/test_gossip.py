@@ -14,6 +14,7 @@ from decentral.network.collectives import MeanExchange
 from decentral.network.gossip import InPlaceGossip
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
+from decentral.network.rendezvous.neighbours import connect_neighbours
 from decentral.network.stream_gossip import StreamGossip
 from decentral.network.tcp.groups import open_group
 from decentral.network.timeout import FixedTimeout
@@ -96,6 +97,43 @@ def through_nccl(rank, name, timeout_s=60):
     options = {"owns_group": True, "disconnected": threading.Event()}
     transport = Transport(group, "cuda", FixedTimeout(timeout_s), "nccl", **options)
     return PeerComm(Mixing(topologies.build(4, name)), transport, survives_failure=True)
+
+
+def addresses_and_counts(rank):
+    """Return the addresses of all messages modulo 16, and the pieces of a whole message."""
+    comm = through_nccl(rank, "exponential")
+    post, addresses = comm.transport._post_together, set()
+
+    def watched(incoming, outgoing):
+        addresses.update(tensor.data_ptr() % 16 for _, tensor in (*incoming, *outgoing))
+        return post(incoming, outgoing)
+
+    comm.transport._post_together = watched
+    x = values(rank).to("cuda")
+    parts = slice(701, SIZE), slice(699, 701), slice(698, 699), slice(0, 698)
+    in_parts(comm, x, parts, StreamGossip).finish(x)
+    large = values(rank, 2**22 + 1).to("cuda")
+    ring = through_nccl(rank, "ring")
+    whole = StreamGossip(ring, large, 0, False, torch.empty_like(large))
+    pieces = len(whole._pieces_of(slice(0, len(large))))
+
+    from_all = [rank]
+    with mock.patch.object(
+        ring.transport, "_post_together", wraps=ring.transport._post_together
+    ) as m:
+        connect_neighbours(ring, ring.mixing.matrices, 0, to_everyone=True)
+        from_all += [peer for peer, _ in m.call_args.args[0]]
+    return addresses, pieces, sorted(from_all), ring.failure is None, x.cpu().numpy()
+
+
+@pretended_gpu.needs_compiler
+def test_nccl_gets_few_aligned_pieces_and_can_connect_everyone():
+    W = topologies.build(4, "exponential").matrix(0)
+    expected = W @ torch.stack([*map(values, range(4))]).numpy()
+    results = pretended_gpu.run_on_gpus(4, addresses_and_counts, backend="gloo")
+    for (*facts, x), row in zip(results, expected, strict=True):
+        assert facts == [{0}, 33, [0, 1, 2, 3], True]
+        assert x == pytest.approx(row, abs=1e-6)
 
 
 def in_stream_order(rank):
