@@ -3,6 +3,8 @@ wherever the weights go. tests/test_programs.py compares such programs with plai
 """
 
 import math
+import os
+import time
 
 import pytest
 import torch
@@ -11,6 +13,7 @@ from torch import nn
 
 import decentral
 from decentral.training.model import changed_tensors
+from tests.helpers.programs import Teacher
 
 pytestmark = pytest.mark.slow
 
@@ -171,3 +174,81 @@ def test_a_nan_batch_leaves_no_nan_in_a_workers_tensors(engine, algorithm, reque
     assert result.model.center.isfinite().all()
     assert result.metrics.eval_loss.count() == 3
     assert result.workers.query("step == 12").eval_loss.count() == 2
+
+
+class Dying(Teacher):
+    """The process of worker 0 dies in its fifth step, once."""
+
+    def __init__(self, flag):
+        super().__init__()
+        self.flag = flag
+        self.register_buffer("step", torch.tensor(0))
+
+    def forward(self, x):
+        self.step += self.training
+        if self.step == 5 and self.training and x[0, 0] > 100 and not self.flag.exists():
+            self.flag.touch()
+            os._exit(1)
+        time.sleep(0.02)  # so that the replacement is ready before the end
+        return super().forward(x.tanh())
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+@pytest.mark.parametrize("ray", [{}, {"processes_per_worker": 2}], ids=["plain", "fsdp"])
+def test_the_process_that_replaces_worker_0_gets_the_teacher_and_the_ema(cluster, tmp_path, ray):
+    """With `parallel_sgd`, all teachers are equal, so an untrained one would show."""
+    x = torch.randn(16, 4)
+    x[:8, 0] = 1000
+    task = decentral.Task(
+        Dying(tmp_path / "flag"),
+        lambda loss, _: loss,
+        (x, x),
+        shards=[[*range(8)], [*range(8, 16)]],
+    )
+    joined = []
+
+    def stop_after_the_join(progress):
+        if progress.metrics["workers_lost"] and progress.metrics["workers"] == 2:
+            joined.append(progress.step)
+            progress.stop()
+
+    keys = {"task.name": task, "algorithm": "parallel_sgd", "workers": 2, "ema": 0.9, "steps": 5000}
+    keys |= {"engine": "ray", "ray": ray | {"cpus_per_worker": 0}, "record": {"every": 1}}
+    result = run(task.model, callbacks=[stop_after_the_join], **keys)
+    assert joined
+    initial = task.model.teacher[2].bias
+    for model in result.model, result.ema_model:
+        student = result.model.student[2].bias
+        assert (model.teacher[2].bias - student).norm() < 0.7 * (initial - student).norm()
+        assert (model.student[2].bias - student).norm() < 0.7 * (initial - student).norm()
+
+
+class Blocks(nn.Module):
+    """Has teachers in FSDP's root and in its blocks, with each way to change a parameter."""
+
+    def __init__(self):
+        super().__init__()
+        self.blocks = nn.ModuleList([Teacher()])
+        self.head = nn.Linear(4, 1)
+        self.slow = nn.Linear(4, 1).requires_grad_(False)
+
+    def forward(self, x):
+        if self.training:
+            self.slow.weight.data.lerp_(self.head.weight.data, 0.3)
+            self.slow.bias.add_(1 / 16)
+        return self.head(x) + self.slow(x) + 0 * self.blocks[0](x)
+
+
+@pytest.mark.system
+@pytest.mark.nightly_except("True")
+@pytest.mark.parametrize("fsdp", [True, False])
+def test_the_processes_of_a_worker_keep_their_changes_to_frozen_parameters(cluster, fsdp, tmp_path):
+    model = Blocks()
+    model.blocks[0].teacher[0].bias += 1
+    keys = {"workers": 2, "dtype": "float64", "faults": [{"kind": "kill", "worker": 0, "step": 7}]}
+    ray = {"processes_per_worker": 2, "fsdp": fsdp, "cpus_per_worker": 0}
+    on_ray = keys | {"engine": "ray", "ray": ray, "out": tmp_path, "auto_resume": True}
+    run(model, steps=4, **on_ray)
+    states = (run(model, **each).model.state_dict() for each in (on_ray, keys))
+    torch.testing.assert_close(*states, rtol=0, atol=1e-9)

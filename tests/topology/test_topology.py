@@ -756,7 +756,7 @@ def test_the_weights_of_an_adjacency_matrix_are_no_mixing_weights():
     ("given", "message"),
     [
         (np.eye(3), r"shape \[4, 4\] and numbers from 0 to 1; got float64 \[3, 3\]"),
-        (np.eye(4) * 2 - 0.25, "got float64 .* from -0.25 to 1.75"),
+        (np.eye(4) * 2 - 0.25, "row 0 and column 1 is negative, -0.25"),
         (np.eye(4)[[0, 2, 1, 3]], "row 1 gives another worker the weight 1"),
         (nx.to_numpy_array(nx.cycle_graph(4)), r"row 0 sums to 2.*\.from_numpy_array"),
         (np.roll(np.eye(4), 1, axis=1), "no worker may take over another's model"),

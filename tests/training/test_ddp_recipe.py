@@ -12,7 +12,7 @@ from decentral.records.budget import Budget
 from decentral.training.ddp_recipe import DdpRecipe
 from tests.helpers.bucketed_task import assert_same_weights
 from tests.helpers.recipe_by_hand import ADAMW, CONFIG, LOCAL, RECIPE, WARMUP, by_hand
-from tests.helpers.runs import command, crash
+from tests.helpers.runs import Diary, command, crash
 
 
 def assert_as_by_hand(config, **keys):
@@ -117,7 +117,9 @@ def test_a_resume_around_the_switch_changes_nothing(tmp_path, stop, keys):
 def test_a_longer_run_keeps_the_steps_of_a_warmup_that_was_a_share(tmp_path):
     config = load(CONFIG, {"algorithm.ddp_warmup": 0.3})
     for steps in (10, 50, 60):
-        result = decentral.run(config, steps=steps, out=tmp_path, auto_resume=True)
+        watcher = Diary()
+        result = decentral.run(config, steps=steps, out=tmp_path, auto_resume=True, watcher=watcher)
+    assert any(f"keeps its {WARMUP} steps" in line for line in watcher.said)
     assert result.config.algorithm.options["ddp_warmup"] == WARMUP
     assert_same_weights(result, decentral.run(CONFIG, steps=60))
 

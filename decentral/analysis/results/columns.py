@@ -206,12 +206,12 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     names -= {*MONITORS} - {*asked}
     places = {name: place for place, name in enumerate(TITLES)}
 
-    def place(name: str) -> tuple[bool, bool, float, str]:
+    def place(name: str) -> tuple[bool, float, str]:
         plain = at_record(without_ema(name, groups))
-        # The user's own test metrics follow the built-in ones.
-        default = places["eval_accuracy"] + 0.5 if plain.startswith("eval_") else len(places)
-        kind = is_worker_metric(name, groups), is_local_model_metric(name, groups)
-        return *kind, places.get(plain, default), name.casefold()
+        # The user's own metrics and the validation set follow the built-in test metrics.
+        is_held_out = plain.startswith(("eval_", "validation_"))
+        default = places["eval_accuracy"] + 0.5 if is_held_out else len(places)
+        return is_local_model_metric(name, groups), places.get(plain, default), name.casefold()
 
     return sorted(sorted(names), key=place)
 

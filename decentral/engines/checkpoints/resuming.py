@@ -43,7 +43,7 @@ from decentral.tasks.task import WithLoss
 from decentral.training.optim.elastic_schedule import shortened_options
 from decentral.training.optim.lr_schedules import check_schedule, length_option, warmup_length
 from decentral.training.optim.own_schedule import without_own_warmup
-from decentral.utils.messages import say, warn, warn_once
+from decentral.utils.messages import say, say_once, warn, warn_once
 
 # The config keys that may change when a run is resumed.
 MAY_CHANGE = (
@@ -535,7 +535,10 @@ def _kept_ddp_warmup(before: Config, config: Config) -> dict[str, Any]:
     is_resized = old.ddp_warmup == share and before.steps != config.steps
     if not (is_resized or isinstance(old.ddp_warmup, int)):
         return {}
-    return {"algorithm.ddp_warmup": old.warmup_steps(before.steps)}
+    steps = old.warmup_steps(before.steps)
+    if steps != new.warmup_steps(config.steps):
+        say_once(f"the warm-up of ddp_recipe keeps its {steps} steps, with which the run began")
+    return {"algorithm.ddp_warmup": steps}
 
 
 def _longer_schedule(before: Config, config: Config) -> dict[str, Any]:

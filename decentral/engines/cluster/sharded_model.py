@@ -1,5 +1,6 @@
 """A model that is sharded with FSDP over the processes of one worker."""
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar
 
@@ -10,7 +11,7 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import FSDPModule, fully_shard
 from torch.distributed.tensor import DTensor
 
-from decentral.training.model.flat_model import FlatModel, copy_tensors, distinct_values
+from decentral.training.model.flat_model import FlatModel, copy_tensors, distinct_values, local
 from decentral.training.model.module_copies import cast_module, frozen_base
 
 T = TypeVar("T")
@@ -43,6 +44,9 @@ class ShardedModel(FlatModel):
         self._root = fully_shard(module, mesh=mesh)
         super().__init__(module, dtype, device, autocast)
         self.takes_vmap = False
+        for unit in module.modules():
+            if isinstance(unit, FSDPModule):
+                _keep_changes_of_frozen(unit)
 
     def __call__(
         self,
@@ -90,6 +94,35 @@ class ShardedModel(FlatModel):
             [*parameters.values(), *buffers.values()],
             [*targets, *(module.get_buffer(name) for name in buffers)],
         )
+
+
+def _keep_changes_of_frozen(unit: nn.Module) -> None:
+    """Copy the frozen parameters back to their shards after each training pass of an FSDP `unit`.
+
+    The pass works on gathered copies, so FSDP would discard the update of a momentum teacher.
+    """
+    shards = {name: p for name, p in unit.named_parameters() if not p.requires_grad}
+    gathered: list[tuple[Tensor, Tensor, Tensor]] = []  # a shard, its copy, and the copy's memory
+
+    @torch.compiler.disable
+    def before_pass(*_: object) -> None:
+        gathered.clear()
+        for name, shard in shards.items() if unit.training else ():
+            if (parameter := unit.get_parameter(name)) is not shard:
+                gathered.append((shard, parameter, parameter.data))
+
+    @torch.compiler.disable
+    def after_pass(*_: object) -> None:
+        for shard, parameter, memory in gathered:
+            if parameter.data_ptr() != memory.data_ptr():  # FSDP gathers into the old memory
+                parameter.data = memory.copy_(parameter)
+            rows = math.ceil(len(memory) / dist.get_world_size())  # as `torch.chunk` divides them
+            local(shard).data.copy_(memory[dist.get_rank() * rows :][:rows])
+        gathered.clear()
+
+    if shards:
+        unit.register_forward_pre_hook(before_pass)
+        unit.register_forward_hook(after_pass, prepend=True)
 
 
 def _can_shard_separately(block: nn.Module, root: nn.Module) -> bool:

@@ -82,13 +82,15 @@ def restoring_module(model: FlatModel, loss: object = None) -> Iterator[None]:
     Trained parameters are not restored, because each pass gets their values from a flat vector.
     Nor is a large frozen base.
     """
-    counters = [*model.counters().values()]
-    before = [counter.clone() for counter in counters]  # `restoring` skips GPU tensors
+    small = without_large_base(untrained_tensors(model.module, loss), model.module).values()
+    # `restoring` skips integer buffers on a GPU, and the shards of FSDP.
+    shards = [local(t) for t in small if type(t) not in (Tensor, nn.Parameter)]
+    others = [*model.counters().values(), *shards]
+    before = [tensor.clone() for tensor in others]
     trained = [p for p in model.module.parameters() if p.requires_grad]
-    copied = without_large_base(untrained_tensors(model.module, loss), model.module).values()
-    with restoring(trained, copied, model=model.module, loss=loss, caches=model.caches):
+    with restoring(trained, small, model=model.module, loss=loss, caches=model.caches):
         yield
-    copy_tensors(before, counters)
+    copy_tensors(before, others)
 
 
 @contextmanager

@@ -34,6 +34,7 @@ SWEEP = {
     "compare": {"methods": {"Parallel": {}, "Local": LOCAL}, "seeds": 2},
 }
 ORIGINAL = ["sweep.yaml", "--out", "my sweep"]
+LOCAL_LOSES = "compare.methods.Local.optimizer.lr=0.03"  # in equal steps, but it is the fastest
 
 
 @pytest.fixture(autouse=True)
@@ -64,7 +65,7 @@ class TestAdviceChangesOnlyWhatItNames:
             raw = yaml.safe_load(Path(folder, "compare.yaml").read_text())
             return pandas.json_normalize(raw).iloc[0].to_dict()
 
-        original = [*ORIGINAL, "compare.seeds=1", *flags]
+        original = [*ORIGINAL, LOCAL_LOSES, "compare.seeds=1", *flags]
         race, seeds = commands(compare(*original))
         resume, anew = commands(compare(*original, "steps=16", code=2))
         before = stored("my sweep")
@@ -119,7 +120,7 @@ class TestRace:
     @pytest.mark.parametrize("changes", [[], ["compare.grid.steps=[8,12]"]])
     @pytest.mark.nightly_except("changes0")
     def test_unequal_times_give_no_winner_but_a_race(self, compare, changes):
-        text = compare(*ORIGINAL, *changes)
+        text = compare(*ORIGINAL, LOCAL_LOSES, *changes)
         assert re.search(r"^Parallel .* [\d.]+ s +[\d.]+ k?B +\w", text, re.M)
         assert "winner" not in text
         for path in Path("my sweep").glob("winner*.yaml"):
@@ -141,14 +142,18 @@ class TestRace:
         assert "in equal epochs" in text
         assert "in equal time:" in compare(*commands(text)[0])
 
-    def test_similar_times_give_a_winner(self, compare):
-        text = compare(*ORIGINAL, "network.compute_ms=1000")
+    @pytest.mark.parametrize("changes", [[LOCAL_LOSES, "network.compute_ms=1000"], []])
+    def test_the_best_is_the_winner_unless_a_rival_is_much_faster(self, compare, changes):
+        text = compare(*ORIGINAL, *changes)
         assert "Train the winner" in text
         assert "race" not in text
 
     def test_a_race_that_would_be_refused_is_not_printed(self, compare):
         text = compare(
-            *ORIGINAL, "compare.grid.steps=[8,12]", "compare.pick={keys: [steps], by: loss}"
+            *ORIGINAL,
+            LOCAL_LOSES,
+            "compare.grid.steps=[8,12]",
+            "compare.pick={keys: [steps], by: loss}",
         )
         assert "first requires a change of this sweep: compare.pick.keys" in text
         assert not any("race" in words[-1] for words in commands(text))
