@@ -149,12 +149,8 @@ class TestRace:
         assert "race" not in text
 
     def test_a_race_that_would_be_refused_is_not_printed(self, compare):
-        text = compare(
-            *ORIGINAL,
-            LOCAL_LOSES,
-            "compare.grid.steps=[8,12]",
-            "compare.pick={keys: [steps], by: loss}",
-        )
+        changes = "compare.grid.steps=[8,12]", "compare.pick={keys: [steps], by: loss}"
+        text = compare(*ORIGINAL, *changes, "compare.methods.Local.optimizer.lr=0.0001")
         assert "first requires a change of this sweep: compare.pick.keys" in text
         assert not any("race" in words[-1] for words in commands(text))
 
