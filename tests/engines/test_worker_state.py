@@ -91,6 +91,25 @@ def test_each_simulated_worker_has_its_own_large_buffer_of_the_loss(keys):
     assert not loss.calls.any()
 
 
+class SlowBank(Bank):
+    """Changes its large buffer only in every third training step."""
+
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("step", torch.tensor(0))
+
+    def forward(self, output, target):
+        self.step += self.training
+        if self.training and self.step % 3 == 0:
+            self.calls.data += 1
+        return 0 * output.sum() + self.calls[0]
+
+
+def test_each_simulated_worker_has_its_own_buffer_also_if_it_changes_later():
+    result = run(nn.Linear(4, 1), SlowBank())
+    assert [*result.metrics.loss] == [step // 3 for step in range(1, 13)]
+
+
 class Late(nn.Linear):
     """Changes a frozen parameter from its third training pass on."""
 

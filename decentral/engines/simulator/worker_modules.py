@@ -52,7 +52,8 @@ class WorkerModules:
         self.base = base
         self._of_loss = {name: t for name, t in of_loss.items() if name not in base}
         self._passes: dict[int, ModulePass] = {}  # by worker
-        self._losses: dict[int, Snapshot] = {}  # the state of each worker's loss
+        # The state of each worker's loss, and the names of the tensors whose values that holds.
+        self._losses: dict[int, tuple[Snapshot, set[str]]] = {}
         self._changed = ChangedTensors(model.module, task.loss)
         self._initial_loss = Snapshot(copied=self._of_loss.values(), loss=task.loss)
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
@@ -96,8 +97,9 @@ class WorkerModules:
         yield
         self._per_worker_names.update(before.changes())
         if self._per_worker_names:
-            copied = [t for name, t in self._of_loss.items() if name in self._per_worker_names]
-            self._losses[worker] = Snapshot(copied=copied, loss=self._task.loss)
+            names = self._per_worker_names & self._of_loss.keys()
+            copied = [self._of_loss[name] for name in names]
+            self._losses[worker] = Snapshot(copied=copied, loss=self._task.loss), names
 
     def model_of(self, worker: int) -> FlatModel:
         """Return the model of `worker`, and load that worker's state into the shared loss."""
@@ -125,5 +127,10 @@ class WorkerModules:
 
     def _restore_loss_state(self, worker: int) -> None:
         """Set the attributes of the shared loss object to the values that `worker` last left."""
-        if self._per_worker_names:
-            self._losses.get(worker, self._initial_loss).restore(self._per_worker_names)
+        if not self._per_worker_names:
+            return
+        state, copied = self._losses.get(worker, (self._initial_loss, {*self._of_loss}))
+        state.restore(self._per_worker_names)
+        # Other workers have begun to change these tensors after this worker's last pass.
+        if later := (self._per_worker_names & self._of_loss.keys()) - copied:
+            self._initial_loss.restore(later)

@@ -87,7 +87,7 @@ def load_tensors(model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> No
         held.separate(name)
         held = _HeldTensors(model, loss)  # the tuples may be new
     tensors, aliases = held.dense(), held.aliases()
-    # A forward pass may have replaced the others with results that it computes again each time.
+    # Skip a tensor that has a gradient function here. Each pass computes it again.
     state = {name: state[name] for name in state if name in tensors or name not in held.by_name}
     written = {_memory(tensors[name]) for name in state}
     unchanged = {
