@@ -104,14 +104,12 @@ def _keep_changes_of_frozen(unit: nn.Module) -> None:
     shards = {name: p for name, p in unit.named_parameters() if not p.requires_grad}
     gathered: list[tuple[Tensor, Tensor, Tensor]] = []  # a shard, its copy, and the copy's memory
 
-    @torch.compiler.disable
     def before_pass(*_: object) -> None:
         gathered.clear()
         for name, shard in shards.items() if unit.training else ():
             if (parameter := unit.get_parameter(name)) is not shard:
                 gathered.append((shard, parameter, parameter.data))
 
-    @torch.compiler.disable
     def after_pass(*_: object) -> None:
         for shard, parameter, memory in gathered:
             if parameter.data_ptr() != memory.data_ptr():  # FSDP gathers into the old memory
@@ -121,8 +119,9 @@ def _keep_changes_of_frozen(unit: nn.Module) -> None:
         gathered.clear()
 
     if shards:
-        unit.register_forward_pre_hook(before_pass)
-        unit.register_forward_hook(after_pass, prepend=True)
+        uncompiled: Any = torch.compiler.disable
+        unit.register_forward_pre_hook(uncompiled(before_pass))
+        unit.register_forward_hook(uncompiled(after_pass), prepend=True)
 
 
 def _can_shard_separately(block: nn.Module, root: nn.Module) -> bool:

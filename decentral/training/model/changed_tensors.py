@@ -162,8 +162,8 @@ class _HeldTensors(Snapshot):
     """
 
     def __init__(self, model: nn.Module, loss: Any, with_parameters: bool = True):
-        ignored = [p for p in model.parameters() if p.requires_grad or not with_parameters]
-        ignored += model.buffers()
+        parameters = [p for p in model.parameters() if p.requires_grad or not with_parameters]
+        ignored = [*parameters, *model.buffers()]
         self.by_name: dict[str, Tensor] = {}
         self._ignored = {*map(id, ignored)}
         self._path: list[tuple[str, Any]] = []  # from the root to the object that is visited
