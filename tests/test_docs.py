@@ -261,11 +261,7 @@ def test_the_pages_name_all_methods_that_cannot_do_something():
     hides = {name for name, rule in rules.items() if rule.overlaps or rule.asynchronous}
     text = (DOCS / "simulator.md").read_text().partition("**Computing and sending")[2]
     named = set(re.findall(r"`(\w+)`", text.partition("**Asynchronous methods**")[0]))
-    assert named - {"delay", "overlap"} == hides | {
-        "parallel_sgd",
-        "streaming_diloco",
-        "sparseloco",
-    }
+    assert named - {"delay", "overlap"} == hides | {"parallel_sgd"}
 
 
 def test_the_docstrings_of_a_replica_have_all_that_a_rule_may_use():
