@@ -189,6 +189,7 @@ REFUSED = {
     # Other sections.
     "engine: launch means that this run calls digits": {"engine": "launch"},
     "diagnostics: measures nothing; add": {"diagnostics.every": 5},
+    "ema: needs common steps .* none with ad_psgd": gossip("ad_psgd") | {"ema": 0.9},
     "workers: .* cannot change with ad_psgd": gossip("ad_psgd") | {"min_workers": 2},
     "sim.device: this machine has no CUDA": {"sim.device": "cuda"},
     "ray.sizes: only the workers of": {"ray.sizes": [1, 1, 1, 2]},

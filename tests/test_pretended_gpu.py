@@ -547,7 +547,7 @@ def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_paramet
     simulated = decentral.run(CONFIG, steps=4).model
     x = nn.utils.parameters_to_vector(simulated.parameters()).detach()
     sizes = 34042, 1087
-    pieces = 17021, 17021, 1087  # with two neighbours, gossip cuts the first bucket
+    pieces = 17020, 17021, 1088  # gossip cuts the first bucket in two, at aligned addresses
     gossip = [(name, size) for size in pieces for name in ("recv", "recv", "send", "send")]
     for launches, actual in seen:
         assert launches == 3 * gossip + [("allreduce", size) for size in (*sizes, 2)]

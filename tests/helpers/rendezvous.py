@@ -103,6 +103,9 @@ class OneProcess:
         self.evaluate, self.average_model = self._shared.evaluate, self._shared.average_model
         self.evaluate_workers = self._shared.evaluate_workers
 
+    def evaluate_ema(self, grace_s):
+        return self._shared.evaluate(grace_s, ema=True)[0]
+
     def run(self, segment, ahead=()):
         self._shared.forget_mean()
         reports = [None] * len(self.members)

@@ -110,7 +110,8 @@ def test_the_same_call_continues_on_an_empty_or_outdated_disk(spot, tmp_path):
     assert without_time(result).equals(without_time(whole))
     assert len(result.workers) == len(whole.workers)
     assert result.summary["best"]["step"] == result.best_model.steps == 8
-    assert len([*tmp_path.glob("bucket/best-*")]) == 1
+    assert len([*tmp_path.glob("bucket/best-*")]) == 2  # the model and its attributes
+    assert result.best_model.shift[0].equal(whole.best_model.shift[0])
     assert all((result.directory / name).exists() for name in ("initial.json", "task.json"))
 
 

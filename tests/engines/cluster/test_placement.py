@@ -215,6 +215,7 @@ def test_neighbours_share_nodes_and_the_records_are_the_same(quick, scattered, p
     cut = 3 if placement == "neighbours" else 6
     assert between(links(6, "ring"), nodes) == cut
     line = f"6 workers on 3 nodes of the Ray cluster; {cut} of the 6 links of ring cross"
-    assert said == [f"{line} between nodes"]
+    late = "messages leave only after the backward pass, because the model has only one gradient"
+    assert said == [f"{line} between nodes", f"{late} bucket"]
     simulated = decentral.run(config.model_dump()).metrics
     assert_same_records(pandas.DataFrame(records), simulated)

@@ -302,7 +302,7 @@ def test_the_best_model_the_worst_worker_and_reports_use_the_declared_direction(
     head, _, bad, good = (tmp_path / "report/table.md").read_text().splitlines()[2:6]
     cells = zip(*(line.split(" | ") for line in (head, bad, good)), strict=True)
     bold = {title: ("*" in a, "*" in b) for title, a, b in cells}
-    assert (bold["eval log score"], bold["eval other"]) == ((False, True), (False, False))
+    assert (bold[r"test log\_score"], bold["test other"]) == ((False, True), (False, False))
 
 
 class Noisy(torch.utils.data.TensorDataset):
