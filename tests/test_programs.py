@@ -176,7 +176,9 @@ def test_a_run_and_a_resume_leave_the_users_objects_unchanged(name, tmp_path):
         before = Snapshot(model=task.model, loss=task.loss)
         config |= {"task": {"name": task, "batch_size": 4}, "steps": steps}
         decentral.run(config, out=tmp_path, auto_resume=True)
-        assert before.changes() == []
+        # A tensor of the loss is restored in place, which only advances its version.
+        assert before.changes() == (["loss.step"] if name == "annealed_loss" else [])
+        assert getattr(task.loss, "step", 0) == 0
 
 
 @pytest.fixture
