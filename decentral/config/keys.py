@@ -6,9 +6,16 @@ from typing import Any, get_args, get_origin
 
 from pydantic import BaseModel
 
-from decentral.config.given import FUNCTION_SECTIONS, as_config, as_plain, is_user_defined
+from decentral.config.given import (
+    FUNCTION_SECTIONS,
+    ConfigObject,
+    as_config,
+    as_plain,
+    is_user_defined,
+)
 from decentral.config.objects import is_object
 from decentral.errors import UserError
+from decentral.utils.matrices import as_array
 
 # Options that are not in the schema, and names that other libraries use, with their keys here.
 USUAL_NAMES = {
@@ -38,6 +45,7 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
     `workers: {min: 4, max: 16}` for `workers: 16` with `min_workers: 4`. The options of a user's
     function keep their form, including nested nulls.
     """
+    keys = {**keys, "topology": _with_arrays(keys.get("topology"))}
     of_functions = user_options(keys, schema)
     keys = dict(as_plain(keys))
     for key, options in of_functions.items():
@@ -59,6 +67,18 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
             )
         keys["workers"], keys["min_workers"] = workers["max"], workers["min"]
     return keys
+
+
+def _with_arrays(topology: Any) -> Any:
+    """Convert scipy's DOK matrices in a `topology`. They are dicts, but no sections of keys."""
+    if isinstance(topology, list):
+        return [_with_arrays(item) for item in topology]
+    if not isinstance(topology, dict):
+        return topology
+    if "name" in topology:
+        return topology | {"name": _with_arrays(topology["name"])}
+    array = as_array(topology.original if isinstance(topology, ConfigObject) else topology)
+    return topology if array is None else array
 
 
 def user_options(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, dict[str, Any]]:

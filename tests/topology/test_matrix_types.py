@@ -8,6 +8,7 @@ import torch
 
 from decentral import UserError, topology
 from decentral.config.objects import name_of
+from decentral.config.reading import load
 
 RING = (nx.to_numpy_array(nx.cycle_graph(5)) + 2 * np.eye(5)) / 4
 TYPES = {
@@ -25,6 +26,14 @@ def test_a_matrix_has_the_weights_and_the_name_of_its_array(convert):
     name = name_of(convert(RING))
     assert name == name_of(RING) != name_of(convert(RING @ RING))
     np.testing.assert_array_equal(topology.build(5, name).matrices[0].toarray(), RING)
+
+
+@pytest.mark.parametrize("form", [lambda W: W, lambda W: {"name": W}, lambda W: [W, W]])
+def test_a_dok_matrix_is_no_section_of_keys(form):
+    keys = {"workers": 5, "steps": 1, "task": "quadratic", "algorithm": "gossip_sgd"}
+    keys["optimizer"] = {"name": "sgd", "lr": 0.1}
+    config = load(keys | {"topology": form(scipy.sparse.dok_array(RING))})
+    assert config.topology.name == load(keys | {"topology": form(RING)}).topology.name
 
 
 @pytest.mark.parametrize("form", ["array", "graph", "file"])
