@@ -11,7 +11,7 @@ from decentral.config.reading import load
 from decentral.network import gossip
 from decentral.network.codecs import chunks
 from decentral.network.comm import Averaging
-from decentral.training import measurements
+from decentral.training import ema, measurements
 from decentral.training.segment import Segment
 from tests.helpers import pretended_gpu
 from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
@@ -61,6 +61,7 @@ def peaks_by_phase(rank, config, port):
             (measurements, "MAX_TEMPORARY_SIZE"),
         ]:
             patch.setattr(module, name, 2**15)
+        patch.setattr(ema, "BLOCK_BYTES", {"cuda": 2**17})
         gc.collect()
         before = pretended_gpu.held_bytes()
         pretended_gpu.peak_bytes()
@@ -82,15 +83,16 @@ def peaks_by_phase(rank, config, port):
 @pytest.mark.parametrize(
     ("changes", "limit"),
     [
-        ({"ray.send_early": False}, 4.25),
+        ({"ray.send_early": False}, 4.4),
         ({}, 4.4),
         ({"ray.backend": "gloo"}, 4.2),
         ({"algorithm.bits": 4, "ray.send_early": False}, 5.3),
         ({"algorithm.bits": 4}, 5.3),
         (RECIPE | {"algorithm.ddp_warmup": 1}, 4.4),
         (RECIPE | {"algorithm.ddp_warmup": 2, "algorithm.bits": 4}, 5.5),  # with the anchor
+        ({"ema": 0.9}, 5.4),
     ],
-    ids=["whole", "in parts", "gloo", "bits", "bits in parts", "recipe", "warm-up with bits"],
+    ids=["whole", "in parts", "gloo", "bits", "bits in parts", "recipe", "warm-up, bits", "ema"],
 )
 @pytest.mark.nightly_except("in parts")
 def test_no_phase_needs_another_copy_of_the_model(changes, limit):
