@@ -70,8 +70,11 @@ def written_out(keys: Mapping[str, Any], schema: type[BaseModel]) -> dict[str, A
 
 
 def _with_arrays(topology: Any) -> Any:
-    """Convert scipy's DOK matrices in a `topology`. They are dicts, but no sections of keys."""
-    if isinstance(topology, list):
+    """Return `topology` with each of scipy's DOK matrices converted to an array.
+
+    A DOK matrix is a dict, so it would otherwise be read as a config section.
+    """
+    if isinstance(topology, list | tuple):
         return [_with_arrays(item) for item in topology]
     if not isinstance(topology, dict):
         return topology

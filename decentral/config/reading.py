@@ -426,8 +426,8 @@ def _check_size(value: Any, key: str | None = None) -> None:
                 path,
             )
         if isinstance(item, Mapping):
-            pending += [(name, path, depth) for name in item]
-            children = item.items()
+            children = list(item.items())  # iterating over a scipy dok_matrix would yield its rows
+            pending += [(name, path, depth) for name, _ in children]
         else:
             children = enumerate(item) if isinstance(item, list | tuple) else ()
         prefix = "" if path is None else f"{path}."

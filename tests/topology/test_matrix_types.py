@@ -18,6 +18,12 @@ TYPES = {
     "parameter": lambda W: torch.nn.Parameter(torch.tensor(W, dtype=torch.bfloat16)),
     "sparse tensor": lambda W: torch.tensor(W).to_sparse(),
 }
+FORMS = {
+    "alone": lambda W: W,
+    "section": lambda W: {"name": W},
+    "list": lambda W: [W, W],
+    "tuple": lambda W: (W, W),
+}
 
 
 @pytest.mark.filterwarnings("ignore::PendingDeprecationWarning")  # of np.matrix
@@ -28,12 +34,14 @@ def test_a_matrix_has_the_weights_and_the_name_of_its_array(convert):
     np.testing.assert_array_equal(topology.build(5, name).matrices[0].toarray(), RING)
 
 
-@pytest.mark.parametrize("form", [lambda W: W, lambda W: {"name": W}, lambda W: [W, W]])
-def test_a_dok_matrix_is_no_section_of_keys(form):
+@pytest.mark.parametrize("dok", [scipy.sparse.dok_array, scipy.sparse.dok_matrix])
+@pytest.mark.parametrize("form", FORMS.values(), ids=FORMS)
+def test_a_dok_matrix_is_read_as_a_matrix_although_it_is_a_dict(form, dok):
     keys = {"workers": 5, "steps": 1, "task": "quadratic", "algorithm": "gossip_sgd"}
     keys["optimizer"] = {"name": "sgd", "lr": 0.1}
-    config = load(keys | {"topology": form(scipy.sparse.dok_array(RING))})
-    assert config.topology.name == load(keys | {"topology": form(RING)}).topology.name
+    expected = load(keys | {"topology": form(RING)}).topology.name
+    assert load(keys | {"topology": form(dok(RING))}).topology.name == expected
+    assert load(keys, {"topology": form(dok(RING))}).topology.name == expected
 
 
 @pytest.mark.parametrize("form", ["array", "graph", "file"])
