@@ -67,13 +67,22 @@ def drain(monkeypatch, flag, is_own):
 
 def make_due_once(monkeypatch, flag):
     """Make the timer overdue from the moment that `flag` exists until the next checkpoint."""
+    was_due = has_saved = False
+
+    def is_due(timer):
+        nonlocal was_due
+        was_due = flag.exists()
+        return was_due and not has_saved
+
+    def restart(timer):
+        # `launch` also restarts the timer when training begins, which it may learn after `flag`.
+        nonlocal has_saved
+        has_saved = was_due
+
     timer = checkpoint_timer.CheckpointTimer
-    is_due = property(lambda self: flag.exists() and not hasattr(self, "has_saved"))
-    monkeypatch.setattr(timer, "is_due", is_due)
-    monkeypatch.setattr(timer, "is_overdue", is_due)
-    monkeypatch.setattr(
-        timer, "restart", lambda self: flag.exists() and setattr(self, "has_saved", True)
-    )
+    monkeypatch.setattr(timer, "is_due", property(is_due))
+    monkeypatch.setattr(timer, "is_overdue", property(is_due))
+    monkeypatch.setattr(timer, "restart", restart)
 
 
 CAUSES = {"clock": make_due_once, "drain": partial(drain, is_own=False)}
