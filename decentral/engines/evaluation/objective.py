@@ -43,7 +43,7 @@ class Objective:
         """Return the gradient [D] of the loss on the fixed samples, at the flat parameters `x`."""
         total = torch.zeros_like(x)
         for leaves, loss in self._losses(x):
-            self._add(total, torch.autograd.grad(loss, leaves, materialize_grads=True))
+            self._add(total, torch.autograd.grad(loss, leaves, allow_unused=True))
         return total
 
     @single_process()

@@ -133,7 +133,6 @@ class Attention(nn.Module):
         return self.dropout(self.frozen(self.norm(h.flatten(1))))
 
 
-@pytest.mark.slow
 def test_gradient_and_hessian_of_the_objective_are_those_of_autograd():
     torch.manual_seed(0)
     x, y = torch.randn(9, 4), torch.randint(4, (9,))
