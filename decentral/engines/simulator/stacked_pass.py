@@ -77,7 +77,8 @@ class StackedPass:
         gradients = ()
         if differentiates:
             gradients = torch.autograd.grad(total, [*parameters.values()], materialize_grads=True)
-        return loss.detach(), *(new.detach() for new in (buffers | assigned).values()), *gradients
+        # In torch 2.9, the zeros for an unused parameter require a gradient.
+        return tuple(each.detach() for each in (loss, *(buffers | assigned).values(), *gradients))
 
     def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
         """Run a vmapped forward pass, and return the bytes of each storage that autograd saves.

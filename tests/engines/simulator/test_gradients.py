@@ -180,7 +180,6 @@ def test_max_pooling_of_a_relus_output_that_was_written_into():
     np.testing.assert_array_equal(own, vmap(forward)(x))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("options", [{}, {"accumulate": 3, "clip_norm": 0.05}])
 @pytest.mark.parametrize("name", ["tied and frozen", "normed cnn", "branching"])
 def test_gradients_of_some_workers_each_at_its_own_step(name, options):
