@@ -68,7 +68,8 @@ def by_hand(config):
             loss = experiment.task.loss(model(x[rows].double()), y[rows])
             gradients = torch.autograd.grad(loss, own, materialize_grads=True)
             for parameter, gradient in zip(own, gradients, strict=True):
-                parameter.grad = gradient.detach()  # in torch 2.9, the zeros require a gradient
+                # In torch 2.9, the zero gradient of an unused parameter has requires_grad=True.
+                parameter.grad = gradient.detach()
         if is_warmup:
             mix([[p.grad for p in own] for own in weights], torch.full((n, n), 1 / n, dtype=float))
         for i, own in enumerate(weights if clip_norm else ()):

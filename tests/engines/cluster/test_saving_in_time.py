@@ -75,7 +75,8 @@ def make_due_once(monkeypatch, flag):
         return was_due and not has_saved
 
     def restart(timer):
-        # `launch` also restarts the timer when training begins, which it may learn after `flag`.
+        # `launch` also restarts the timer at the workers' first message. That is not a checkpoint,
+        # even if `flag` already exists.
         nonlocal has_saved
         has_saved = was_due
 
