@@ -6,6 +6,7 @@ This is linear, so the mean of the workers' EMAs is the EMA of their mean model.
 exchange their EMAs only for an evaluation, and when a worker joins or is repaired.
 """
 
+from collections.abc import Collection, Mapping
 from typing import Any
 
 import torch
@@ -14,6 +15,7 @@ from torch import Tensor
 from decentral.network.comm import BLOCK_BYTES, accumulation_dtype
 
 MIN_BLOCK_SIZE = 2**10  # per worker; many stacked workers would otherwise get very short rows
+STATE_KEYS = "ema", "ema_buffers", "ema_weight"
 
 
 class Ema:
@@ -64,11 +66,50 @@ class Ema:
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the entries for the replica's state. The tensors are not copied."""
-        return {"ema": self.x, "ema_buffers": self.buffers, "ema_weight": self.weight}
+        return dict(zip(STATE_KEYS, (self.x, self.buffers, self.weight), strict=True))
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         for name, tensor in self.state_dict().items():
             tensor.copy_(state[name])
+
+
+def plan_merges(
+    source: int, sources: Collection[int], stored: Collection[int]
+) -> list[tuple[int, float]]:
+    """Return the EMAs to merge into that of `source`, if only `sources` of the `stored` resume.
+
+    The workers that leave are divided evenly among those that resume, so one of them may be split.
+    Each resulting EMA then stands for the same number of stored workers, which preserves the mean.
+
+    Returns:
+        The id of each stored worker to merge, in order, with its `share` for `merged_state`.
+    """
+    leaving = sorted({*stored} - {*sources})
+    # Each stored worker consists of `parts` parts, and each source takes len(leaving) further ones.
+    parts = len(sources)
+    start = sorted(sources).index(source) * len(leaving)
+    stop = start + len(leaving)
+    total = parts
+    merges = []
+    for index, worker in enumerate(leaving):
+        taken = min(stop, (index + 1) * parts) - max(start, index * parts)
+        if taken > 0:
+            total += taken
+            merges.append((worker, taken / total))
+    return merges
+
+
+def merged_state(
+    own: Mapping[str, Any], other: Mapping[str, Any], share: float
+) -> dict[str, Tensor]:
+    """Return the `Ema.state_dict` of the mean of two workers' EMAs, where `other` has `share`."""
+    weight = own["ema_weight"].lerp(other["ema_weight"], share)
+    rate = (share * other["ema_weight"] / weight).nan_to_num_().to(own["ema"].dtype)
+    merged = {"ema_weight": weight}
+    for name in "ema", "ema_buffers":
+        merged[name] = own[name].clone()
+        _move_(merged[name], other[name], rate)
+    return merged
 
 
 def _move_(average: Tensor, values: Tensor, rate: Tensor | float) -> None:

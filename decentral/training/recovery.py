@@ -16,6 +16,7 @@ from torch.utils._pytree import tree_flatten, tree_map_only, tree_unflatten
 from decentral.network.checksums import checksum_bits, is_unanimous
 from decentral.network.comm import Comm
 from decentral.network.peer import PeerComm
+from decentral.training.ema import Ema
 from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import local
 from decentral.training.shaped_optimizer import WORKERS, ShapedOptimizer, with_workers
@@ -118,7 +119,9 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
     one_model = replica.rule.one_model
     all_buffers = [replica.buffers]
     tensors = [replica.x, replica.anchor]
-    if replica.ema is not None:
+    if replica.ema is not None and replica.weighting is not None:
+        _take_weighted_ema(replica, replica.ema, new)
+    elif replica.ema is not None:
         all_buffers.append(replica.ema.buffers)
         tensors += [replica.ema.x, replica.ema.weight]
     for buffers in filter(Tensor.numel, all_buffers):
@@ -137,6 +140,25 @@ def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
         _copy_optimizer_state(replica.optimizer, comm, new, to_all=one_model)
     if replica.tensors is not None:
         _copy_changed_tensors(replica.tensors, comm, new)
+
+
+def _take_weighted_ema(replica: SynchronousReplica, ema: Ema, new: Tensor) -> None:
+    """Give the `new` workers the weighted mean of the other EMAs, which that mean then keeps."""
+    comm = replica.comm
+    weight = comm.mean_of_others(ema.weight, new)
+    factor = (ema.weight / weight).nan_to_num_(1.0).to(ema.x.dtype)
+
+    def mean(v: Tensor) -> Tensor:
+        return comm.mean_of_others(v * factor, new)
+
+    means = [(ema.weight, weight)]
+    if ema.x.numel():
+        means.append((ema.x, mean(ema.x)))
+    if ema.buffers.numel():
+        means.append((ema.buffers, replica.buffer_averages.mean(ema.buffers, mean, comm.n)))
+    if comm.failure is None:
+        for tensor, value in means:
+            tensor.copy_(torch.where(new.unsqueeze(-1), value, tensor))
 
 
 def _copy_optimizer_state(

@@ -14,7 +14,7 @@ from decentral.analysis.results.ranking import main_column
 from decentral.analysis.results.runs import read, read_all
 from decentral.config.reading import load
 from decentral.engines.experiment import build
-from decentral.training.ema import Ema
+from decentral.training.ema import Ema, plan_merges
 from tests.helpers.runs import crash, stop_at
 
 pytestmark = pytest.mark.slow
@@ -190,6 +190,68 @@ def test_it_survives_a_resume_with_other_workers(quick, workers, tmp_path):
     for model in models:
         expected.update_parameters(model)
     assert_close(result.ema_model, expected.module)
+
+
+def assert_resume_keeps_it(directory, workers, keys):
+    """The resumed steps have the learning rate 0, and begin with equal models."""
+
+    def schedule(optimizer):
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: float(step < 10))
+
+    objects = {"task.name": linear_task, "lr_schedule.name": schedule}
+    keys = keys | objects | {"workers": 5, "steps": 20}
+    first = decentral.run(CONFIG, out=directory, callbacks=stop_at(10), **keys)
+    resumed = decentral.resume(directory, workers=workers, callbacks=stop_at(11), **objects)
+    assert resumed.summary["final"]["step"] == 11
+    stored, model = floats_of(first.ema_model), floats_of(first.model)
+    expected = {name: DECAY * stored[name] + (1 - DECAY) * model[name] for name in stored}
+    torch.testing.assert_close(floats_of(resumed.ema_model), expected, rtol=0, atol=1e-12)
+
+
+def linear_task(workers, seed):
+    """Return `task` without BatchNorm, whose statistics change even at the learning rate 0."""
+    x = torch.randn(90, 4)
+    model = nn.Sequential(nn.Linear(4, 7), nn.Tanh(), nn.Linear(7, 3))
+    shards = torch.arange(90).tensor_split([5 * i + i * i for i in range(1, workers)])
+    data = x, x[:, :3].argmax(1)
+    metrics = {"margin": lambda output, target: output.std()}
+    return decentral.Task(model, F.cross_entropy, data, data, shards, metrics=metrics)
+
+
+@pytest.mark.parametrize("workers", [1, 2, 3, 7])
+@pytest.mark.parametrize("method", ["local", "weighted", "weighted and sampled"])
+def test_a_resume_with_other_workers_keeps_the_mean_of_all_stored_ones(method, workers, tmp_path):
+    assert_resume_keeps_it(tmp_path, workers, METHODS[method])
+
+
+RESIZED_ON_RAY = {
+    "fewer": (2, {}),
+    "more": (6, {}),
+    "fsdp": (2, {"ray.processes_per_worker": 2, "ray.fsdp": True}),
+    "replicated": (2, {"ray.processes_per_worker": 2, "ray.fsdp": False}),
+}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize(("workers", "keys"), RESIZED_ON_RAY.values(), ids=RESIZED_ON_RAY)
+@pytest.mark.nightly_except("fewer")
+def test_a_resume_on_ray_keeps_the_mean_of_all_stored_workers(cluster, workers, keys, tmp_path):
+    on_ray = {"engine": "ray", "ray.cpus_per_worker": 0, "weighting": "samples"}
+    assert_resume_keeps_it(tmp_path, workers, on_ray | keys)
+
+
+def test_all_stored_workers_have_the_same_share_in_the_merged_averages():
+    for stored in [0, 2, 3], [*range(7)], [*range(12)]:
+        for count in range(1, len(stored) + 1):
+            sources = stored[:count]
+            unit = dict(zip(stored, torch.eye(len(stored), dtype=torch.float64), strict=True))
+            total = torch.zeros(len(stored), dtype=torch.float64)
+            for source in sources:
+                merged = unit[source]
+                for worker, share in plan_merges(source, sources, stored):
+                    merged = merged.lerp(unit[worker], share)
+                total += merged
+            assert total.tolist() == pytest.approx([count / len(stored)] * len(stored))
 
 
 REPLACED = {"faults": [{"kind": "kill", "worker": 0, "step": 14}]}

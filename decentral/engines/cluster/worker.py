@@ -23,7 +23,7 @@ from decentral.engines.cluster.model_pieces import Checksums
 from decentral.engines.cluster.pieces import Piece
 from decentral.engines.cluster.stream_replay import NEXT_BATCH, catch_up
 from decentral.engines.cluster.worker_evaluation import Request, Share, WorkerEvaluation
-from decentral.engines.cluster.worker_files import Route, WorkerFiles
+from decentral.engines.cluster.worker_files import Route, WorkerFiles, stored_workers
 from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
 from decentral.engines.evaluation.averaged_model import mean_ema, mean_of_workers
 from decentral.engines.evaluation.diagnostics import diagnostics_of
@@ -48,6 +48,7 @@ from decentral.records.storage import StorageError, Written
 from decentral.tasks import Sampler, Stream
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
+from decentral.training.ema import plan_merges
 from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.recovery import blank_state, change_workers, with_zeros
@@ -232,7 +233,11 @@ class ClusterWorker:
             self._replica.load_state_dict(state)
             self.has_begun = True
 
-        self._files.load(route, folder, files, sources[self._number], apply)
+        source = sources[self._number]
+        merges = []
+        if self._experiment.config.ema is not None:
+            merges = plan_merges(source, sources.values(), stored_workers(files))
+        self._files.load(route, folder, files, source, apply, merges)
 
     def transferred(self, folder: str) -> int | StorageError | None:
         """Return the progress of `save` or `load` for `folder`. See `WorkerFiles.poll`."""

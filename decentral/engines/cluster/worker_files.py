@@ -5,6 +5,7 @@ Links to a bucket may differ widely in speed. So no call waits for a transfer: t
 """
 
 import json
+import re
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import Future
 from typing import Any, NamedTuple
@@ -18,6 +19,7 @@ from decentral.engines.checkpoints.state_files import (
 )
 from decentral.engines.cluster.file_relay import RelayedStorage
 from decentral.records.storage import StateStorage, Storage, StorageError, Written, background
+from decentral.training.ema import merged_state
 
 
 class Route(NamedTuple):
@@ -44,6 +46,12 @@ class Route(NamedTuple):
         storage = Storage(self.address)
         storage.pauses_s = self.pauses_s
         return storage
+
+
+def stored_workers(files: Collection[str]) -> list[int]:
+    """Return the ids of the workers whose states are among the `files` of a checkpoint."""
+    matches = (re.fullmatch(r"worker-(\d+)\.pt", name) for name in files)
+    return sorted(int(match[1]) for match in matches if match)
 
 
 class WorkerFiles:
@@ -97,11 +105,29 @@ class WorkerFiles:
         files: Mapping[str, Written],
         source: int,
         apply: Callable[[Any], None],
+        merges: Sequence[tuple[int, float]] = (),
     ) -> None:
-        """Start reading the state of the worker `source`. `poll` passes it to `apply`."""
+        """Start reading the state of the worker `source`. `poll` passes it to `apply`.
+
+        `merges` lists the workers whose moving averages are merged into it; see `plan_merges`.
+        """
         storage = route.storage_of(self._number, self._process)
         name = self._name("worker", source)
-        reading = background(lambda: shared_tensors.read_state(storage, folder, name, files))
+
+        def merge_ema(state: Any, worker: int, share: float) -> None:
+            other_name = self._name("worker", worker)
+            stored = shared_tensors.read_state(storage, folder, other_name, files)
+            apply_state(
+                other_name, stored, lambda other: state.update(merged_state(state, other, share))
+            )
+
+        def read() -> Any:
+            state = shared_tensors.read_state(storage, folder, name, files)
+            for worker, share in merges:
+                merge_ema(state, worker, share)
+            return state
+
+        reading = background(read)
         self._transfers[folder] = storage, reading, lambda state: apply_state(name, state, apply)
 
     def poll(self, folder: str) -> int | StorageError | None:

@@ -43,6 +43,7 @@ from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
+from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
 from decentral.training.model import trials
 from decentral.training.model.changed_tensors import WorkerTensors, not_finite_names
 from decentral.training.model.module_gradient import ModuleGradient
@@ -294,6 +295,8 @@ class Simulator(Engine):
         for row, worker in enumerate(self.members):
             self._gradient.load_changed_tensors(row, changed.get(sources[worker], {}))
         if saved != (wanted := [sources[worker] for worker in self.members]):
+            if self.experiment.config.ema is not None:
+                _merge_emas_(state, wanted, saved)
             rows = torch.tensor([*map(saved.index, wanted)])
             state = rows_of(state, rows, len(saved))
         self.replica.load_state_dict(state)
@@ -313,3 +316,14 @@ class Simulator(Engine):
         outer_model = replica.common if isinstance(replica, StackedReplicas) else None
         x, buffers = x[0] if outer_model is None else outer_model, buffers[0]
         return x, averaged_buffers(self._gradient.model_of(0), self.experiment, x, buffers)
+
+
+def _merge_emas_(state: dict[str, Any], sources: Sequence[int], stored: Sequence[int]) -> None:
+    """Merge the EMAs of the other `stored` workers into those of `sources`, in a stacked state."""
+    emas = {
+        worker: {name: state[name][row] for name in STATE_KEYS} for row, worker in enumerate(stored)
+    }
+    for source in sources:
+        for worker, share in plan_merges(source, sources, stored):
+            for name, tensor in merged_state(emas[source], emas[worker], share).items():
+                emas[source][name].copy_(tensor)
