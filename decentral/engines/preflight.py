@@ -8,6 +8,7 @@ import time
 import warnings
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 import torch
 
@@ -18,6 +19,7 @@ from decentral.engines.checks.memory_check import check_memory
 from decentral.engines.checks.unused_parameters import decay_warning, unused_names
 from decentral.engines.evaluation.objective import Objective, split
 from decentral.engines.evaluation.probe import plan_evaluation
+from decentral.engines.evaluation.single_process import retry_in_group
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.trial import Trial
 from decentral.errors import UserError, first_line
@@ -66,6 +68,10 @@ def with_trial(
     Raises:
         UserError: If the task fails.
     """
+    return retry_in_group(partial(_with_trial, experiment, model, processes), experiment.config)
+
+
+def _with_trial(experiment: Experiment, model: FlatModel | None, processes: int) -> Experiment:
     config = experiment.config
     device = "cpu" if model is None else model.device
     with trials.isolated(experiment.task, experiment.unread_data):
@@ -80,7 +86,10 @@ def with_trial(
 
 def with_evaluation(experiment: Experiment) -> Experiment:
     """Return `experiment` with the plan of its evaluation, without trying to train."""
-    return replace(experiment, trial=experiment.trial or Trial(plan_evaluation(experiment)))
+    if experiment.trial is not None:
+        return experiment
+    plan = retry_in_group(partial(plan_evaluation, experiment), experiment.config)
+    return replace(experiment, trial=Trial(plan))
 
 
 def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -> Trial:

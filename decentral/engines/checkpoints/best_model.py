@@ -19,6 +19,7 @@ from decentral.config.options import allowed
 from decentral.engines.checkpoints.model_files import read_module, states_by_file
 from decentral.engines.evaluation.averaged_model import evaluate_module
 from decentral.engines.evaluation.directions import directions_of
+from decentral.engines.evaluation.single_process import retry_in_group
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError, first_line
 from decentral.records import run_directory
@@ -127,7 +128,10 @@ class BestModel:
         if experiment.is_of_ema(name):  # `module` is the moving average
             name = name.removesuffix(EMA)
         try:
-            value = evaluate_module(experiment, module, prefix)[name]
+            metrics = retry_in_group(
+                lambda: evaluate_module(experiment, module, prefix), experiment.config
+            )
+            value = metrics[name]
             if not math.isfinite(value):
                 raise ValueError(f"its {info['metric']} is {value}")
         except Exception as error:  # the user's code may need a worker's GPU

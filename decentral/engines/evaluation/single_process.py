@@ -2,13 +2,16 @@
 
 These processes form torch's default process group, and run each training step together. In an
 evaluation they take different batches, or the same ones under FSDP, or only one of them works. A
-collective in a loss or a metric would then wait forever, or count samples twice.
+collective in a loss or a metric would then wait forever, or count samples twice. The driver
+has no default group, so it gets one if the user's code fails without.
 """
 
+import os
+import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any
+from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
@@ -17,7 +20,11 @@ import torch.distributed as dist
 import torch.distributed.nn.functional  # noqa: F401
 from torch.overrides import TorchFunctionMode
 
+from decentral.config.schema import Config
 from decentral.errors import UserError, first_line
+from decentral.network.tcp.sockets import LOCAL, interface_of
+
+T = TypeVar("T")
 
 RULE = (
     "each process evaluates in a default process group of its own, so do not store a group or its"
@@ -47,6 +54,40 @@ def single_process() -> Iterator[None]:
         yield
     finally:
         dist.group.WORLD = world
+
+
+def retry_in_group(function: Callable[[], T], config: Config) -> T:
+    """Call `function`, which runs the user's code. If it fails, call it in a group of one process.
+
+    Workers on Ray have a default process group, so the user's code may require one. Code that works
+    without a group never sees this one, and the user's own group is never replaced.
+    """
+    try:
+        return function()
+    except Exception:
+        if config.engine != "ray" or dist.is_initialized():
+            raise
+    with _default_group_of_one():
+        return function()
+
+
+@contextmanager
+def _default_group_of_one() -> Iterator[None]:
+    """Initialize a temporary default process group, which no other machine can reach."""
+    excepthook = sys.excepthook  # torch replaces it, to prefix each traceback with the rank
+    interface = os.environ.get("GLOO_SOCKET_IFNAME")
+    os.environ["GLOO_SOCKET_IFNAME"] = interface_of(LOCAL)
+    try:
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
+    finally:
+        sys.excepthook = excepthook
+        del os.environ["GLOO_SOCKET_IFNAME"]
+        if interface is not None:
+            os.environ["GLOO_SOCKET_IFNAME"] = interface
+    try:
+        yield
+    finally:
+        dist.destroy_process_group()
 
 
 def checking_collectives() -> AbstractContextManager[Any]:

@@ -1,5 +1,7 @@
 """Losses and metrics that use torch.distributed, in workers of several processes."""
 
+import os
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -13,6 +15,7 @@ from decentral.engines.cluster.worker_parts import build_model
 from decentral.engines.cluster.worker_start import Loaded, try_on_worker
 from decentral.engines.evaluation.probe import plan_evaluation, try_batch
 from decentral.engines.experiment import build
+from decentral.engines.preflight import prepare, with_evaluation
 from decentral.errors import UserError
 from tests.helpers.bucketed_task import assert_same_weights
 from tests.helpers.processes import run_on_ranks
@@ -91,6 +94,66 @@ def test_one_process_recalibrates_batch_norm_with_a_gathering_loss(cluster):
     changes = {"task.norm": True, "buffers": "recalibrate", "optimizer.lr": 0}
     config = with_processes(False, changes)
     assert_same_weights(decentral.run(config), decentral.run(config, engine="sim"))
+
+
+def gathering(output, target):
+    """Like `contrastive`, but it requires a process group."""
+    parts = [torch.empty_like(target) for _ in range(dist.get_world_size())]
+    dist.all_gather(parts, target)
+    own = dist.get_rank() * len(target) + torch.arange(len(output))
+    return nn.functional.cross_entropy(output @ torch.cat(parts).T, own)
+
+
+def with_loss(loss):
+    """Return the keys for a task with `loss`."""
+    generator = torch.Generator().manual_seed(0)
+    data = torch.randn(47, 5, generator=generator), torch.randn(47, 3, generator=generator)
+    torch.manual_seed(0)
+    return {"task.name": decentral.Task(nn.Linear(5, 3), loss, data, data)}
+
+
+@pytest.mark.system
+@pytest.mark.nightly
+def test_a_loss_that_requires_a_group_gives_the_simulators_results(cluster):
+    result = decentral.run(with_processes(False, with_loss(gathering)))
+    assert_same_weights(result, decentral.run(CONFIG, **with_loss(contrastive)))
+
+
+@pytest.mark.slow
+def test_the_driver_tries_a_loss_that_requires_a_group_and_leaves_no_trace():
+    before = sys.excepthook, dict(os.environ)
+    config = with_processes(False, with_loss(gathering))
+    assert prepare(config).trial is not None
+    assert with_evaluation(build(config)).trial is not None
+    assert not dist.is_initialized()
+    assert (sys.excepthook, dict(os.environ)) == before
+    with pytest.raises(UserError, match="process group"):  # simulated workers have none
+        prepare(load(config, {"engine": "sim", "ray": None}))
+
+
+@pytest.mark.slow
+def test_a_loss_that_works_without_a_group_gets_none_in_the_driver():
+    seen = set()
+
+    def loss(output, target):
+        seen.add(dist.is_initialized())
+        return contrastive(output, target)
+
+    prepare(with_processes(False, with_loss(loss)))
+    assert seen == {False}
+
+
+def trials_in_own_group(rank):
+    group = dist.group.WORLD
+    prepare(with_processes(False, with_loss(gathering)))
+    with pytest.raises(UserError, match="ZeroDivisionError"):
+        prepare(with_processes(False, with_loss(lambda output, target: 1 / 0)))
+    return dist.group.WORLD is group
+
+
+@pytest.mark.slow
+def test_the_drivers_own_group_is_left_alone():
+    assert all(run_on_ranks(2, trials_in_own_group))
 
 
 def trials(rank, fsdp, stores):
