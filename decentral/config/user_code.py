@@ -9,7 +9,7 @@ import sysconfig
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 
@@ -19,7 +19,9 @@ from decentral.config.options import becomes_float, bind, call, untyped_paramete
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.utils.generators import generator_states, set_generator_states
 
+T = TypeVar("T")
 # Stack frames in decentral and torch do not help to explain an error in the user's code.
 _PACKAGES = tuple(
     os.path.join(folder, "")
@@ -61,13 +63,63 @@ def call_named(
     missing = [parameter for parameter in given if parameter not in parameters]
     if missing and not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         raise UserError(f"{name} must have the parameter {missing[0]}; add it", f"{key}.name")
-    bound = bind(function, options, key, given, name, beside)
+
+    def attempt(integers: Mapping[str, int]) -> Any:
+        bound = bind(function, options, key, given, name, beside)  # a call may modify its options
+        try:
+            return function(**given, **{**bound, **integers})
+        except (UserError, MemoryError):
+            raise
+        except Exception as error:
+            raise UserError(f"{name} failed: {error_with_frames(error)}", f"{key}.name") from error
+
+    return retry_with_integers(attempt, converted_integers(function, options), key)
+
+
+def converted_integers(function: Callable[..., Any], options: Mapping[str, Any]) -> dict[str, int]:
+    """Return the integers among `options` that a user's `function` gets as floats."""
+    defaults = untyped_parameters(function)
+    return {name: n for name, n in options.items() if becomes_float(n, defaults.get(name))}
+
+
+def retry_with_integers(
+    attempt: Callable[[Mapping[str, int]], T], integers: Mapping[str, int], key: str
+) -> T:
+    """Return `attempt({})`, or `attempt(integers)` if that raises UserError.
+
+    A parameter with a float default may also take a count, as `test_size` does in scikit-learn.
+    Both attempts begin with the same states of the random generators.
+
+    Args:
+        attempt: calls a user's function, with the given values in place of its converted options.
+        integers: the `converted_integers` of that function. Without any, there is no retry.
+        key: the config key of the section with the options, for error messages.
+
+    Raises:
+        UserError: if both attempts fail. It has both errors if they differ, because either of them
+            may result from the wrong type and hide the real fault.
+    """
+    if not integers:
+        return attempt({})
+    states = generator_states()
     try:
-        return function(**given, **bound)
-    except (UserError, MemoryError):
-        raise
-    except Exception as error:
-        raise UserError(f"{name} failed: {error_with_frames(error)}", f"{key}.name") from error
+        return attempt({})
+    except UserError as error:
+        with_floats = error.message  # the traceback would keep the data of this call in memory
+    set_generator_states(states)
+    try:
+        return attempt(integers)
+    except UserError as error:
+        if error.message == with_floats:
+            raise
+        floats = ", ".join(f"{key}.{name}={float(n)}" for name, n in integers.items())
+        counts = ", ".join(f"{key}.{name}={n}" for name, n in integers.items())
+        raise UserError(
+            f"with {floats}: {with_floats}\nwith {counts}: {error.message}\n"
+            "A parameter with a float default gets an integer as a float, and unchanged if that"
+            " fails. To settle the type, annotate the parameter",
+            error.key,
+        ) from error
 
 
 def user_function(config: Config, key: str) -> Callable[..., Any] | None:
@@ -84,10 +136,8 @@ def kept_integers(config: Config) -> dict[str, PassedAsInteger]:
     kept = {}
     for key in FUNCTION_SECTIONS:
         if (function := user_function(config, key)) is not None:
-            defaults = untyped_parameters(function)
-            for name, value in getattr(config, key).options.items():
-                if becomes_float(value, defaults.get(name)):
-                    kept[f"{key}.{name}"] = PassedAsInteger(value)
+            for name, value in converted_integers(function, getattr(config, key).options).items():
+                kept[f"{key}.{name}"] = PassedAsInteger(value)
     return kept
 
 

@@ -1,21 +1,28 @@
 """Without an annotation, an option reaches the user's function as it was given."""
 
+import copy
+import io
 import json
 import pickle
+import random
 from collections import UserDict, defaultdict
 from dataclasses import dataclass
 from typing import Any
 
+import numpy as np
+import pandas
 import pytest
 import torch
 import yaml
 from pydantic import BaseModel
+from ray import cloudpickle
 from typing_extensions import TypedDict
 
 import decentral
 from decentral.config.given import EitherKeys, as_given
 from decentral.config.options import bind
 from decentral.config.reading import dump, load
+from decentral.config.user_code import call_named
 from decentral.engines.checkpoints import checkpoint_writer
 from decentral.records import run_directory
 from tests.helpers.runs import small_config
@@ -108,6 +115,96 @@ def test_an_annotated_dict_finds_a_key_and_its_text():
     got = received(config_with(extra={"weights": {1: 9.0}}), function=typed)["extra"]["weights"]
     assert (got[1], got["1"], got.get("1"), "1" in got, [*got]) == (9.0, 9.0, 9.0, True, [1])
     assert (got.get("2", 0), "2" in got) == (0, False)
+
+
+@pytest.mark.parametrize("dumps", [None, pickle.dumps, cloudpickle.dumps])
+def test_a_copy_of_an_annotated_dict_finds_a_key_by_its_text(dumps):
+    weights = EitherKeys({1: 9.0})
+    copies = [copy.copy(weights), copy.deepcopy(weights)]
+    for each in copies if dumps is None else [pickle.loads(dumps(weights))]:
+        assert (each[1], each["1"], [*each]) == (9.0, 9.0, [1])
+
+
+def test_libraries_treat_an_annotated_dict_as_a_plain_one():
+    plain, got = {2: {3: 1}}, EitherKeys({2: EitherKeys({3: 1})})
+    assert pandas.Series([3, 4]).map(got[2]).fillna(0).tolist() == [1, 0]
+    assert (yaml.safe_dump(got), yaml.dump(got)) == (yaml.safe_dump(plain), yaml.dump(plain))
+    torch.save(got, file := io.BytesIO())
+    assert b"decentral" not in file.getvalue()  # a script without decentral can load it
+    assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == plain
+
+
+def counted(workers, seed, size=0.5, extra=None):
+    """Draw from all generators and modify `extra`, before `size` is needed as an integer."""
+    drawn = torch.rand(()).item(), random.random(), np.random.rand()
+    popped = None if extra is None else extra.pop("key")
+    x = torch.randn(size, 3)  # pyright: ignore
+    model, loss = torch.nn.Linear(3, 3), torch.nn.MSELoss()
+    return decentral.Task(model, loss, (x, x), description=f"{size!r} {drawn} {popped}")
+
+
+def annotated_count(workers, seed, size: int, extra=None):
+    return counted(workers, seed, size, extra)  # pyright: ignore
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("engine", ["sim", "ray"])
+def test_a_function_that_fails_with_a_float_gets_the_integer(engine, request, tmp_path):
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+    config = small_config() | {"workers": 2, "steps": 4}
+    config["task"] = {"name": f"{__name__}:counted", "size": 40, "extra": {"key": 1}}
+    expected = decentral.run(load(config, {"task.name": f"{__name__}:annotated_count"}))
+    decentral.run(config, engine=engine, steps=2, checkpoint={"every": 2}, out=tmp_path)
+    got = decentral.resume(tmp_path, steps=4)
+    assert got.summary["data"] == expected.summary["data"]
+    torch.testing.assert_close(got.model.state_dict(), expected.model.state_dict())
+
+
+@pytest.mark.slow
+def test_a_schedule_that_fails_with_a_float_gets_the_integer():
+    def schedule(optimizer, hold=0.5):
+        scheduler = torch.optim.lr_scheduler.ConstantLR(optimizer, 0.5, 3)  # halves the rate
+        range(hold)  # pyright: ignore
+        return scheduler
+
+    def annotated(optimizer, hold: int):
+        return schedule(optimizer, hold)  # pyright: ignore
+
+    got, expected = (
+        decentral.run(small_config(), lr_schedule={"name": function, "hold": 3}).metrics.lr
+        for function in (schedule, annotated)
+    )
+    assert got.equals(expected)
+
+
+CALLS = []
+
+
+def faulty(size=0.5, is_count=False):
+    CALLS.append(repr(size))
+    if is_count:
+        range(size)  # pyright: ignore
+    raise KeyError("the real fault")
+
+
+@pytest.mark.parametrize(
+    ("options", "calls", "message"),
+    [
+        ({"size": 2.0}, ["2.0"], r"^task.name: \S+ failed: KeyError"),
+        ({"size": 2}, ["2.0", "2"], r"^task.name: \S+ failed: KeyError"),
+        (
+            {"size": 2, "is_count": True},
+            ["2.0", "2"],
+            r"with task.size=2.0: .*TypeError.*\nwith task.size=2: .*the real fault.*\n.*annotate",
+        ),
+    ],
+)
+def test_a_failed_retry_shows_each_different_error(options, calls, message):
+    CALLS.clear()
+    with pytest.raises(decentral.UserError, match=message):
+        call_named({}, f"{__name__}:faulty", options, "task", ())
+    assert calls == CALLS
 
 
 def tempered(workers, seed, temperature=0.5):
