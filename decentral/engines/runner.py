@@ -46,7 +46,7 @@ from decentral.records.signals import Interruptible
 from decentral.records.summary import summary_of
 from decentral.records.time_split import TimeSplit
 from decentral.tasks import length
-from decentral.tasks.task import model_and_loss
+from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.freed_memory import collect_finished_runs
 from decentral.training.model.module_copies import with_one_dtype
 from decentral.utils.generators import forked_generators
@@ -398,7 +398,9 @@ def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
             raise UserError(
                 f"{problem}; restore its files, or use another folder", "--resume"
             ) from None
-        set_aside(out, "previous_")  # for example, the script has saved its own model.pt
+        # For example, the script has saved its own model.pt.
+        has_loss = isinstance(experiment.task.model, WithLoss)
+        set_aside(out, "previous_", has_loss=has_loss, has_ema=experiment.config.ema is not None)
         warn(
             f"{problem}; restoring them from the checkpoint, and renaming model.pt to"
             " previous_model.pt"

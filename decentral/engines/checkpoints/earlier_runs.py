@@ -15,8 +15,9 @@ from itertools import count
 from pathlib import Path
 
 from decentral.config.reading import load
-from decentral.engines.checkpoints import run_archive
+from decentral.engines.checkpoints import best_model, run_archive
 from decentral.engines.checkpoints.checkpoints import CHECKSUMS, DEFAULT_FOLDER
+from decentral.engines.checkpoints.model_files import holds_attributes
 from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.disk_space import earlier_folders
@@ -101,4 +102,11 @@ def remove_records(directory: Path) -> None:
 
 
 def _paths_of_run(directory: Path) -> list[Path]:
-    return [path for pattern in RUN_FILES for path in directory.glob(pattern)]
+    """List the `RUN_FILES` in `directory`, except a script's own files of the same names."""
+    others = set()
+    if not (directory / best_model.INFO).exists():  # a run writes this before its best model
+        others.update(run_archive.BEST_MODELS)
+    elif not holds_attributes(directory / run_archive.BEST_ATTRIBUTES):
+        others.add(run_archive.BEST_ATTRIBUTES)
+    paths = [path for pattern in RUN_FILES for path in directory.glob(pattern)]
+    return [path for path in paths if path.name not in others]

@@ -2,23 +2,26 @@
 
 `model.pt` loads into the user's model, as does `ema.pt`. A loss module that was trained too is in
 `loss.pt`. `attributes.pt` has the tensors that training has changed but a state_dict lacks, if any.
+Only some runs write these three files, so a script may have its own files of the same names.
 """
 
+import pickle
 import sys
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from torch import nn
+from torch import Tensor, nn
 
 from decentral.engines.experiment import Experiment
 from decentral.records.run_directory import open_file
 from decentral.tasks.compiled import with_plain_names
 from decentral.tasks.task import WithLoss, model_and_loss
-from decentral.training.model.changed_tensors import changed_attributes
+from decentral.training.model.changed_tensors import attribute_tensors, changed_attributes
+from decentral.utils.messages import warn, warn_once
 from decentral.utils.states import load_safely
 
-EMA_FILE, ATTRIBUTES = "ema.pt", "attributes.pt"
+EMA_FILE, LOSS_FILE, ATTRIBUTES = "ema.pt", "loss.pt", "attributes.pt"
 
 
 def states_by_file(experiment: Experiment, module: nn.Module) -> dict[str, dict[str, Any]]:
@@ -28,7 +31,7 @@ def states_by_file(experiment: Experiment, module: nn.Module) -> dict[str, dict[
         states[ATTRIBUTES] = attributes
     model, loss = model_and_loss(module)
     if loss is not None:
-        states["loss.pt"] = dict(loss.state_dict())
+        states[LOSS_FILE] = dict(loss.state_dict())
     return states | {"model.pt": dict(model.state_dict())}
 
 
@@ -58,16 +61,69 @@ def read_ema(experiment: Experiment, directory: Path) -> nn.Module:
 
 
 def _with_attributes(experiment: Experiment, path: Path) -> nn.Module:
-    return experiment.module_for_user(_read(path) if path.exists() else None)
+    if not path.exists() or not attribute_tensors(experiment.task.model):
+        return experiment.module_for_user()
+    with suppress(pickle.UnpicklingError):  # for other objects than tensors; damage raises others
+        if _are_attributes(state := _load(path)):
+            return experiment.module_for_user(with_plain_names(state))
+    warn_once(
+        f"the run has not written {path}, so the tensors that the model's state_dict lacks have"
+        " their initial values. If training changes them, give your own file another name"
+    )
+    return experiment.module_for_user()
+
+
+def _are_attributes(state: Any) -> bool:
+    """Return whether `state` has the form of `changed_attributes`: tensors by their paths."""
+    if not isinstance(state, dict) or not state:
+        return False
+    return all(str(key).startswith("model.") and isinstance(state[key], Tensor) for key in state)
+
+
+def holds_attributes(path: Path) -> bool:
+    """Return whether `path` is an intact file of attributes, as a run writes it."""
+    with suppress(Exception):  # torch does not document what other files raise
+        return _are_attributes(_load(path))
+    return False
+
+
+def holds_state_dict(path: Path) -> bool:
+    """Return whether `path` is an intact file with a dict that contains tensors."""
+    with suppress(Exception):  # torch does not document what other files raise
+        return any(isinstance(value, Tensor) for value in _load(path).values())
+    return False
 
 
 def _read(path: Path) -> dict[str, Any]:
+    return with_plain_names(_load(path))
+
+
+def _load(path: Path) -> Any:
     with open_file(path, sys.maxsize) as file:
-        return with_plain_names(load_safely(file))
+        return load_safely(file)
 
 
-def set_aside(directory: Path, prefix: str) -> None:
-    """Put `prefix` before the names of the final model's files, which the run will write again."""
-    for name in "model.pt", "loss.pt", EMA_FILE, ATTRIBUTES:
+def set_aside(directory: Path, prefix: str, *, has_loss: bool, has_ema: bool) -> None:
+    """Put `prefix` before the names of the final model's files, which the run will write again.
+
+    `has_loss` and `has_ema` say whether the run has a trained loss module and a moving average.
+    """
+    names = ["model.pt"]
+    if has_loss:
+        names.append(LOSS_FILE)
+    if has_ema:
+        names.append(EMA_FILE)
+    if holds_attributes(directory / ATTRIBUTES):
+        names.append(ATTRIBUTES)
+    for name in names:
         with suppress(FileNotFoundError):
             (directory / name).replace(directory / f"{prefix}{name}")
+
+
+def set_other_attributes_aside(directory: Path) -> None:
+    """Rename an attributes.pt that no run has written, before the run writes its own."""
+    path = directory / ATTRIBUTES
+    if path.exists() and not holds_attributes(path):
+        with suppress(OSError):  # writing the model will report the disk error
+            path.replace(directory / f"previous_{ATTRIBUTES}")
+            warn(f"the run writes its own {path}, so the existing one is now previous_{ATTRIBUTES}")

@@ -19,7 +19,7 @@ from decentral.engines.checkpoints.checkpoints import (
     NotResumable,
 )
 from decentral.engines.checkpoints.lease import Lease
-from decentral.engines.checkpoints.model_files import set_aside
+from decentral.engines.checkpoints.model_files import LOSS_FILE, holds_state_dict, set_aside
 from decentral.engines.checkpoints.resume_command import resume_command
 from decentral.engines.checkpoints.resuming import (
     Resumed,
@@ -66,8 +66,9 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
         resumed = Resumed(directory, missing, before, completed)
         if resumed.finished_summary() is not None:
             return resumed
-    elif could_not_save and has_same_path:
-        set_aside(directory, "interrupted_")  # the run starts again
+    elif could_not_save and has_same_path:  # the run starts again
+        has_loss = holds_state_dict(directory / LOSS_FILE)  # the task is not built yet
+        set_aside(directory, "interrupted_", has_loss=has_loss, has_ema=before.ema is not None)
     if (directory / "model.pt").exists() or not has_same_path:
         url = Checkpoints.of(config.checkpoint, directory).storage.url
         message = f"{directory} holds the results of a run, but {url} has no checkpoint"

@@ -35,7 +35,8 @@ RECORDS = (
     "workers.jsonl",
     METRICS,
 )
-BEST_MODELS = "best_model.pt", "best_loss.pt", "best_attributes.pt"
+BEST_ATTRIBUTES = "best_attributes.pt"
+BEST_MODELS = "best_model.pt", "best_loss.pt", BEST_ATTRIBUTES
 MODELS = (*BEST_MODELS, frozen_file.NAME)
 STORED_MODEL = re.compile(r"(best|frozen)-[0-9a-f]{64}\.pt")
 STORED_BEST_MODEL = re.compile(r"best-[0-9a-f]{64}\.pt")

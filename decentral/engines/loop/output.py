@@ -12,7 +12,12 @@ from decentral.config.schema import Config
 from decentral.engines.checkpoints import frozen_file, task_file
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
-from decentral.engines.checkpoints.model_files import EMA_FILE, states_by_file
+from decentral.engines.checkpoints.model_files import (
+    ATTRIBUTES,
+    EMA_FILE,
+    set_other_attributes_aside,
+    states_by_file,
+)
 from decentral.engines.clock.timeline import Timeline
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
@@ -173,6 +178,8 @@ class Output:
             timeline.write(directory.path / "timeline.json")
         states = {} if ema_model is None else {EMA_FILE: ema_model.state_dict()}
         states |= states_by_file(experiment, model)
+        if ATTRIBUTES in states:
+            set_other_attributes_aside(directory.path)
         try:
             _save_states(directory, states)
         except RunError:

@@ -27,12 +27,13 @@ def task(workers, seed):
     return decentral.Task(torch.nn.Linear(2, 1), torch.nn.functional.mse_loss, data, data)
 
 
-def attempt(folder, config, model=b"model"):
+def attempt(folder, config, model: bytes | None = b"model"):
     """Write the files of a killed run."""
     folder.mkdir(exist_ok=True)
     (folder / "config.yaml").write_text(dump(config))
     (folder / "metrics.jsonl").write_text("{}\n")
     if model is not None:
+        (folder / "best.json").write_text("{}")
         (folder / "best_model.pt").write_bytes(model)
 
 
@@ -68,6 +69,17 @@ def test_only_unfinished_attempts_without_a_checkpoint_lose_their_models(tmp_pat
     with run_directory.locked(run / "earlier-6"):
         cleared(run, config)
     assert with_model(run) == [f"earlier-{number}" for number in (1, 3, 4, 5, 6, 7, 8)]
+
+
+@pytest.mark.parametrize("has_best_model", [False, True])
+def test_a_restart_leaves_the_files_of_the_script(tmp_path, has_best_model):
+    config = load(small_config())
+    attempt(tmp_path, config, model=b"model" if has_best_model else None)
+    own = {"best_attributes.pt"} if has_best_model else {"best_attributes.pt", "best_model.pt"}
+    for name in own:
+        torch.save(["of the script"], tmp_path / name)
+    cleared(tmp_path, config)
+    assert {path.name for path in tmp_path.glob("*.pt")} == own
 
 
 def test_an_attempt_without_a_model_supersedes_none(tmp_path):
