@@ -41,6 +41,13 @@ from decentral.wrapper.saving.folder import NotWrittenError, WorkersChanged
 from decentral.wrapper.saving.state import add_tensors, check_states, load_extra_state, state_of
 
 T = TypeVar("T")
+ONE_WRAP = (
+    "under decentral.launch, only the last wrap before worker.steps is connected to the other"
+    " workers, and this optimizer is from another wrap. Wrap all networks in one call, as in"
+    " decentral.wrap(torch.nn.ModuleList([generator, critic]), [optimizer_g, optimizer_c], ...),"
+    " whose step() steps all these optimizers. Limit each loss to its own network with"
+    " loss.backward(inputs=[*critic.parameters()]). Or use torchrun, which allows several wraps"
+)
 
 
 class Launched:
@@ -104,6 +111,7 @@ class ElasticPeers(Peers):
         self._topology_of = topology_of
         self._rendezvous = launched.rendezvous
         self._elastic = ElasticGroup(launched.rendezvous, self, same)
+        self._has_started = False
         self._is_due = False  # whether a rendezvous comes before the next step
         self._others: Mapping[str, Stateful] = {}
         self._groups = len(self.optimizers.param_groups)
@@ -117,6 +125,7 @@ class ElasticPeers(Peers):
         worker.
         """
         self._others = others
+        self._has_started = True
         self._elastic.rendezvous(may_join=True)
 
     @property
@@ -136,6 +145,10 @@ class ElasticPeers(Peers):
                 " them"
             )
         exchanges = self.exchanges(segment)
+        if exchanges and not self._has_started:
+            gossips = self.algorithm.needs_topology and not segment.global_average
+            if gossips or len(self._launched.processes) > 1:  # a lone worker is its own average
+                raise UserError(ONE_WRAP)
         if segment.global_average and self._rendezvous.has_ended:
             self.comm.leave(segment.start)  # it would fail
         super().run_step(segment, skips)
@@ -176,6 +189,8 @@ class ElasticPeers(Peers):
 
         `purpose` is a label that must be equal on all workers.
         """
+        if self._rendezvous.number and not self._has_started:
+            raise UserError(ONE_WRAP)
         result, is_of_all = self._elastic.together(purpose, exchange)
         if not is_of_all:
             warn("Without the others at step %d, the mean is this model alone.", self.steps)

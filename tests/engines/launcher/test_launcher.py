@@ -758,3 +758,39 @@ class Unfreezing(Loop):
 def test_a_new_worker_trains_what_the_others_do(launch, tmp_path):
     loop = Unfreezing(tmp_path, 40, deaths=[(1, 0, 9)], wait=20)
     check_batches(launch(loop, 3), 40)
+
+
+def two_networks(worker, method, wraps):
+    """Train two networks in turns, as a GAN does, and return their weights."""
+    networks = nn.ModuleList([nn.Linear(2, 1), nn.Linear(2, 1)])
+    inner = [torch.optim.SGD(network.parameters(), lr=0.1) for network in networks]
+    wrap = partial(decentral.wrap, algorithm=method, period=2)
+    if method == "gossip_pga":
+        wrap = partial(wrap, topology="ring")
+    if wraps == "each":
+        optimizers = [wrap(*pair) for pair in zip(networks, inner, strict=True)]
+    else:
+        unused = nn.Linear(2, 1)
+        wrap(unused, torch.optim.SGD(unused.parameters(), lr=0.1))
+        optimizers = [wrap(networks, inner)] * 2
+    for _, x in worker.steps(lambda number: torch.randn(4, 2), 4):
+        for network, optimizer in zip(networks, optimizers, strict=True):
+            optimizer.zero_grad()
+            network(x).square().mean().backward()
+            optimizer.step()
+    return [parameter.tolist() for parameter in networks.parameters()]
+
+
+@pytest.mark.parametrize(("method", "workers"), [("gossip_pga", 1), ("local_sgd", 2)])
+def test_an_optimizer_of_an_earlier_wrap_is_refused(launch, method, workers):
+    with pytest.raises(WorkerError, match=r"only the last wrap .* in one call"):
+        launch(partial(two_networks, method=method, wraps="each"), workers)
+
+
+def test_a_lone_worker_of_local_sgd_may_wrap_twice(launch):
+    assert launch(partial(two_networks, method="local_sgd", wraps="each"), 1)
+
+
+def test_a_later_wrap_replaces_an_unused_one_and_averages_two_networks(launch):
+    first, second = launch(partial(two_networks, method="gossip_pga", wraps="together"), 2)
+    assert first == second
