@@ -3,6 +3,7 @@
 test_scripted_failures.py has the failures that need no real process.
 """
 
+import importlib.util
 import json
 import multiprocessing
 import os
@@ -18,6 +19,7 @@ import pytest
 import ray
 import torch
 import torch.distributed as dist
+from ray import cloudpickle
 from ray.util.placement_group import placement_group, remove_placement_group
 
 import decentral
@@ -108,6 +110,23 @@ def test_code_that_only_the_driver_has_is_named(launch, write_module, quick, com
     with pytest.raises(WorkerError, match=r"cannot import only_here, .* --working-dir") as error:
         starts[command]()
     assert "\n" not in str(error.value)
+
+
+def test_a_module_that_was_loaded_by_its_path_is_named(launch, tmp_path, monkeypatch):
+    (tmp_path / "small.py").write_text("def train(worker):\n    return 7\n")
+    spec = importlib.util.spec_from_file_location("chosen", tmp_path / "small.py")
+    assert spec is not None
+    assert spec.loader is not None
+    monkeypatch.setitem(sys.modules, "chosen", chosen := importlib.util.module_from_spec(spec))
+    spec.loader.exec_module(chosen)
+    reason = r"cannot import chosen, .* from \S+small.py: .*sys.path.*register_pickle_by_value"
+    with pytest.raises(WorkerError, match=reason):
+        launch(chosen.train, 1)
+    cloudpickle.register_pickle_by_value(chosen)
+    try:
+        assert launch(chosen.train, 1) == [7]
+    finally:
+        cloudpickle.unregister_pickle_by_value(chosen)
 
 
 @pytest.mark.nightly

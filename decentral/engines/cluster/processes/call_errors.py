@@ -6,6 +6,7 @@ help. `WorkerGroup` acts on the decision, and lets the healthy workers save befo
 """
 
 import importlib.util
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import Enum, auto
@@ -121,7 +122,7 @@ def in_run(error: CallError, has_begun: bool, is_new: bool) -> CallError:
         is_new: Whether the worker has not joined the others yet.
     """
     if error.missing is not None and _has_module(error.missing):
-        advice = f"which only the driver's machine has; {ON_ALL_NODES}"
+        advice = _import_advice(error.missing)
         error = CallError(f"cannot import {error.missing}, {advice}", Cause.WORKER, False, True)
     if has_begun and is_new:  # the same code has worked on the other workers
         return error._replace(cause=Cause.WORKER)
@@ -163,6 +164,27 @@ def _has_module(name: str) -> bool:
         return importlib.util.find_spec(name) is not None
     except (ImportError, ValueError):
         return False
+
+
+def _import_advice(name: str) -> str:
+    """Return why a worker cannot import the driver's module `name`, and the remedy."""
+    file = getattr(sys.modules.get(name), "__file__", None)
+    if file is None or _is_on_import_path(name):
+        return f"which only the driver's machine has; {ON_ALL_NODES}"
+    return (
+        f"which the driver has loaded from {file}: workers import modules by name, and sys.path has"
+        " no module of this name. Keep the module's folder in sys.path and import it under the name"
+        " of its file, or send its code to the workers: call"
+        f" ray.cloudpickle.register_pickle_by_value(sys.modules[{name!r}]) before the run"
+    )
+
+
+def _is_on_import_path(name: str) -> bool:
+    """Return whether an import would find the module `name` if `sys.modules` lacked it."""
+    package = name.rpartition(".")[0]
+    path = getattr(sys.modules.get(package), "__path__", []) if package else None
+    finders = [finder for finder in sys.meta_path if hasattr(finder, "find_spec")]
+    return any(finder.find_spec(name, path) is not None for finder in finders)
 
 
 def _summary(error: BaseException) -> str:
