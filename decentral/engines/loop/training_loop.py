@@ -25,6 +25,7 @@ from decentral.records.run_directory import Record
 from decentral.records.summary import has_diverged
 from decentral.records.time_split import UploadDelay
 from decentral.tasks.task import model_and_loss
+from decentral.training.model.frozen_parameters import FrozenParameters
 from decentral.training.optim.lr_schedules import early_end
 from decentral.utils.messages import say
 
@@ -54,6 +55,7 @@ class TrainingLoop:
         self._checkpoints = output.checkpoints
         self._watcher = watcher
         self._callbacks = Callbacks(callbacks)
+        self._frozen = FrozenParameters(engine.experiment.task.model)
         self._config = coordinator.config
         self._shown_steps = self._config.steps  # the total that the watcher knows
         self._times = coordinator.times
@@ -256,6 +258,8 @@ class TrainingLoop:
             with self._coordinator.evaluator.evaluating():
                 if self._callbacks.call(record, model, ema_model):
                     self._lifecycle.end(State.STOPPED)
+                elif self._callbacks.functions and not self._coordinator.is_last_step:
+                    self._frozen.check_flags()
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and error.code in (0, None):
                 self.exit = error

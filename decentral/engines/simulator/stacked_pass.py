@@ -74,6 +74,7 @@ class StackedPass:
             losses = self.vmapped if vmaps else self._single
             loss, assigned = losses(model, parameters, buffers, batch)
             total = (loss[:, 0] if self.counts_targets else loss).sum()
+        model.frozen.check_pass(total)
         gradients = ()
         if differentiates:
             gradients = torch.autograd.grad(total, [*parameters.values()], materialize_grads=True)

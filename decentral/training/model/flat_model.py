@@ -14,6 +14,7 @@ from torch.func import functional_call
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import map_leaves, moved
 from decentral.tasks.task import model_and_loss
+from decentral.training.model.frozen_parameters import FrozenParameters
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
 from decentral.utils.states import copy_to_host
 
@@ -73,6 +74,7 @@ class FlatModel:
     Attributes:
         parameters: The layout of the trainable parameters. A shared parameter appears once, and
             frozen parameters are omitted.
+        frozen: Watches the frozen parameters, which training must not unfreeze.
         shard: The layout of `x`, which differs only if the worker has several processes.
         buffers: The layout of the float buffers.
         not_persistent: The names of the float buffers with `persistent=False`.
@@ -108,6 +110,7 @@ class FlatModel:
         trainable = trained_parts(module)
         floating = {name: b for name, b in dense_buffers(module).items() if b.is_floating_point()}
         self.parameters = self.shard = Layout(trainable)
+        self.frozen = FrozenParameters(self.module)
         self.buffers = Layout(floating)
         self.not_persistent = [
             name
@@ -209,6 +212,7 @@ class FlatModel:
         copied = copy.copy(self)
         copied.module = copy_module(self.module, shared)
         copied.caller = _Caller(copied.module)
+        copied.frozen = self.frozen.of_copy(copied.module)
         copied.caches = {*self.caches}
         return copied
 

@@ -62,8 +62,11 @@ class ModulePass:
         seed_generators(seed, self.model.device)
         with lower_precision(self._autocast, self.model.device):
             if self._counts_targets:
-                return loss_and_count(lambda: self._task.compute(self._forward, batch)[0])
-            return self._task.compute(self._forward, batch)[0]
+                loss = loss_and_count(lambda: self._task.compute(self._forward, batch)[0])
+            else:
+                loss = self._task.compute(self._forward, batch)[0]
+        self.model.frozen.check_pass(loss)
+        return loss
 
     def store(self, places: Sequence[Tensor], first: int = 0) -> None:
         """Copy the module's parameters and then its buffers into the tensors `places`.
