@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
 import numpy as np
@@ -109,6 +110,10 @@ class Engine(Protocol):
                 the caller does not access the workers' state in between.
         """
         ...
+
+    def calling_back(self) -> AbstractContextManager[None]:
+        """Return a context for the user's callbacks, which may change the loss of a simulation."""
+        return nullcontext()
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         """Continue with only the workers in `members`, on the topology for these workers.

@@ -82,7 +82,7 @@ class Snapshot:
         for name, mapping, copied in self._mappings:
             for key in copied | mapping:
                 old = copied.get(key, _ABSENT)
-                if not _same(mapping.get(key, _ABSENT), old):
+                if not is_same(mapping.get(key, _ABSENT), old):
                     yield f"{name}.{key}", mapping, key, old
 
     def _visit(self, obj: Any, name: str) -> None:
@@ -152,7 +152,7 @@ def is_library_class(kind: type) -> bool:
     return "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
 
 
-def _same(new: object, old: object) -> bool:
+def is_same(new: object, old: object) -> bool:
     """Return whether both are the same object, or equal scalars or strings of the same type."""
     return new is old or (type(new) is type(old) and isinstance(old, PLAIN) and new == old)
 
@@ -197,7 +197,7 @@ def _differs(obj: Any, old: Any) -> bool:
         return old is not None and obj.tobytes() != old.tobytes()
     if isinstance(obj, RANDOM_STATES):
         return _content(obj) != old
-    return len(obj) != len(old) or not all(map(_same, obj, old))
+    return len(obj) != len(old) or not all(map(is_same, obj, old))
 
 
 def _equal(a: Tensor, b: Tensor) -> bool:

@@ -323,9 +323,11 @@ class Task:
         return values, output
 
     def _loss_of(self, model: Any) -> Metric:
-        """Return the loss, or the copy that `model` contains."""
-        if isinstance(model, WithLoss):
-            return model.loss
+        """Return the loss to call with `model`."""
+        return model.loss if isinstance(model, WithLoss) else self.loss_for(model)
+
+    def loss_for(self, model: Any) -> Metric:
+        """Return the loss, or the copy that belongs to `model` if the loss refers to the model."""
         return own_functions(model).get("loss", self.loss)
 
     def loss_of_output(self, model: Any, output: Any, target: Any) -> Tensor:
@@ -377,20 +379,28 @@ class Task:
         return model(*given[:-1])
 
     @contextmanager
-    def evaluating_loss(self) -> Iterator[None]:
-        """Put the loss in evaluation mode within the context, if it is a module or its method."""
-        loss = getattr(self.loss, "__self__", self.loss)
-        if not (isinstance(loss, nn.Module) and loss.training):
+    def evaluating_loss(self, model: Any) -> Iterator[None]:
+        """Put the loss in evaluation mode within the context, if it is a module or its method.
+
+        The layers of `model` keep their mode, even if the loss holds them.
+        """
+        loss = self.loss_for(model)
+        loss = getattr(loss, "__self__", loss)
+        is_training = isinstance(loss, nn.Module) and loss.training
+        layers = {*model.modules()} if is_training and isinstance(model, nn.Module) else set()
+        if not is_training or loss in layers:
             yield
             return
         modes = {module: module.training for module in loss.modules()}
         loss.eval()
+        for layer in layers & modes.keys():
+            layer.training = modes[layer]
         try:
             yield
         finally:
             loss.train()
-            for module, is_training in modes.items():
-                module.training = is_training
+            for module, mode in modes.items():
+                module.training = mode
 
     def evaluate(
         self,
@@ -454,7 +464,7 @@ class Task:
 
         overrides = {"accuracy": accuracy} if self.accuracy is top1 and "accuracy" in names else {}
         followed = TargetCounts()
-        loss_mode = nullcontext() if loss_trains else self.evaluating_loss()
+        loss_mode = nullcontext() if loss_trains else self.evaluating_loss(model)
         with loss_mode, means, followed if follows_count else nullcontext():
             first = []
             if loss_trains:

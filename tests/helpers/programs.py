@@ -6,11 +6,14 @@ tests/test_programs.py requires the same of decentral. Add a program here for ea
 import argparse
 import copy
 import os
+import sys
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 from types import MethodType
 
+import numpy as np
 import torch
 import torch.nn.functional as F
 from torch import nn
@@ -425,6 +428,215 @@ def loss_closes_over_the_model():
         return F.cross_entropy(output, target) + model[0].weight.square().sum()
 
     return {"model": model, "loss": loss}
+
+
+def with_weight_penalty(output, target, weight):
+    return F.cross_entropy(output, target) + weight.square().sum()
+
+
+@program(loss_refers_to_model=True)
+def closure_over_a_list_of_parameters():
+    model = mlp()
+    weights = [model[0].weight]
+    return {"model": model, "loss": lambda out, y: with_weight_penalty(out, y, weights[0])}
+
+
+class Trainer:
+    """Holds the model, an open log, a lock and a running mean of the outputs."""
+
+    def __init__(self):
+        self.model, self.lock = mlp(), threading.Lock()
+        self.log = sys.__stderr__
+        self.center = torch.zeros(3, dtype=torch.float64)
+
+    def loss(self, output, target):
+        if not self.model.training:
+            return with_weight_penalty(output, target, self.model[0].weight)
+        with self.lock:
+            self.center.lerp_(output.detach().mean(0), 0.1)
+        return with_weight_penalty(output - 5 * self.center, target, self.model[0].weight)
+
+    __call__ = loss
+
+
+@program(loss_refers_to_model=True)
+def method_of_a_trainer():
+    trainer = Trainer()
+    return {"model": trainer.model, "loss": trainer.loss}
+
+
+@program(loss_refers_to_model=True)
+def callable_trainer_with_a_compiled_layer():
+    trainer = Trainer()
+    trainer.model[1] = torch.compile(nn.Tanh(), backend="eager")
+    return {"model": trainer.model, "loss": trainer}
+
+
+@program(loss_refers_to_model=True)
+def tensor_of_both_the_model_and_the_loss():
+    trainer = Trainer()
+    trainer.model.center = trainer.center
+    trainer.model.register_forward_hook(
+        lambda model, inputs, output: output + model.training * model.center
+    )
+    return {"model": trainer.model, "loss": trainer.loss}
+
+
+class CountingCriterion(nn.Module):
+    """Knows the model without owning it. Its penalty grows, and applies only in training."""
+
+    def __init__(self, model):
+        super().__init__()
+        self.models = [model]
+        self.register_buffer("step", torch.tensor(0))
+
+    def forward(self, output, target):
+        if not self.training:
+            return F.cross_entropy(output, target)
+        self.step += 1
+        return with_weight_penalty(output, target, self.step * self.models[0][0].weight / 8)
+
+
+@program(loss_refers_to_model=True)
+def loss_module_knows_the_model():
+    model = mlp()
+    return {"model": model, "loss": CountingCriterion(model)}
+
+
+@program(loss_refers_to_model=True)
+def loss_clears_the_list_of_a_hook():
+    model = mlp()
+    model.outputs = outputs = []
+    model[1].register_forward_hook(lambda layer, inputs, output: outputs.append(output))
+
+    def loss(output, target):
+        penalty = outputs[-1].square().mean()
+        outputs.clear()
+        return F.cross_entropy(output, target) + penalty
+
+    return {"model": model, "loss": loss}
+
+
+@program(loss_refers_to_model=True)
+def hook_stores_outputs_by_layer():
+    model = mlp()
+    model.outputs = outputs = {}
+    model[1].register_forward_hook(lambda layer, inputs, output: outputs.update({layer: output}))
+
+    def loss(output, target):
+        return F.cross_entropy(output, target) + outputs[model[1]].square().mean()
+
+    return {"model": model, "loss": loss}
+
+
+class SlottedSaver:
+    __slots__ = ("output",)
+
+    def save(self, layer, inputs, output):
+        self.output = output
+
+
+@program(loss_refers_to_model=True)
+def saver_with_slots():
+    model, saver = mlp(), SlottedSaver()
+    model[1].register_forward_hook(saver.save)
+
+    def loss(output, target):
+        return F.cross_entropy(output, target) + saver.output.square().mean()
+
+    return {"model": model, "loss": loss}
+
+
+class Variational(nn.Sequential):
+    """Its own loss weights a term that `forward` has stored."""
+
+    def __init__(self):
+        super().__init__(*mlp())
+        self.beta, self.array = 1.0, np.ones(1)
+        self.register_buffer("gamma", torch.tensor(1.0))
+
+    def forward(self, x):
+        hidden = self[1](self[0](x))
+        self.kl = hidden.square().mean()
+        return self[2](hidden)
+
+    def loss(self, output, target):
+        weight = self.beta * self.gamma * float(self.array[0])
+        return F.cross_entropy(output, target) + weight * self.kl
+
+
+@program(loss_refers_to_model=True)
+def loss_is_a_method_of_the_model():
+    model = Variational()
+    return {"model": model, "loss": model.loss}
+
+
+class CenteredByLoss(nn.Sequential):
+    def __init__(self):
+        super().__init__(*mlp())
+        self.register_buffer("center", torch.zeros(3))
+
+    def loss(self, output, target):
+        if self.training:
+            self.center.lerp_(output.detach().mean(0), 0.1)
+        return F.cross_entropy(output - 5 * self.center, target)
+
+
+@program(loss_refers_to_model=True)
+def loss_updates_a_buffer_of_the_model():
+    model = CenteredByLoss()
+    return {"model": model, "loss": model.loss}
+
+
+class Headless(nn.Sequential):
+    def forward(self, x):
+        return self[1](self[0](x))
+
+    def loss(self, hidden, target):
+        return checkpoint(
+            lambda h: F.cross_entropy(self[2](h), target), hidden, use_reentrant=False
+        )
+
+
+@program(loss_refers_to_model=True)
+def loss_checkpoints_the_head():
+    model = Headless(*mlp())
+    return {"model": model, "loss": model.loss, "accuracy": lambda hidden, y: hidden.mean()}
+
+
+@program(loss_refers_to_model=True)
+def checkpoint_of_a_held_parameter():
+    model = mlp()
+    weight = model[2].weight
+
+    def loss(output, target):
+        penalty = checkpoint(
+            lambda out: (out @ weight).square().mean(), output, use_reentrant=False
+        )
+        return F.cross_entropy(output, target) + penalty
+
+    return {"model": model, "loss": loss}
+
+
+class SquaredNorm(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx, weight):
+        ctx.save_for_backward(weight)
+        return weight.square().sum()
+
+    @staticmethod
+    def backward(ctx, gradient):
+        return 2 * gradient * ctx.saved_tensors[0]
+
+
+@program(loss_refers_to_model=True)
+def custom_function_of_a_held_parameter():
+    model = mlp()
+    weight = model[0].weight
+    return {
+        "model": model,
+        "loss": lambda output, y: F.cross_entropy(output, y) + SquaredNorm.apply(weight),
+    }
 
 
 class Probe(nn.Module):

@@ -97,8 +97,9 @@ class ClusterWorker:
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
         # A worker that rejoins by a scripted event reuses its process, but must start afresh.
         averaged = ModulePass(self._model, experiment.task).tensors
+        self._loss = experiment.task.loss_for(self._model.module)
         self._initial_state = Snapshot(
-            averaged, model=self._model.module, loss=experiment.task.loss, caches=self._model.caches
+            averaged, model=self._model.module, loss=self._loss, caches=self._model.caches
         )
         self._evaluation = WorkerEvaluation(
             experiment, number, self._model, self._initial_state, self._local_rank
@@ -118,8 +119,8 @@ class ClusterWorker:
         self._members: Sequence[int] = ()  # of the last rendezvous
         self._order: DataOrder | None = None  # of the sampler
         self._files = WorkerFiles(number, self._local_rank)
-        self._changed = ChangedTensors(self._model.module, experiment.task.loss)
-        self._tensors = self._changed.of_worker(self._model.module, experiment.task.loss)
+        self._changed = ChangedTensors(self._model.module, self._loss)
+        self._tensors = self._changed.of_worker(self._model.module, self._loss)
         self._gauges = None
         if any(logger.name == "ray" for logger in experiment.config.loggers):
             # Imported here because the fork server, which imports this module, must not import Ray.
@@ -215,7 +216,7 @@ class ClusterWorker:
 
     def _saved_state(self) -> dict[str, Any]:
         state = self._replica.state_dict()
-        state[CHANGED] = self._changed.state_dict(self._model.module, self._experiment.task.loss)
+        state[CHANGED] = self._changed.state_dict(self._model.module, self._loss)
         return state
 
     def load(
@@ -229,7 +230,7 @@ class ClusterWorker:
 
         def apply(state: dict[str, Any]) -> None:
             changed = state.pop(CHANGED, {})
-            self._changed.load_state_dict(self._model.module, self._experiment.task.loss, changed)
+            self._changed.load_state_dict(self._model.module, self._loss, changed)
             self._replica.load_state_dict(state)
             self.has_begun = True
 
@@ -252,7 +253,7 @@ class ClusterWorker:
 
     def not_finite_tensors(self) -> set[str]:
         """Return the names of the untrained tensors that contain a NaN or an infinity."""
-        return not_finite_names(self._model.module, self._experiment.task.loss)
+        return not_finite_names(self._model.module, self._loss)
 
     # Collective methods, which all workers call together.
 

@@ -49,8 +49,9 @@ def build_model(
     elif processes > 1:
         kind = ReplicatedModel
     model = kind(module, experiment.dtype, device, config.gradient.autocast)
-    if isinstance(experiment.task.loss, torch.nn.Module):  # it may hold class weights
-        experiment.task.loss.to(device)
+    loss = experiment.task.loss_for(module)
+    if isinstance(loss, torch.nn.Module):  # it may hold class weights
+        loss.to(device)
     rule = experiment.algorithm.rule
     if processes > 1 and isinstance(rule, OuterSteps) and not config.ray.fragments_per_shard:
         sizes = torch.zeros(len(model.shard.shapes), processes, dtype=torch.int64)
@@ -175,4 +176,4 @@ class WorkerParts:
 
     def restoring_state(self) -> AbstractContextManager[None]:
         """On exit, undo the changes that forward and backward passes made to module and loss."""
-        return restoring_module(self.model, self.experiment.task.loss)
+        return restoring_module(self.model, self.experiment.task)

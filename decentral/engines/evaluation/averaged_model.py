@@ -198,7 +198,7 @@ def recalibrated(
             yield partial(torch.enable_grad()(task.compute), batch=batch)  # a loss may need it
 
     tensors = model.parameters.views(x), views | counters
-    with model.precision(), restoring_module(model, task.loss):
+    with model.precision(), restoring_module(model, task):
         model(*tensors, lambda module: update_bn(losses(), model.caller))
     for name in names:
         result_views[name].copy_(views[name])

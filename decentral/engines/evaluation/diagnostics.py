@@ -88,8 +88,8 @@ class Diagnostics:
         config = self._config
         metrics: dict[str, float] = {}
         x, buffers = x.to(self._model.dtype), buffers.to(self._model.dtype)
-        restoring = restoring_module(self._model, self._task.loss)
-        with forked_generators(device), restoring, self._task.evaluating_loss():
+        restoring = restoring_module(self._model, self._task)
+        with forked_generators(device), restoring, self._task.evaluating_loss(self._model.module):
             if config.gradient_norms is not None:
                 gradients = self._gradients(step, x, buffers, config.gradient_norms.batches)
                 norms = gradient_norms(gradients)._asdict()
@@ -114,11 +114,14 @@ class Diagnostics:
     @torch.no_grad()
     def _copy_state_of(self, worker: FlatModel) -> None:
         """Copy the integer buffers and untrained tensors of `worker`, in this model's precision."""
-        values = worker.counters() | untrained_tensors(worker.module)
-        own = self._model.counters() | untrained_tensors(self._model.module)
+        values, own = (
+            model.counters() | untrained_tensors(model.module, self._task.loss_for(model.module))
+            for model in (worker, self._model)
+        )
         for name, tensor in own.items():
-            if name in values and values[name].shape == tensor.shape and not is_expanded(tensor):
-                tensor.copy_(values[name])
+            value = values.get(name, tensor)
+            if value is not tensor and value.shape == tensor.shape and not is_expanded(tensor):
+                tensor.copy_(value)
 
     def _gradients(self, step: int, x: Tensor, buffers: Tensor, m: int) -> Iterator[Tensor]:
         """Yield `m` stochastic gradients [D] at `x`, each averaged over one batch per worker."""

@@ -210,7 +210,8 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
 
 def _untrained_state(model: FlatModel, task: Task) -> dict[str, int]:
     """Return a digest of each untrained tensor of the model and the loss, except a large base."""
-    tensors = without_large_base(untrained_tensors(model.module, task.loss), model.module)
+    untrained = untrained_tensors(model.module, task.loss_for(model.module))
+    tensors = without_large_base(untrained, model.module)
     return {name: digest(local(tensor)) for name, tensor in tensors.items()}
 
 
@@ -540,7 +541,7 @@ class _MetricTrial:
         for model in self._module, None:
             with suppress(Exception), torch.no_grad():
                 results.append(numbers_of(name, task.score(name, output, target, model)))
-        return len(results) == 1 or (len(results) == 2 and not are_close(*results))
+        return len(results) == 1 or (len(results) == 2 and not are_close(*results, equal_nan=True))
 
     def _try_on_enough_samples(self, name: str) -> None:
         """Try a metric of the output. If it fails, add samples: AUC needs every class."""

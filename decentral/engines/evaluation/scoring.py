@@ -169,7 +169,7 @@ class Scoring:
         size, is_shared = self._plan.batch_size, samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
         values = x.new_empty(len(batches), 2, len(averaged), len(x), dtype=torch.float64)
-        loss_state = Snapshot(loss=self._task.loss)
+        loss_state = Snapshot(loss=self._task.loss_for(model.module))
         model.module.eval()
         try:
             for place, number in enumerate(batches):
@@ -231,7 +231,7 @@ class Scoring:
                 name: Parameter(view.clone() if needs_copies or is_misaligned_pair(view) else view)
                 for name, view in model.parameters.views(x).items()
             }
-            with restoring_module(model, self._task.loss) if changes_state else nullcontext():
+            with restoring_module(model, self._task) if changes_state else nullcontext():
                 return call(parameters, buffers, batch, skip_metric)
 
         may_stack = model.takes_vmap and model.evaluates_stacked and len(x) > 1

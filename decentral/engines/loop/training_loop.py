@@ -255,7 +255,7 @@ class TrainingLoop:
             return self.ema_model if uses_final_model else self._fetch_ema()
 
         try:
-            with self._coordinator.evaluator.evaluating():
+            with self._coordinator.evaluator.evaluating(), self._engine.calling_back():
                 if self._callbacks.call(record, model, ema_model):
                     self._lifecycle.end(State.STOPPED)
                 elif self._callbacks.functions and not self._coordinator.is_last_step:

@@ -6,7 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import partial
 from typing import Any
 
@@ -34,6 +34,7 @@ from decentral.engines.evaluation.diagnostics import diagnostics_of
 from decentral.engines.evaluation.own_models import own_metrics
 from decentral.engines.evaluation.scoring import BeforeBatch
 from decentral.engines.experiment import Experiment
+from decentral.engines.simulator.callback_changes import CallbackChanges
 from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.engines.timing import step_seconds
@@ -45,7 +46,7 @@ from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
 from decentral.training.model import trials
-from decentral.training.model.changed_tensors import WorkerTensors, not_finite_names
+from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.recovery import change_workers, rows_of
 from decentral.training.segment import Report, Segment
@@ -66,6 +67,7 @@ class Simulator(Engine):
         self._wants_stop: Callable[[], bool] = lambda: False
         self._wants_pause: Callable[[], bool] = lambda: False
         self._members = tuple(range(experiment.config.workers))
+        self._changes = CallbackChanges(self._model)
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
             with self._using_threads(self._step_threads):
@@ -171,10 +173,17 @@ class Simulator(Engine):
             is_long = time.monotonic() - began >= STOP_DELAY_S
             return is_long and (self._wants_stop() or self._wants_pause())
 
-        with self._using_threads(self._step_threads), self._gradient.segment():
+        with (
+            self._using_threads(self._step_threads),
+            self._changes.training(self._gradient),
+            self._gradient.segment(),
+        ):
             if isinstance(self.replica, SynchronousReplica):
                 return self.replica.run(segment, stops_before)
             return self.replica.run(segment)
+
+    def calling_back(self) -> AbstractContextManager[None]:
+        return self._changes.calling_back(self._gradient, self.replica.buffers)
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
@@ -261,8 +270,7 @@ class Simulator(Engine):
     def not_finite_tensors(self) -> dict[int, set[str]]:
         if (modules := self._gradient.modules) is None:
             return {}
-        loss = self.experiment.task.loss
-        return {w: not_finite_names(modules.model_of(w).module, loss) for w in self.members}
+        return {worker: modules.not_finite_tensors(worker) for worker in self.members}
 
     def checkpoint_bytes(self) -> int:
         with failing_only_the_checkpoint():

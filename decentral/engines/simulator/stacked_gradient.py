@@ -4,7 +4,7 @@ import functools
 import logging
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Literal
 
@@ -29,7 +29,7 @@ from decentral.engines.simulator.stacking_check import (
 )
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.errors import RunError
-from decentral.tasks import FullSampler, Sampler, Task, fetch, read
+from decentral.tasks import FullSampler, Sampler, Stream, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.weights import nonzero
@@ -38,6 +38,8 @@ from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
+from decentral.training.model.object_paths import Path, follow
+from decentral.training.model.user_objects import following_stream, functions_of
 from decentral.training.segment import Batches
 from decentral.utils.generators import seed_torch
 from decentral.utils.messages import say_once, warn
@@ -107,27 +109,29 @@ class StackedGradient:
             name: counter.expand(n, *counter.shape).clone()
             for name, counter in model.counters().items()
         }
-        self._buffers = model.buffers.views(self.buffers) | self.counters
-        self._models = *self._parameters.values(), *self._buffers.values()
+        self.buffers_by_name = model.buffers.views(self.buffers) | self.counters
+        self._models = *self._parameters.values(), *self.buffers_by_name.values()
         self._fixed: dict[tuple[int, int, Mode], Fixed] = {}
         self._convolves = has_convolutions(model)
         self._only_library_code = runs_only_library_code(task, model.module)
         records = model.device == "cpu" and not self._convolves and self._only_library_code
         # If the data is in memory, a recorded pass gets indices, and reads the samples itself.
         self._passes_read = records and in_memory(task.train)
-        self._stacked = StackedPass(task, tuple(self._buffers), autocast)
+        self._stacked = StackedPass(task, tuple(self.buffers_by_name), autocast)
         self._graphs: CudaGraphs | None = None
         self._parallel: ParallelPasses | None = None
         self._recorded: RecordedPasses | None = None
         self._check_next_pass = False
         self.modules = modules
         self.chunk = 1  # workers per pass
-        self._untrained = untrained_tensors(model.module, task.loss)
+        self._untrained = untrained_tensors(model.module, task.loss_for(model.module))
+        self._guards: dict[str, Snapshot] = {}  # of the shared tensors, during a segment
         self._snapshot_constants()
 
         def chunk() -> int:
             return workers_at_once(model, n, records) if autocast is None else 1
 
+        self._is_stream = isinstance(task.train, Stream)
         self._is_collated = is_collated(task.train)
         if model.takes_vmap is None and self._is_collated:
             # Without a trial pass, assume that the model has state.
@@ -164,10 +168,11 @@ class StackedGradient:
             RunError: If the steps change an untrained tensor that the workers share.
         """
         self._begin_segment()
-        before = Snapshot((), (), **self._shared_tensors())
+        self._guards = {name: Snapshot(tensor=t) for name, t in self._shared_tensors().items()}
         yield
         shared = self._shared_tensors()  # the workers may have got their own modules meanwhile
-        if shared and (changed := [name for name in before.changes() if name in shared]):
+        guards, self._guards = self._guards, {}
+        if changed := [name for name in guards if name in shared and guards[name].changes()]:
             raise RunError(
                 f"training changes {changed[0]}, which the simulated workers share. Set engine=ray,"
                 " or change it in the first pass too: each worker then gets its own copy"
@@ -177,6 +182,35 @@ class StackedGradient:
         if len(self.parameters) == 1:
             return {}
         return self._untrained if self.modules is None else self.modules.base
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Enclose the user's code that reads a batch. What it changes holds for all workers."""
+        shared = self._shared_tensors()
+        names = [name for name in self._guards if name.startswith("loss.") and name in shared]
+        before = {name: Snapshot(tensor=shared[name]) for name in names}
+        with following_stream(self._task, self._model.module) as paths:
+            yield
+        self.load_buffers_at(paths)
+        changed = [name for name in names if before[name].changes()]
+        for name in shared.keys() & self._guards.keys() if paths else changed:
+            self._guards[name] = Snapshot(tensor=shared[name])
+        is_recorded = self._recorded is not None or self._graphs is not None
+        if paths or changed or (is_recorded and self._is_stream and self._constants.changes()):
+            self._begin_segment()
+
+    def load_buffers_at(self, paths: Sequence[Path]) -> set[str]:
+        """Give all workers the shared module's buffers at these `paths`, and return their names."""
+        functions = functions_of(self._model.module)
+        if not paths or functions is None:
+            return set()
+        changed = {id(follow(functions.roots, path)) for path in paths}
+        module = self._model.module
+        names = {name for name in self.buffers_by_name if id(module.get_buffer(name)) in changed}
+        names -= self._model.caches
+        for name in names:
+            self.buffers_by_name[name].copy_(module.get_buffer(name))
+        return names
 
     def _begin_segment(self) -> None:
         """Prepare for the next steps, in case a user callback has changed the model or the loss.
@@ -475,7 +509,7 @@ class StackedGradient:
         `results` is `(losses, *buffers, *gradients)`. `has_gradients` means that the pass has
         already set the gradients.
         """
-        loss, first = results[0], 1 + len(self._buffers)
+        loss, first = results[0], 1 + len(self.buffers_by_name)
         after, parts = results[1:first], results[first:]
         targets = self.reduction.targets
         if targets is not None and mode != "none":
@@ -490,7 +524,7 @@ class StackedGradient:
         if self.measures:
             for part in parts:
                 self._squared_norms[where] += squared_norm(part.reshape(len(part), -1))
-        for view, buffer in zip(self._buffers.values(), after, strict=True):
+        for view, buffer in zip(self.buffers_by_name.values(), after, strict=True):
             view[where] = buffer
         return loss.clone()
 
@@ -538,7 +572,8 @@ class StackedGradient:
         if self._passes_read:
             return (indices,)
         seeds = functools.partial(drawn, sampler.sample_seeds)
-        return self._model.cast(read(self._task.train, indices, seeds))
+        with nullcontext() if in_memory(self._task.train) else self._reading():
+            return self._model.cast(read(self._task.train, indices, seeds))
 
     def _samples(self, batch: Tensors) -> Tensors:
         """Fetch the training samples if `batch` holds only indices; otherwise return `batch`."""

@@ -72,7 +72,7 @@ class Watch:
     def __init__(self, model: FlatModel, task: Task):
         ignored = ModulePass(model, task).tensors
         self._generators = generator_states()
-        self._snapshot = Snapshot(ignored, model=model.module, loss=task.loss)
+        self._snapshot = Snapshot(ignored, model=model.module, loss=task.loss_for(model.module))
 
     def obstacle(self) -> Obstacle | None:
         """Return a side effect since this object was created that rules out vmap, or None.

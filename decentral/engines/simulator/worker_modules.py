@@ -3,12 +3,15 @@
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
-from torch import Tensor
+from torch import Tensor, nn
 
 from decentral.tasks import Task
 from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
     ChangedTensors,
+    not_finite_names,
+    shared_tensors,
     untrained_tensors,
     without_large_base,
 )
@@ -22,7 +25,8 @@ class WorkerModules:
 
     The modules share the tensors that are overwritten before each pass, so they need little memory.
     All workers call the user's single loss object, because a callback may modify it. Attributes
-    that the loss modifies itself are saved and restored per worker.
+    that the loss modifies itself are saved and restored per worker. A loss that refers to the model
+    is instead a part of each module.
 
     The modules also share a frozen base that is too large to copy for all `workers`, unless the
     model `has_state`. `ModulePass` describes `counts_targets`.
@@ -42,20 +46,21 @@ class WorkerModules:
     ):
         self._counts_targets = counts_targets
         self._model, self._task, self._autocast = model, task, autocast
-        untrained = untrained_tensors(model.module, task.loss)
+        self._loss = None if "loss" in own_functions(model.module) else task.loss  # the shared one
+        untrained = untrained_tensors(model.module, self._loss)
         small = without_large_base(untrained, model.module, workers)
         parameters = set() if has_state else {*model.module.parameters()}
         base = {name: t for name, t in untrained.items() if name not in small and t in parameters}
         self._shared = [*ModulePass(model, task).tensors, *base.values()]
         of_loss = {name: t for name, t in untrained.items() if name.startswith("loss.")}
         base |= {name: t for name, t in of_loss.items() if name not in small and not has_state}
-        self.base = base
+        self.base = base | shared_tensors(model.module, task.loss_for(model.module))
         self._of_loss = {name: t for name, t in of_loss.items() if name not in base}
         self._passes: dict[int, ModulePass] = {}  # by worker
         # The state of each worker's loss, and the names of the tensors whose values that holds.
         self._losses: dict[int, tuple[Snapshot, set[str]]] = {}
-        self._changed = ChangedTensors(model.module, task.loss)
-        self._initial_loss = Snapshot(copied=self._of_loss.values(), loss=task.loss)
+        self._changed = ChangedTensors(*self._with_loss(model))
+        self._initial_loss = Snapshot(copied=self._of_loss.values(), loss=self._loss)
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
 
     def __call__(
@@ -82,24 +87,31 @@ class WorkerModules:
 
     def changed_tensors(self, worker: int) -> dict[str, Tensor]:
         """Return copies of the tensors that the passes of `worker` have changed."""
-        return copy_to_host(self._changed.state_dict(self.model_of(worker).module, self._task.loss))
+        return copy_to_host(self._changed.state_dict(*self._with_loss(self.model_of(worker))))
 
     def load_tensors(self, worker: int, tensors: Mapping[str, Tensor]) -> None:
         """Load the result of `changed_tensors`."""
         with self._changing_loss(worker):
-            self._changed.load_state_dict(self.model_of(worker).module, self._task.loss, tensors)
+            self._changed.load_state_dict(*self._with_loss(self.model_of(worker)), tensors)
+
+    def not_finite_tensors(self, worker: int) -> set[str]:
+        """Return the names of the untrained tensors of `worker` that contain a NaN or an inf."""
+        return not_finite_names(*self._with_loss(self.model_of(worker)))
+
+    def _with_loss(self, model: FlatModel) -> tuple[nn.Module, Metric]:
+        return model.module, self._task.loss_for(model.module)
 
     @contextmanager
     def _changing_loss(self, worker: int) -> Iterator[None]:
         """Give the shared loss the state of `worker`, and keep its changes for that worker."""
         self._restore_loss_state(worker)
-        before = Snapshot(loss=self._task.loss)
+        before = Snapshot(loss=self._loss)
         yield
         self._per_worker_names.update(before.changes())
         if self._per_worker_names:
             names = self._per_worker_names & self._of_loss.keys()
             copied = [self._of_loss[name] for name in names]
-            self._losses[worker] = Snapshot(copied=copied, loss=self._task.loss), names
+            self._losses[worker] = Snapshot(copied=copied, loss=self._loss), names
 
     def model_of(self, worker: int) -> FlatModel:
         """Return the model of `worker`, and load that worker's state into the shared loss."""

@@ -18,6 +18,7 @@ from decentral.network.comm import all_finite
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import local
 from decentral.training.model.module_copies import is_expanded
+from decentral.training.model.user_objects import functions_of
 
 # The limits of `without_large_base`.
 MAX_COPIES = 2  # of the trained parameters, such as moving averages, beside the limits below
@@ -70,6 +71,7 @@ class ChangedTensors:
 
     def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
         """Call `load_tensors`, and count the loaded tensors as changed from now on."""
+        state = _with_current_names(model, loss, state)
         load_tensors(model, loss, state)
         for name in state:
             self._sums.pop(name, None)
@@ -104,11 +106,42 @@ def load_tensors(model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> No
             held.by_name[name].data = value.clone()
 
 
+def _with_current_names(
+    model: nn.Module, loss: Any, state: Mapping[str, Tensor]
+) -> dict[str, Tensor]:
+    """Rename the entries of `state` that reach a tensor of the model through the loss.
+
+    Earlier releases stored such paths for a loss that refers to the model. The entry of a buffer
+    is dropped, because buffers are stored with the weights.
+    """
+    known = _HeldTensors(model, loss).by_name
+    if state.keys() <= known.keys():
+        return dict(state)
+    through_loss = _HeldTensors(nn.Module(), loss).by_name
+    names = {id(tensor): name for name, tensor in reversed(known.items())}
+    renamed = {}
+    for name, value in state.items():
+        if name in known or name not in through_loss:
+            renamed[name] = value
+        elif id(through_loss[name]) in names:
+            renamed.setdefault(names[id(through_loss[name])], value)
+    return renamed
+
+
 def untrained_tensors(model: nn.Module, loss: Any = None) -> dict[str, Tensor]:
     """Return the dense frozen parameters of `model`, and the tensors in attributes, by path."""
     held = _HeldTensors(model, loss)
     aliases = held.aliases()
     return {name: held.by_name[name] for name in held.dense() if name not in aliases}
+
+
+def shared_tensors(model: nn.Module, loss: Any) -> dict[str, Tensor]:
+    """Return the `untrained_tensors` that all copies of a loss that refers to `model` share."""
+    functions = functions_of(model)
+    if functions is None:
+        return {}
+    shared = {*map(id, functions.originals.shared)}
+    return {name: t for name, t in untrained_tensors(model, loss).items() if id(t) in shared}
 
 
 def attribute_tensors(model: nn.Module) -> dict[str, Tensor]:

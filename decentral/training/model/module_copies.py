@@ -10,6 +10,7 @@ from torch import Tensor, nn
 
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.closures import Rebinder
+from decentral.training.model.user_objects import functions_of
 from decentral.utils.uncopyable import copy_error
 
 
@@ -25,6 +26,8 @@ def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:
 
 def copy_with_memo(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
     """Do `copy_module` with the `memo` of `copy.deepcopy`, which maps ids to copies."""
+    if (functions := functions_of(module)) is not None:
+        functions.originals.share_in(memo)
     for value in Snapshot(module.parameters(), module=module).values():
         if isinstance(value, Tensor) and not value.is_leaf:
             memo[id(value)] = value.detach().clone()

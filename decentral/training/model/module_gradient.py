@@ -25,6 +25,7 @@ from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.shared_weights import SharedWeights
+from decentral.training.model.user_objects import following_stream
 from decentral.training.segment import Batches
 
 LARGE_BYTES = 2**19  # to zero a gradient of this size takes a CPU longer than to call a hook
@@ -430,7 +431,7 @@ class ModuleGradient:
 
     def _loss(self, micro: int) -> Tensor:
         """Read the micro-batch with index `micro`, and return the model's loss on it."""
-        with self.data_stopwatch:
+        with self.data_stopwatch, following_stream(self._task, self._model.module):
             batch = self._model.cast(self._read(micro))
         return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))
 

@@ -76,12 +76,13 @@ def optional(task: Task, data: DataSnapshot | None = None) -> Iterator[None]:
 
 
 @contextmanager
-def restoring_module(model: FlatModel, loss: object = None) -> Iterator[None]:
-    """On exit, restore the state of the module and of `loss`.
+def restoring_module(model: FlatModel, task: Task) -> Iterator[None]:
+    """On exit, restore the state of the module, and of the loss that `task` calls with it.
 
     Trained parameters are not restored, because each pass gets their values from a flat vector.
     Nor is a large frozen base.
     """
+    loss = task.loss_for(model.module)
     small = without_large_base(untrained_tensors(model.module, loss), model.module).values()
     # `restoring` skips integer buffers on a GPU, and the shards of FSDP.
     shards = [local(t) for t in small if type(t) not in (Tensor, nn.Parameter)]

@@ -1,0 +1,119 @@
+"""Finds what has changed in some objects, by path, so that the change can be repeated in a copy."""
+
+import zlib
+from collections import deque
+from collections.abc import Collection, Iterator, Mapping
+from typing import Any, NamedTuple
+
+import numpy as np
+from torch import Tensor, nn
+
+from decentral.tasks.snapshot import MAX_BYTES, MAX_ITEMS, PLAIN, Snapshot, is_same
+from decentral.training.model.object_paths import (
+    ABSENT,
+    Path,
+    Step,
+    follow,
+    parts_of,
+    uncompiled,
+)
+
+COLLECTIONS = (list, deque, set)
+
+
+class Change(NamedTuple):
+    """A changed value.
+
+    Attributes:
+        path: Where the value is.
+        value: The new value, or `ABSENT` if an attribute or an item was removed.
+        old: The replaced value. For a change in place, the former items of a collection.
+        is_in_place: Whether the content of a tensor, an array or a collection has changed.
+        layer: The innermost module that holds the value, or None.
+    """
+
+    path: Path
+    value: Any
+    old: Any
+    is_in_place: bool
+    layer: nn.Module | None
+
+
+class ObjectChanges:
+    """Saves the state of the parts of `roots` of which `copies` holds a separate copy.
+
+    Args:
+        roots: The objects to watch, by name.
+        copies: Their copies. A part that both share needs no watching.
+        ignored: The ids of further parts that are not watched.
+        with_data: Whether to watch long collections and large arrays, which takes time.
+
+    Attributes:
+        paths: The shortest path of each watched part, by its id.
+    """
+
+    def __init__(
+        self,
+        roots: Mapping[str, Any],
+        copies: Mapping[str, Any],
+        ignored: Collection[int] = (),
+        with_data: bool = True,
+    ):
+        self.paths: dict[int, Path] = {}
+        self._saved: list[tuple[Path, Any, Any, nn.Module | None]] = []
+        pending: deque[tuple[Path, Any, Any, nn.Module | None]] = deque(
+            ((Step(name),), root, copies[name], None) for name, root in roots.items()
+        )
+        while pending:
+            path, obj, copied, layer = pending.popleft()
+            obj = uncompiled(obj)
+            if obj is copied or copied is ABSENT or id(obj) in self.paths:
+                continue
+            self.paths[id(obj)] = path
+            if id(obj) in ignored or (not with_data and _is_data(obj)):
+                continue
+            layer = obj if isinstance(obj, nn.Module) else layer
+            parts = parts_of(obj)
+            self._saved.append((path, obj, _state_of(obj, parts), layer))
+            for step, part in parts.items() if len(parts) <= MAX_ITEMS else ():
+                if not isinstance(part, PLAIN):
+                    pending.append(((*path, step), part, follow(copied, [step]), layer))
+
+    def __iter__(self) -> Iterator[Change]:
+        """Yield the changes since this object was created, those with longer paths first."""
+        for path, obj, saved, layer in reversed(self._saved):
+            if isinstance(saved, dict):
+                parts = parts_of(obj)
+                for step in saved | parts:
+                    old, new = saved.get(step, ABSENT), parts.get(step, ABSENT)
+                    if not is_same(new, old):
+                        yield Change((*path, step), new, old, False, layer)
+            elif _has_changed(obj, saved):
+                yield Change(path, obj, saved, True, layer)
+
+
+def _is_data(obj: Any) -> bool:
+    if isinstance(obj, np.ndarray):
+        return obj.nbytes > MAX_BYTES
+    return isinstance(obj, (dict, *COLLECTIONS)) and len(obj) > MAX_ITEMS
+
+
+def _state_of(obj: Any, parts: dict[Step, Any]) -> Any:
+    if isinstance(obj, COLLECTIONS):
+        return [*obj]
+    if isinstance(obj, np.ndarray):
+        return obj.shape, zlib.crc32(obj.tobytes())
+    if not isinstance(obj, Tensor):
+        return parts
+    try:
+        return Snapshot(tensor=obj)
+    except RuntimeError:  # a hook has kept a tensor of a stacked pass
+        return Snapshot()
+
+
+def _has_changed(obj: Any, saved: Any) -> bool:
+    if isinstance(saved, Snapshot):
+        return bool(saved.changes())
+    if isinstance(saved, list):
+        return len(obj) != len(saved) or not all(map(is_same, obj, saved))
+    return _state_of(obj, {}) != saved

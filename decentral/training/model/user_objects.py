@@ -1,0 +1,225 @@
+"""Keeps the copies of a model and its own functions in step with the user's objects.
+
+If a loss refers to the model, workers call a copy of it (see own_functions.py). But a callback or
+a stream changes the user's objects, such as the weight of a penalty. Such a change is repeated in
+all copies in this process.
+"""
+
+import copy
+from collections import deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from typing import Any
+from weakref import WeakValueDictionary
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+
+from decentral.tasks.snapshot import MODULE_DICTS, PLAIN, is_same
+from decentral.tasks.stream import Stream
+from decentral.tasks.task import Metric, Task, own_functions
+from decentral.training.model.object_changes import COLLECTIONS, Change, ObjectChanges
+from decentral.training.model.object_paths import ABSENT, Path, Step, assign, follow, name_of
+from decentral.utils.messages import say_once, warn_once
+
+MODEL = "<model>"  # the name of a root, which is not that of a metric
+
+
+class OwnFunctions(dict[str, Metric]):
+    """The loss and the metrics of one copy, `model`, of the user's `originals`, by name."""
+
+    def __init__(self, model: nn.Module, originals: "UserObjects"):
+        super().__init__()
+        self.model = model
+        self.originals = originals
+        originals.copies[id(self)] = self
+
+    @property
+    def roots(self) -> dict[str, Any]:
+        """The objects at which paths begin."""
+        return {MODEL: self.model, **self}
+
+    def __deepcopy__(self, memo: dict[int, Any]) -> "OwnFunctions":
+        self.originals.share_in(memo)
+        copied = memo[id(self)] = OwnFunctions(copy.deepcopy(self.model, memo), self.originals)
+        copied.update({name: copy.deepcopy(function, memo) for name, function in self.items()})
+        return copied
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return dict, (), None, None, iter(self.items())  # another process lacks the originals
+
+
+def functions_of(module: nn.Module) -> OwnFunctions | None:
+    """Return the functions that belong to this copy of a model, or None if it has none."""
+    functions = own_functions(module)
+    return functions if isinstance(functions, OwnFunctions) else None
+
+
+def following_stream(task: Task, module: nn.Module) -> AbstractContextManager[list[Path]]:
+    """Return the context in which to read a batch for `module`. A stream may change the loss."""
+    functions = functions_of(module)
+    if functions is None or not isinstance(task.train, Stream):
+        return nullcontext([])
+    return functions.originals.repeating_changes(functions, is_quick=True)
+
+
+class UserObjects:
+    """The user's `model`, and the `functions` that refer to it.
+
+    Attributes:
+        shared: The parts of the functions that are never copied.
+        copies: The copies that exist in this process.
+    """
+
+    def __init__(self, model: nn.Module, functions: Mapping[str, Metric], shared: Sequence[Any]):
+        self.functions = functions
+        self.roots: dict[str, Any] = {MODEL: model, **functions}
+        self.shared = shared
+        self.copies: WeakValueDictionary[int, OwnFunctions] = WeakValueDictionary()
+        self._model = model
+        self._trained = {id(p) for p in model.parameters() if p.requires_grad}
+        self._assigned: dict[Path, list[Any]] = {}  # objects that the copies share from then on
+
+    def share_in(self, memo: dict[int, Any]) -> None:
+        """Make a `copy.deepcopy` with this `memo` keep the shared parts."""
+        for parts in self.shared, *self._assigned.values():
+            memo.update({id(part): part for part in parts})
+
+    @contextmanager
+    def repeating_changes(
+        self,
+        reference: OwnFunctions,
+        is_kept: Callable[[Path], bool] | None = None,
+        is_quick: bool = False,
+    ) -> Iterator[list[Path]]:
+        """Repeat in all copies what the context changes in the user's objects.
+
+        Trained parameters, modes and hooks are left out.
+
+        Args:
+            reference: A copy that trains.
+            is_kept: Says whether training changes the value at a path. Each copy keeps its own.
+            is_quick: Whether to leave out large data, and the layers inside the model.
+
+        Yields:
+            A list that receives the changed paths on exit.
+        """
+        layers = [self._model] if is_quick else [*self._model.modules()]
+        modes = {layer: layer.training for layer in layers}
+        ignored = self._trained
+        if is_quick:
+            owners = {id(getattr(each, "__self__", each)) for each in self.functions.values()}
+            ignored = ignored | ({*map(id, self._model.children())} - owners)
+        watch = ObjectChanges(self.roots, reference.roots, ignored, with_data=not is_quick)
+        paths: list[Path] = []
+        yield paths
+        changes = [*watch]
+        # Inference with the user's model leaves caches and merged weights in some layers.
+        skipped = {change.layer for change in changes if _is_reshaped(change, reference)}
+        skipped |= {layer for layer in layers[1:] if _has_switched(layer, modes[layer])}
+        for change in changes:
+            if is_kept is not None and is_kept(change.path):
+                say_once("a callback changes values that training changes too; workers keep theirs")
+            elif change.layer in modes and _alters_layout(change):
+                warn_once(
+                    f"{name_of(change.path)} was replaced, but the workers keep the layers,"
+                    " parameters and buffers with which the run began; change them in place"
+                )
+            elif change.layer not in skipped:
+                self._repeat(change, watch.paths)
+                paths.append(change.path)
+
+    def _repeat(self, change: Change, paths: Mapping[int, Path]) -> None:
+        """Make `change` in all copies. `paths` locates the user's parts that have copies."""
+        shared: dict[int, Any] = {}
+        for functions in [*self.copies.values()]:
+            roots = functions.roots
+
+            def convert(value: Any, roots: Mapping[str, Any] = roots) -> Any:
+                return _converted(value, roots, paths, shared)
+
+            if change.is_in_place:
+                _change_content(follow(roots, change.path), change, convert)
+            else:
+                _change_part(follow(roots, change.path[:-1]), change, convert)
+        earlier = self._assigned.get(change.path, []) if change.is_in_place else []
+        self._assigned[change.path] = [*earlier, *shared.values()]
+
+
+def _is_registered(change: Change) -> bool:
+    """Return whether `change` assigns a layer, a parameter or a buffer of a module."""
+    return not change.is_in_place and change.path[-2].key in MODULE_DICTS
+
+
+def _alters_layout(change: Change) -> bool:
+    """Return whether `change` replaces a layer or a parameter."""
+    return _is_registered(change) and change.path[-2].key != "_buffers"
+
+
+def _is_reshaped(change: Change, reference: OwnFunctions) -> bool:
+    """Return whether `change` adds, removes or resizes a buffer."""
+    if change.path[-2:-1] != (Step("_buffers", True),):
+        return False
+    pair = change.value, follow(reference.roots, change.path)
+    return not all(isinstance(each, Tensor) for each in pair) or pair[0].shape != pair[1].shape
+
+
+def _has_switched(layer: nn.Module, was_training: bool) -> bool:
+    """Return whether a layer with its own `train` method is now in the other mode."""
+    return layer.training != was_training and type(layer).train is not nn.Module.train
+
+
+def _converted(
+    value: Any, roots: Mapping[str, Any], paths: Mapping[int, Path], shared: dict[int, Any]
+) -> Any:
+    """Return what the copy `roots` holds for the user's `value`. Add what is `shared` instead."""
+    if isinstance(value, PLAIN) or value is ABSENT:
+        return value
+    if id(value) in paths and (known := follow(roots, paths[id(value)])) is not ABSENT:
+        return known
+    if type(value) is Tensor:
+        return value.detach().clone()
+    if type(value) is np.ndarray:
+        return value.copy()
+    if type(value) in (list, tuple, set):
+        return type(value)(_converted(item, roots, paths, shared) for item in value)
+    if type(value) is dict:
+        return {key: _converted(item, roots, paths, shared) for key, item in value.items()}
+    shared[id(value)] = value
+    return value
+
+
+def _change_part(owner: Any, change: Change, convert: Callable[[Any], Any]) -> None:
+    """Repeat an assignment in a copy, `owner`, of the object that holds the value."""
+    step = change.path[-1]
+    if owner is ABSENT or not (step.is_attribute or isinstance(owner, dict)):
+        return
+    old, value = follow(owner, [step]), convert(change.value)
+    if _is_registered(change) and isinstance(old, Tensor) and type(value) is Tensor:
+        value = value.to(old)  # the copy may have another dtype and device
+    assign(owner, step, value)
+
+
+@torch.no_grad()
+def _change_content(target: Any, change: Change, convert: Callable[[Any], Any]) -> None:
+    """Repeat a change in place in `target`, a copy of a tensor, an array or a collection."""
+    value = change.value
+    if target is value:
+        return
+    if isinstance(value, Tensor) and isinstance(target, Tensor):
+        try:
+            target.copy_(value.view_as(target))
+        except RuntimeError:  # the tensor was resized, or its copy is expanded
+            target.data = value.to(target, copy=True)
+    elif isinstance(value, np.ndarray) and np.shape(target) == value.shape:
+        target[...] = value
+    elif isinstance(value, list) and isinstance(target, list):
+        pairs = enumerate(zip(value, change.old, strict=False))
+        common = min(len(value), len(change.old))
+        first = next((place for place, pair in pairs if not is_same(*pair)), common)
+        target[first:] = [convert(item) for item in value[first:]]
+    elif isinstance(value, COLLECTIONS) and isinstance(target, deque | set):
+        items = [convert(item) for item in value]
+        target.clear()
+        (target.update if isinstance(target, set) else target.extend)(items)
