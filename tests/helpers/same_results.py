@@ -60,6 +60,12 @@ AVERAGES = {
         "algorithm": PGA | {"bits": 4},
     },
 }
+RECIPE = PGA | {"ddp_recipe": True, "ddp_warmup": 3}
+EMA_AND_RECIPE = {
+    "ema": {"algorithm": PGA, "ema": 0.8},
+    "ddp_recipe": {"algorithm": RECIPE, "gradient": {"clip_norm": 0.5}},
+    "ddp_recipe with bits and ema": {"algorithm": RECIPE | {"bits": 4}, "ema": 0.8},
+}
 RUNS = {
     **{name: WIDE | keys for name, keys in AVERAGES.items()},
     **CASES,
@@ -68,6 +74,11 @@ RUNS = {
     "replay of many workers": BEYOND_REPLAY | {"task": {"name": "digits"}, "workers": 128},
     "convolutions": BEYOND_REPLAY
     | {"task": {"name": "digits", "model": {"name": "cnn"}}, "steps": 8},
+    **{
+        f"{name}{where}": WIDE | engine | keys
+        for name, keys in EMA_AND_RECIPE.items()
+        for where, engine in {"": {}, " on Ray": EARLY}.items()
+    },
     "kill and join": KILL_AND_JOIN,
     "kill and join on Ray": KILL_AND_JOIN | {"engine": "ray"},
     **{
@@ -90,7 +101,8 @@ def of_run(config):
     result = decentral.run(config)
     records = result.metrics.drop(columns=["time_s", "samples_per_s"], errors="ignore")
     records = records.to_dict("records")
-    return digest(records, result.workers.to_dict("records"), result.model.state_dict())
+    models = [model.state_dict() for model in (result.model, result.ema_model) if model is not None]
+    return digest(records, result.workers.to_dict("records"), *models)
 
 
 def wrapped(method, width=5, **options):
