@@ -67,7 +67,7 @@ class EitherKeys(dict[Any, Any]):
 
 # `add_representer` would detach a dumper from the table that it shares with its base class.
 for _dumper in SafeRepresenter, yaml.SafeDumper, yaml.Dumper:
-    _dumper.yaml_representers[EitherKeys] = SafeRepresenter.represent_dict
+    _dumper.yaml_representers[EitherKeys] = SafeRepresenter.yaml_representers[dict]
 
 
 class StoredFields(dict[str, Any]):

@@ -26,6 +26,7 @@ MODULE_DICTS = ("_modules", "_parameters", "_buffers")  # their entries count as
 # To stay fast, a snapshot does not descend into longer containers or copy larger arrays.
 MAX_ITEMS, MAX_BYTES = 2**10, 2**20
 SAMPLE_SIZE = 2**12  # numbers of a larger tensor, which show most writes through `.data`
+TINY_SIZE = 16
 _ABSENT = object()
 
 
@@ -150,6 +151,12 @@ def is_library_class(kind: type) -> bool:
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return kind is not SimpleNamespace
     return "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
+
+
+def mark_of(tensor: Tensor) -> object:
+    """Return a value that is quick to get, and that changes with most writes to `tensor`."""
+    version = 0 if tensor.is_inference() else tensor._version  # it misses writes through `.data`
+    return version, tensor.tolist() if tensor.is_cpu and tensor.numel() <= TINY_SIZE else None
 
 
 def is_same(new: object, old: object) -> bool:

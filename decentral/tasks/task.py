@@ -384,8 +384,8 @@ class Task:
 
         The layers of `model` keep their mode, even if the loss holds them.
         """
-        loss = self.loss_for(model)
-        loss = getattr(loss, "__self__", loss)
+        function = self.loss_for(model)
+        loss: Any = getattr(function, "__self__", function)
         is_training = isinstance(loss, nn.Module) and loss.training
         layers = {*model.modules()} if is_training and isinstance(model, nn.Module) else set()
         if not is_training or loss in layers:

@@ -31,7 +31,7 @@ from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.errors import RunError
 from decentral.tasks import FullSampler, Sampler, Stream, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
-from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.snapshot import Snapshot, mark_of
 from decentral.tasks.weights import nonzero
 from decentral.training.measurements import squared_norm
 from decentral.training.model.changed_tensors import untrained_tensors
@@ -187,17 +187,18 @@ class StackedGradient:
     def _reading(self) -> Iterator[None]:
         """Enclose the user's code that reads a batch. What it changes holds for all workers."""
         shared = self._shared_tensors()
-        names = [name for name in self._guards if name.startswith("loss.") and name in shared]
-        before = {name: Snapshot(tensor=shared[name]) for name in names}
+        has_copies = functions_of(self._model.module) is not None
+        names = [n for n in self._guards if n in shared and (has_copies or n.startswith("loss."))]
+        before = {name: mark_of(shared[name]) for name in names}
         with following_stream(self._task, self._model.module) as paths:
             yield
         self.load_buffers_at(paths)
-        changed = [name for name in names if before[name].changes()]
-        for name in shared.keys() & self._guards.keys() if paths else changed:
-            self._guards[name] = Snapshot(tensor=shared[name])
+        for name, mark in before.items():
+            if mark_of(shared[name]) != mark:
+                self._guards[name] = Snapshot(tensor=shared[name])
         is_recorded = self._recorded is not None or self._graphs is not None
-        if paths or changed or (is_recorded and self._is_stream and self._constants.changes()):
-            self._begin_segment()
+        if is_recorded and self._is_stream and (paths or self._constants.changes()):
+            self._discard_recordings()
 
     def load_buffers_at(self, paths: Sequence[Path]) -> set[str]:
         """Give all workers the shared module's buffers at these `paths`, and return their names."""
@@ -221,13 +222,14 @@ class StackedGradient:
         if self.modules is not None:
             return
         if self._constants.changes():
-            self._snapshot_constants()
-            self._only_library_code &= runs_only_library_code(self._task, self._model.module)
-            self._recorded = (
-                RecordedPasses() if self._recorded and self._only_library_code else None
-            )
-            self._graphs = self._graphs and CudaGraphs(self._model.module)
+            self._discard_recordings()
         self._check_next_pass = not self._only_library_code
+
+    def _discard_recordings(self) -> None:
+        self._snapshot_constants()
+        self._only_library_code &= runs_only_library_code(self._task, self._model.module)
+        self._recorded = RecordedPasses() if self._recorded and self._only_library_code else None
+        self._graphs = self._graphs and CudaGraphs(self._model.module)
 
     def model_of(self, row: int) -> FlatModel:
         """Return the model with the integer buffers and Python attributes of the worker in `row`.

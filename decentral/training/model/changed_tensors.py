@@ -98,11 +98,11 @@ def load_tensors(model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> No
         if name not in state and name not in aliases and _memory(tensor) in written
     }
     for name, value in state.items():
-        if tensors[name].dtype == value.dtype and not is_expanded(tensors[name]):
+        if _is_alike(tensors[name], value) and not is_expanded(tensors[name]):
             tensors[name].copy_(value)
     for name, saved in {**unchanged, **state}.items():
         tensor, value = tensors[name], saved.to(tensors[name].device)
-        if tensor.dtype != value.dtype or digest(tensor) != digest(value):
+        if not _is_alike(tensor, value) or digest(tensor) != digest(value):
             held.by_name[name].data = value.clone()
 
 
@@ -240,6 +240,10 @@ class _HeldTensors(Snapshot):
         elif id(obj) not in self._ignored:
             self.by_name[name], self._paths[name] = obj, [*self._path]
         self._path.pop()
+
+
+def _is_alike(a: Tensor, b: Tensor) -> bool:
+    return (a.dtype, a.shape) == (b.dtype, b.shape)
 
 
 def _memory(tensor: Tensor) -> int:

@@ -5,9 +5,10 @@ would compute with the layer of the original. module_copies.py calls this module
 """
 
 import dis
+import inspect
 import weakref
 from collections import OrderedDict
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
 from itertools import filterfalse
@@ -241,3 +242,41 @@ def _global_names(code: CodeType) -> tuple[set[str], set[str]]:
             read |= inner_read
             assigned |= inner_assigned
     return read, assigned
+
+
+def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[str]:
+    """Return the names in the code of `functions`, and in the functions and methods that it names.
+
+    Methods are looked up in the objects of `functions` and in `layers`.
+    """
+    pending = [*functions]
+    owners = [getattr(function, "__self__", function) for function in pending]
+    kinds = {base for each in (*owners, *layers) for base in type(each).__mro__}
+    scopes = [vars(kind) for kind in filterfalse(is_library_class, kinds)]
+    names: set[str] = set()
+    seen: dict[int, Any] = {}
+    while pending:
+        if id(value := pending.pop()) in seen:
+            continue
+        seen[id(value)] = value
+        if isinstance(value, FunctionType):
+            for cell in value.__closure__ or ():
+                with suppress(ValueError):  # the variable has no value yet
+                    pending += filter(inspect.isroutine, [cell.cell_contents])
+            used = _names_in(value.__code__)
+            names |= used
+            found = [scope.get(name) for scope in (*scopes, value.__globals__) for name in used]
+            pending += [each for each in found if isinstance(each, FunctionType | property)]
+        elif isinstance(value, MethodType):
+            pending.append(value.__func__)
+        elif isinstance(value, partial | property):
+            pending.append(value.func if isinstance(value, partial) else value.fget)
+        elif callable(value):
+            pending.append(value.forward if isinstance(value, nn.Module) else type(value).__call__)
+    return names
+
+
+def _names_in(code: CodeType) -> set[str]:
+    """Return the attributes and global variables that `code` and its inner functions use."""
+    inner = [_names_in(each) for each in code.co_consts if isinstance(each, CodeType)]
+    return {*code.co_names}.union(*inner)

@@ -3,6 +3,7 @@
 import zlib
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping
+from operator import is_
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -19,6 +20,7 @@ from decentral.training.model.object_paths import (
 )
 
 COLLECTIONS = (list, deque, set)
+MAX_SETTINGS = 16  # a longer collection of objects holds data
 
 
 class Change(NamedTuple):
@@ -73,32 +75,58 @@ class ObjectChanges:
             if id(obj) in ignored or (not with_data and _is_data(obj)):
                 continue
             layer = obj if isinstance(obj, nn.Module) else layer
-            parts = parts_of(obj)
+            parts = {} if isinstance(obj, dict) and len(obj) > MAX_ITEMS else parts_of(obj)
             self._saved.append((path, obj, _state_of(obj, parts), layer))
-            for step, part in parts.items() if len(parts) <= MAX_ITEMS else ():
+            for step, part in parts.items():
                 if not isinstance(part, PLAIN):
                     pending.append(((*path, step), part, follow(copied, [step]), layer))
 
     def __iter__(self) -> Iterator[Change]:
         """Yield the changes since this object was created, those with longer paths first."""
         for path, obj, saved, layer in reversed(self._saved):
-            if isinstance(saved, dict):
-                parts = parts_of(obj)
-                for step in saved | parts:
-                    old, new = saved.get(step, ABSENT), parts.get(step, ABSENT)
-                    if not is_same(new, old):
-                        yield Change((*path, step), new, old, False, layer)
+            if isinstance(saved, _Items):
+                if not _are_same(obj.values(), saved.items.values()):
+                    before = {Step(key): value for key, value in saved.items.items()}
+                    yield from _assignments(path, before, parts_of(dict(obj)), layer)
+            elif isinstance(saved, dict):
+                yield from _assignments(path, saved, parts_of(obj), layer)
             elif _has_changed(obj, saved):
                 yield Change(path, obj, saved, True, layer)
 
 
+class _Items(NamedTuple):
+    """A shallow copy of a long dict."""
+
+    items: dict[Any, Any]
+
+
+def _assignments(
+    path: Path, before: dict[Step, Any], after: dict[Step, Any], layer: nn.Module | None
+) -> Iterator[Change]:
+    for step in before | after:
+        old, new = before.get(step, ABSENT), after.get(step, ABSENT)
+        if not is_same(new, old):
+            yield Change((*path, step), new, old, False, layer)
+
+
+def _are_same(new: Collection[Any], old: Collection[Any]) -> bool:
+    # The first comparison only saves time.
+    return len(new) == len(old) and (all(map(is_, new, old)) or all(map(is_same, new, old)))
+
+
 def _is_data(obj: Any) -> bool:
+    """Return whether `obj` is a large array, or a collection of many numbers or some samples."""
     if isinstance(obj, np.ndarray):
         return obj.nbytes > MAX_BYTES
-    return isinstance(obj, (dict, *COLLECTIONS)) and len(obj) > MAX_ITEMS
+    if not isinstance(obj, (dict, tuple, *COLLECTIONS)) or len(obj) <= MAX_SETTINGS:
+        return False
+    first = next(iter(obj.values() if isinstance(obj, dict) else obj))
+    return len(obj) > MAX_ITEMS or not isinstance(first, (*PLAIN, nn.Module))
 
 
 def _state_of(obj: Any, parts: dict[Step, Any]) -> Any:
+    if isinstance(obj, dict) and len(obj) > MAX_ITEMS:
+        return _Items(dict(obj))
     if isinstance(obj, COLLECTIONS):
         return [*obj]
     if isinstance(obj, np.ndarray):
@@ -115,5 +143,5 @@ def _has_changed(obj: Any, saved: Any) -> bool:
     if isinstance(saved, Snapshot):
         return bool(saved.changes())
     if isinstance(saved, list):
-        return len(obj) != len(saved) or not all(map(is_same, obj, saved))
+        return not _are_same(obj, saved)
     return _state_of(obj, {}) != saved

@@ -96,8 +96,12 @@ def _constant_parts(
         _add_functions(module, originals, memo)
         dtype = getattr(torch, config.dtype)
         model = FlatModel(module, dtype, autocast=config.gradient.autocast, with_x=False)
-        averaged = [*module.parameters(), *module.buffers()]
-        before = Snapshot(averaged, model=module, loss=task.loss_for(module))
+        # The statistics of a norm, unlike the user's counters, do not start anything later.
+        norms = [layer for layer in module.modules() if hasattr(layer, "running_mean")]
+        statistics = [buffer for layer in norms for buffer in layer.buffers()]
+        before = Snapshot(
+            [*module.parameters(), *statistics], model=module, loss=task.loss_for(module)
+        )
         trials.first_losses(task, model, shard, config.task.batch_size, config)[0]()
         min_bytes = MAX_BYTES if before.changes() else 0
         large = [part for part in large if part.nbytes > min_bytes and id(part) in memo]

@@ -9,6 +9,7 @@ import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cached_property
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -16,9 +17,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from decentral.tasks.snapshot import MODULE_DICTS, PLAIN, is_same
+from decentral.tasks.snapshot import MODULE_DICTS, PLAIN, Snapshot, is_same
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Metric, Task, own_functions
+from decentral.training.model.closures import names_used_by
 from decentral.training.model.object_changes import COLLECTIONS, Change, ObjectChanges
 from decentral.training.model.object_paths import ABSENT, Path, Step, assign, follow, name_of
 from decentral.utils.messages import say_once, warn_once
@@ -79,6 +81,7 @@ class UserObjects:
         self.copies: WeakValueDictionary[int, OwnFunctions] = WeakValueDictionary()
         self._model = model
         self._trained = {id(p) for p in model.parameters() if p.requires_grad}
+        self._does_inference = False  # whether a callback has used the model for that
         self._assigned: dict[Path, list[Any]] = {}  # objects that the copies share from then on
 
     def share_in(self, memo: dict[int, Any]) -> None:
@@ -95,7 +98,8 @@ class UserObjects:
     ) -> Iterator[list[Path]]:
         """Repeat in all copies what the context changes in the user's objects.
 
-        Trained parameters, modes and hooks are left out.
+        Trained parameters, modes and hooks are left out. Once a callback has used the model for
+        inference, so are the attributes of the model that the functions do not name.
 
         Args:
             reference: A copy that trains.
@@ -105,30 +109,67 @@ class UserObjects:
         Yields:
             A list that receives the changed paths on exit.
         """
-        layers = [self._model] if is_quick else [*self._model.modules()]
-        modes = {layer: layer.training for layer in layers}
         ignored = self._trained
         if is_quick:
             owners = {id(getattr(each, "__self__", each)) for each in self.functions.values()}
             ignored = ignored | ({*map(id, self._model.children())} - owners)
         watch = ObjectChanges(self.roots, reference.roots, ignored, with_data=not is_quick)
         paths: list[Path] = []
-        yield paths
+        with nullcontext() if is_quick else self._noticing_inference():
+            yield paths
         changes = [*watch]
-        # Inference with the user's model leaves caches and merged weights in some layers.
-        skipped = {change.layer for change in changes if _is_reshaped(change, reference)}
-        skipped |= {layer for layer in layers[1:] if _has_switched(layer, modes[layer])}
+        self._does_inference |= any(_is_reshaped(change, reference) for change in changes)
         for change in changes:
             if is_kept is not None and is_kept(change.path):
-                say_once("a callback changes values that training changes too; workers keep theirs")
-            elif change.layer in modes and _alters_layout(change):
-                warn_once(
-                    f"{name_of(change.path)} was replaced, but the workers keep the layers,"
-                    " parameters and buffers with which the run began; change them in place"
-                )
-            elif change.layer not in skipped:
+                if not self._does_inference:
+                    say_once("workers keep the values that both training and a callback change")
+            elif self._applies(change, watch.paths, reference):
                 self._repeat(change, watch.paths)
                 paths.append(change.path)
+
+    @contextmanager
+    def _noticing_inference(self) -> Iterator[None]:
+        """Note whether the context loads weights into the user's model, or switches its mode."""
+        modes = {layer: layer.training for layer in self._model.modules()}
+        last = [p for p in self._model.parameters() if id(p) in self._trained][-1:]
+        weights = Snapshot(weights=last)
+        yield
+        has_switched = any(layer.training != mode for layer, mode in modes.items())
+        are_replaced = not {*last} <= {*self._model.parameters()}
+        self._does_inference |= has_switched or are_replaced or bool(weights.changes())
+
+    def _applies(self, change: Change, paths: Mapping[int, Path], reference: OwnFunctions) -> bool:
+        """Return whether `change` is meant for training, and can be repeated in the copies."""
+        current = follow(reference.roots, change.path)
+        if _is_reshaped(change, reference) or _is_rounded(change.value, current):
+            return False
+        is_in_model = change.layer in {*self._model.modules()}
+        if is_in_model and self._does_inference:
+            # Inference leaves caches, merged weights and flags in the model.
+            steps = change.path[len(paths[id(change.layer)]) :]
+            if steps[0].key in ("_parameters", "_modules"):
+                return False
+            if steps[steps[0].key == "_buffers"].key not in self._names_in_functions:
+                if type(change.value) is float:
+                    say_once(
+                        f"the change of {name_of(change.path)} does not reach the workers, because"
+                        " a callback uses that model for inference; use progress.model for that"
+                    )
+                return False
+        parts = {*map(id, reference.model.modules()), *map(id, reference.model.parameters())}
+        replaces_part = id(current) in parts and id(change.value) not in paths
+        if not change.is_in_place and (replaces_part or (is_in_model and _alters_layout(change))):
+            warn_once(
+                "a callback or a stream has replaced the model, a layer or a parameter, but workers"
+                " keep those with which the run began"
+            )
+            return False
+        return True
+
+    @cached_property
+    def _names_in_functions(self) -> set[str]:
+        """The names that the functions use, also through the methods that they call."""
+        return names_used_by(self.functions.values(), self._model.modules())
 
     def _repeat(self, change: Change, paths: Mapping[int, Path]) -> None:
         """Make `change` in all copies. `paths` locates the user's parts that have copies."""
@@ -165,9 +206,12 @@ def _is_reshaped(change: Change, reference: OwnFunctions) -> bool:
     return not all(isinstance(each, Tensor) for each in pair) or pair[0].shape != pair[1].shape
 
 
-def _has_switched(layer: nn.Module, was_training: bool) -> bool:
-    """Return whether a layer with its own `train` method is now in the other mode."""
-    return layer.training != was_training and type(layer).train is not nn.Module.train
+def _is_rounded(value: Any, current: Any) -> bool:
+    """Return whether `value` is the tensor `current`, in another dtype."""
+    if not (isinstance(value, Tensor) and isinstance(current, Tensor)):
+        return False
+    is_dense = value.layout is current.layout is torch.strided
+    return is_dense and value.dtype != current.dtype and value.equal(current.to(value))
 
 
 def _converted(

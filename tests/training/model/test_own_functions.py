@@ -290,6 +290,7 @@ SETTINGS = {
     "namespace": (Namespace(weight=1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
     "slots": (Slots(1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
     "dict": ({}, lambda s: s.get("weight", 1.0), lambda s, v: s.update(weight=v)),
+    "long dict": (dict.fromkeys(range(2000), 1.0), lambda s: s[7], lambda s, v: s.update({7: v})),
     "list": ([1.0], lambda s: s[-1], lambda s, v: s.append(v)),
     "large array": (np.ones(2**18), lambda s: float(s[77]), lambda s, v: s.put(77, v)),
     "teacher": (
@@ -358,6 +359,64 @@ def test_sampling_from_the_users_model_leaves_the_state_of_the_workers_unchanged
     assert "warnings" not in result.summary
 
 
+class Generating(Variational):
+    def __init__(self):
+        super().__init__()
+        self.cache, self.gain = None, 1.0
+        self.gamma.fill_(0.3)
+        self[0].bias.requires_grad_(False)
+
+    def train(self, mode=True):
+        self.gain = 1.0 if mode else 0.5
+        return super().train(mode)
+
+    def forward(self, x):
+        return self.gain * super().forward(x if self.cache is None else x + self.cache)
+
+
+USES = {
+    "mode": lambda trainer: trainer.model.eval(),
+    "cache": lambda trainer: setattr(trainer.model, "cache", torch.ones(4)),
+    "export": lambda trainer: trainer.model.bfloat16(),
+    "merge": lambda trainer: trainer.model[0].bias.add_(1),
+    "swap": lambda trainer: setattr(trainer, "model", Generating()),
+}
+
+
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+def test_inference_with_the_users_model_does_not_change_the_training(use):
+    class Owner:
+        def __init__(self):
+            torch.manual_seed(0)
+            self.model = Generating()
+
+        def loss(self, output, target):
+            return self.model.loss(output, target) + self.model[0].bias.sum() * output.mean()
+
+    def callback(progress):
+        trainer.model.load_state_dict(progress.model.state_dict())
+        use(trainer)
+
+    trainer, plain = Owner(), Owner()
+    assert_same_losses(run(trainer.model, trainer.loss, [callback]), run(plain.model, plain.loss))
+
+
+def test_a_run_resumes_if_its_stream_stores_tensors_of_several_sizes_in_the_loss(tmp_path):
+    class Reading(Holder):
+        def samples(self, worker, epoch):
+            self.order = torch.randperm(9 + 3 * worker)
+            yield from (self.settings[index] for index in self.order)
+
+    def train(**overrides):
+        trainer = Reading(variational(), points(), lambda _: 1.0)
+        stream = decentral.Stream(trainer.samples)
+        return run(trainer.model, trainer.loss, overrides=overrides, train=stream)
+
+    train(out=tmp_path, steps=3, checkpoint={"every": 3})
+    resumed = train(out=tmp_path, auto_resume=True, checkpoint={"every": 3})
+    torch.testing.assert_close(resumed.model.state_dict(), train().model.state_dict())
+
+
 def test_a_callback_may_give_the_model_an_object_that_cannot_be_copied():
     def callback(progress):
         model[0].messages = messages
@@ -370,7 +429,7 @@ def test_a_callback_may_give_the_model_an_object_that_cannot_be_copied():
 def test_a_callback_that_replaces_a_layer_gets_a_warning():
     model = variational()
     result = run(model, model.loss, [lambda _: setattr(model, "1", nn.ReLU())])
-    assert "model.1 was replaced" in result.summary["warnings"][0]
+    assert "has replaced the model, a layer" in result.summary["warnings"][0]
 
 
 class Tempered(nn.Module):
@@ -432,13 +491,14 @@ class Owner:
     def __init__(self, data, changes):
         self.model, self.data, self.changes = new_model(), data, changes
         self.large = torch.zeros(2**19, dtype=torch.float64)
-        self.step = 0
+        self.model.register_buffer("step", torch.tensor(0))
 
     def loss(self, output, target):
         if self.model.training:
             SEEN.add((self.large.data_ptr(), id(self.data)))
-            self.step += self.changes == "later"
-            if self.changes == "at once" or self.step > 2:
+            if self.changes == "later":
+                self.model.step += 1
+            if self.changes == "at once" or self.model.step > 2:
                 self.large[12_345] += output.detach().mean()
         return F.cross_entropy(output * (1 + self.large[12_345].item()), target)
 
