@@ -30,13 +30,14 @@ def logistic(
     dim: PositiveInt = 10,
     samples_per_worker: PositiveInt = 8000,
     iid: bool = False,
+    normalize: bool = False,
 ) -> Task:
     """Fit a logistic regression to random data, which differ between workers unless `iid` is true.
 
     Worker i minimises f_i(x) = mean_m ln(1 + exp(-y_im h_im'x)) over its samples m.
     h ~ N(0, 10 I) [dim]; y = +1 with probability 1 / (1 + exp(-h'x_i*)), else -1; x_i* ~ N(0, I).
     This is the setting of Chen et al., "Accelerating gossip SGD with periodic global averaging",
-    ICML 2021 (arXiv 2105.09080), who do not say how they draw x*.
+    ICML 2021 (arXiv 2105.09080). As we recall, they also scale x* to the length 1.
 
     Training starts at zero, and the models are evaluated on the training data.
 
@@ -46,6 +47,7 @@ def logistic(
         dim: the number of features.
         samples_per_worker: the size of each shard.
         iid: whether all workers share one x*.
+        normalize: whether to scale each x* to the length 1, which makes the labels noisier.
 
     Returns:
         The task.
@@ -57,7 +59,8 @@ def logistic(
         rng = np.random.default_rng([seed, i])
         local = rng.standard_normal(dim)  # always drawn, so that `iid` changes only the labels
         features[i] = np.sqrt(10.0) * rng.standard_normal((samples_per_worker, dim))
-        score = features[i] @ (shared if iid else local)
+        truth = shared if iid else local
+        score = features[i] @ (truth / np.linalg.norm(truth) if normalize else truth)
         signs[i] = np.where(rng.logistic(size=samples_per_worker) < score, 1.0, -1.0)
     data = (torch.from_numpy(features).flatten(0, 1), torch.from_numpy(signs).flatten())
     return Task(
