@@ -47,6 +47,8 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     options = chosen.options
     accepted = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
     parts = {part: options.pop(part) for part in PARTS if part in options and part not in accepted}
+    if "schedule" in parts and chosen.name in SCHEDULED_BY_PERIOD:
+        options.setdefault("period", 1)  # for the schedule that is replaced
     shared = {name: options.pop(name) for name in SHARED if name in options}
     if "bits" in options and (codec := CODEC_OPTIONS.get(chosen.name)):
         if codec in options:
@@ -191,6 +193,16 @@ def _shared(
 
 
 SENDING = "bits", "overlap"  # shared, unless a method has such an option itself
+# These methods require a `period`, and use it only for their schedule.
+SCHEDULED_BY_PERIOD = (
+    "local_sgd",
+    "post_local_sgd",
+    "scaffold",
+    "fedprox",
+    "slowmo",
+    "gossip_pga",
+    "gt_pga",
+)
 CODEC_OPTIONS = {"choco_sgd": "compression", "streaming_diloco": "wire"}  # which `bits` sets
 SHARED = tuple(name for name in inspect.signature(_shared).parameters if name not in SENDING)
 

@@ -16,6 +16,7 @@ from decentral.utils.messages import warn_once
 NUMBER = (int, float, np.integer, np.floating)
 ROW_SUM_TOLERANCE = 1e-5  # allows for matrices that were computed in float32
 MAX_ROUNDING = 0.025  # the largest error of a row's sum that is attributed to rounded entries
+SOLVER_TOLERANCE = 1e-3  # a smaller error needs no rounded entries to explain it
 MAX_SCALINGS = 1000  # Sinkhorn iterations that repair a rounded matrix
 WITHOUT_NEGATIVE = "use weights from 0 to 1, or give only the graph, with weights: metropolis"
 
@@ -98,26 +99,29 @@ def _keep_mixing(graph: nx.Graph) -> bool:
 def _repair_rounding(W: Any) -> Any:
     """Rescale a sparse mixing matrix with entries such as 0.3333, and warn.
 
-    Return None if its rows already sum to 1, or if rounding does not explain their sums. The result
-    is symmetric if `W` is, and doubly stochastic if `W` is so up to rounding.
+    Return None if its rows already sum to 1, or if neither rounding nor a solver's tolerance
+    explains their sums. The result is symmetric if `W` is, and doubly stochastic if `W` nearly is.
     """
     error = np.abs(W.sum(axis=1) - 1).max()
     if not ROW_SUM_TOLERANCE < error <= MAX_ROUNDING:
         return None
     decimals = next(d for d in range(2, 9) if np.allclose(W.data, W.data.round(d), 0, 1e-7))
 
-    def is_rounded(axis: int) -> bool:
-        limits = (W != 0).sum(axis=axis) * 10.0**-decimals
-        return bool((np.abs(W.sum(axis=axis) - 1) <= limits.clip(max=MAX_ROUNDING)).all())
+    def is_near_one(axis: int, tolerance: float) -> bool:
+        limits = ((W != 0).sum(axis=axis) * 10.0**-decimals).clip(tolerance, MAX_ROUNDING)
+        return bool((np.abs(W.sum(axis=axis) - 1) <= limits).all())
 
-    if not is_rounded(axis=1):
+    if is_near_one(1, 0.0):
+        tolerance = 0.0
+        problem = f"the mixing matrix is rounded to {decimals} decimals, so its rows miss"
+    elif is_near_one(1, SOLVER_TOLERANCE):
+        tolerance = SOLVER_TOLERANCE
+        problem = "the rows of the mixing matrix miss"
+    else:
         return None
-    warn_once(
-        f"the mixing matrix is rounded to {decimals} decimals, so its rows miss the sum 1 by up to"
-        f" {error:.2g}; it has been rescaled"
-    )
+    warn_once(f"{problem} the sum 1 by up to {error:.2g}; it has been rescaled")
     columns = np.ones(W.shape[0])
-    if is_rounded(axis=0):
+    if is_near_one(0, tolerance):
         transposed = W.T
         for _ in range(MAX_SCALINGS):
             columns = 1 / (transposed @ (1 / (W @ columns)))

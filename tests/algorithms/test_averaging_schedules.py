@@ -15,6 +15,7 @@ from decentral.algorithms.schedules import (
     PostLocal,
     QuadraticRule,
 )
+from decentral.algorithms.selection import SCHEDULED_BY_PERIOD
 from decentral.training.segment import Averaging, Segment
 from tests.helpers.harness import D, N, Quadratic, local_steps, matching, replica_of, ring, run
 
@@ -157,3 +158,14 @@ def test_a_run_that_warms_up_averages_as_often_as_it_should(quick, algorithm, av
     parameters = sum(p.numel() for p in result.model.parameters())
     all_reduce = 2 * (quick["workers"] - 1) * parameters * 8
     assert result.metrics.bytes_sent.iloc[-1] == averages * all_reduce
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", SCHEDULED_BY_PERIOD)
+def test_a_schedule_replaces_the_period(name):
+    config = {"workers": 3, "steps": 8, "task": "quadratic", "topology": "ring"}
+    config["optimizer"] = {"name": "sgd", "lr": 0.01}
+    schedule = {"name": "post_local", "period": 3, "start": 2}
+    alone = decentral.run(config, algorithm={"name": name, "schedule": schedule})
+    beside = decentral.run(config, algorithm={"name": name, "schedule": schedule, "period": 7})
+    assert alone.summary["final"]["loss"] == beside.summary["final"]["loss"]

@@ -282,6 +282,13 @@ def test_labels_are_positive_as_often_as_the_model_says():
         assert (y[bin_] == 1).double().mean() == pytest.approx(p[bin_].mean().item(), abs=5 * sd)
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("iid", [False, True])
+def test_normalized_true_weights_have_the_length_1(iid):
+    task = logistic(1, 4, samples_per_worker=50_000, iid=iid, normalize=True)
+    assert task.solve(*in_memory(task.train)).norm().item() == pytest.approx(1, abs=0.05)
+
+
 def fitted(task: Task, worker: int) -> Tensor:
     """The direction of steepest descent at zero: in expectation along x*."""
     gradient = worker_gradient(task, worker, torch.zeros(10, dtype=torch.float64))

@@ -9,6 +9,8 @@ import torch
 from decentral import UserError, topology
 from decentral.config.objects import name_of
 from decentral.config.reading import load
+from decentral.topology.own import own_graphs
+from decentral.utils.messages import muted
 
 RING = (nx.to_numpy_array(nx.cycle_graph(5)) + 2 * np.eye(5)) / 4
 TYPES = {
@@ -55,3 +57,14 @@ def test_a_negative_weight_is_named(form, tmp_path):
     }
     with pytest.raises(UserError, match=r"is negative, -0\.2; use weights from 0 to 1"):
         topology.build(5, **arguments[form])
+
+
+@pytest.mark.parametrize("error", [2e-5, -1e-4])
+def test_a_matrix_within_the_tolerance_of_a_solver_is_rescaled(error):
+    W = topology.build(6, "ring").matrix(0).toarray()
+    solved = W.copy()
+    solved[5, 5] -= error
+    with muted() as told:
+        (graph,) = own_graphs(solved, 6, "W")
+    assert [mixing for *_, mixing in graph.edges(data="mixing")] == pytest.approx([1 / 3] * 6, 1e-3)
+    assert "has been rescaled" in told.warnings[0]
