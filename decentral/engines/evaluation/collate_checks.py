@@ -15,6 +15,7 @@ from decentral.errors import UserError
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.nests import nodes, tensors_in
 from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
+from decentral.training.model.object_paths import walk
 from decentral.utils.generators import seed_generators
 
 TRIALS = 4  # an augmentation may apply to only some batches
@@ -41,6 +42,43 @@ def augmentation_warnings(task: Task, data: Data, indices: Tensor) -> list[str]:
                     "`collate` mixes or augments samples, also in evaluations; give the Task a"
                     " `test_collate`, such as torch.utils.data.default_collate"
                 ]
+    return []
+
+
+def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> bool:
+    """Return whether a batch of all `samples` is shown to hold what their batches of `size` hold.
+
+    A `collate` for ready-made batches, for example, takes only the first of its items. So the
+    whole batch must have as many numbers as its parts, or a tensor with as many rows or numbers.
+    """
+    if len(samples) <= size or not (task.collate or task.test_collate):
+        return True
+
+    def tensors(indices: Tensor) -> list[Tensor]:
+        seed_generators(0)
+        return [part for part in walk(fetch(data, indices)) if isinstance(part, Tensor)]
+
+    whole = tensors(samples)
+    parts = [tensors(indices) for indices in samples.split(size)]
+    if sum(map(Tensor.numel, whole)) >= sum(t.numel() for part in parts for t in part):
+        return True
+    if any(len(part) != len(whole) for part in parts):
+        return False
+    return any(
+        0 < sum(map(measure, pieces)) <= measure(tensor)
+        for tensor, *pieces in zip(whole, *parts, strict=True)
+        for measure in (Tensor.numel, lambda t: math.prod(t.shape[:1]))
+    )
+
+
+def lost_sample_warnings(task: Task, data: Data, samples: Tensor, size: int) -> list[str]:
+    """Return a warning if a batch of `samples` loses some that batches of `size` would keep."""
+    with suppress(Exception):  # the collator for evaluations may refuse the size of training
+        if not keeps_all_samples(task, data, samples, size):
+            return [
+                f"`collate` seems to drop samples from a batch of {len(samples)}, so evaluations"
+                f" may miss them; set record.batch_size={size}, as in training"
+            ]
     return []
 
 

@@ -22,6 +22,8 @@ from decentral.engines.evaluation.class_scores import are_class_scores
 from decentral.engines.evaluation.collate_checks import (
     augmentation_warnings,
     drops_last,
+    keeps_all_samples,
+    lost_sample_warnings,
     validation_warnings,
 )
 from decentral.engines.evaluation.outputs import (
@@ -174,7 +176,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             with _blaming(f"{config.task.name} fails on {larger} samples of its evaluation"):
                 if _depends_on_batch(experiment, plan, model, min(larger, 2 * size)):
                     of_batches = _batch_notes(experiment, size, larger, count)
-                else:
+                elif keeps_all_samples(task, *_spread_samples(experiment, larger), size):
                     try_batch(experiment, replace(plan, batch_size=larger), model)
                     plan = replace(plan, batch_size=larger, limits_memory=False)
         except UserError as error:  # keep the training batch, unless a sample is unreadable
@@ -204,6 +206,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             " layers such as dropout and norms"
         )
     messages += augmentation_warnings(task, data, samples) if count else ()
+    messages += lost_sample_warnings(task, data, samples, config.task.batch_size)
     messages += [*trial.warnings(), *validation_warnings(experiment)]
     return replace(plan, warnings=(*plan.warnings, *messages), notes=tuple(notes))
 

@@ -3,7 +3,8 @@
 A path leads from a root to one of its parts. It leads to the corresponding part in each deep copy.
 """
 
-from collections.abc import Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
@@ -51,6 +52,23 @@ def parts_of(obj: Any) -> dict[Step, Any]:
     elif isinstance(obj, list | tuple) and len(obj) <= MAX_ITEMS:
         parts |= {Step(index): value for index, value in enumerate(obj)}
     return parts
+
+
+def walk(
+    roots: Iterable[Any],
+    skipped: Collection[int] = (),
+    enters: Callable[[Any], bool] = lambda _: True,
+) -> Iterator[Any]:
+    """Yield the objects that a deep copy of `roots` reaches through those that it `enters`."""
+    pending, seen = deque(roots), {}
+    while pending:
+        obj = pending.popleft()
+        if isinstance(obj, (*PLAIN, FunctionType)) or id(obj) in skipped or id(obj) in seen:
+            continue
+        seen[id(obj)] = obj
+        yield obj
+        if enters(obj):
+            pending += parts_of(obj).values()
 
 
 def follow(root: Any, path: Sequence[Step]) -> Any:

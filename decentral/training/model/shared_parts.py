@@ -6,10 +6,9 @@ own_functions.py copies that object for each worker, except for the parts that t
 
 import copy
 from argparse import Namespace
-from collections import deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable
 from functools import partial
-from types import FunctionType, MethodType
+from types import MethodType
 from typing import Any
 
 import numpy as np
@@ -17,9 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.network.checksums import digest
-from decentral.tasks.snapshot import MAX_BYTES, PLAIN, is_library_class
+from decentral.tasks.snapshot import MAX_BYTES, is_library_class
 from decentral.tasks.task import Task
-from decentral.training.model.object_paths import parts_of
+from decentral.training.model.object_paths import walk
 
 _HOLDERS = (dict, list, tuple, MethodType, partial, Namespace, nn.Module)
 
@@ -42,13 +41,13 @@ def data_parts(task: Task, roots: Iterable[Any], copied: Collection[int]) -> lis
 
 def large_parts(roots: Iterable[Any], skipped: Collection[int]) -> list[Tensor | np.ndarray]:
     """Return the large arrays and untrained tensors in `roots`, outside of the `skipped` ids."""
-    return [part for part in _walk(roots, skipped, lambda _: True) if _is_large(part)]
+    return [part for part in walk(roots, skipped) if _is_large(part)]
 
 
 def uncopyable_parts(roots: Iterable[Any], memo: dict[int, Any]) -> list[Any]:
     """Return the objects of libraries in `roots` that `copy.deepcopy` rejects, given `memo`."""
     found = []
-    for part in _walk(roots, memo, _is_holder):
+    for part in walk(roots, memo, _is_holder):
         try:
             if not _is_holder(part):
                 copy.deepcopy(part, memo | {id(memo): []})
@@ -62,21 +61,6 @@ def is_equal(a: Tensor | np.ndarray, b: Tensor | np.ndarray) -> bool:
     if isinstance(a, Tensor) and isinstance(b, Tensor):
         return digest(a.detach()) == digest(b.detach())
     return np.array_equal(a, b, equal_nan=True)
-
-
-def _walk(
-    roots: Iterable[Any], skipped: Collection[int], enters: Callable[[Any], bool]
-) -> Iterator[Any]:
-    """Yield the objects that a deep copy of `roots` reaches through those that it `enters`."""
-    pending, seen = deque(roots), {}
-    while pending:
-        obj = pending.popleft()
-        if isinstance(obj, (*PLAIN, FunctionType)) or id(obj) in skipped or id(obj) in seen:
-            continue
-        seen[id(obj)] = obj
-        yield obj
-        if enters(obj):
-            pending += parts_of(obj).values()
 
 
 def _is_holder(obj: Any) -> bool:

@@ -365,3 +365,43 @@ def test_a_model_for_single_samples_is_evaluated_on_single_samples():
     assert result.summary["final"]["eval_spread"] == pytest.approx(
         metrics["spread"](outputs, Y).item()
     )
+
+
+def ready_batches():
+    """Return a task whose items are batches. Its first losses are equal, since it starts at 0."""
+    items = [*zip(X.split(7), Y.split(7), strict=True)]
+    model = nn.Linear(5, 2)
+    nn.init.zeros_(model.weight)
+    nn.init.zeros_(model.bias)
+    return decentral.Task(model, cross_entropy, items, items, collate=lambda items: items[0])
+
+
+def test_a_batch_is_not_enlarged_if_collate_takes_only_its_first_item():
+    result = decentral.run(config_of(ready_batches(), record={}), **{"task.batch_size": 1})
+    accuracy = (result.model(X).argmax(1) == Y).double().mean().item()
+    assert result.summary["final"]["eval_accuracy"] == pytest.approx(accuracy)
+    assert "warnings" not in result.summary
+
+
+def test_a_chosen_batch_size_that_loses_samples_causes_a_warning():
+    result = decentral.run(config_of(ready_batches()), **{"task.batch_size": 1})
+    assert "seems to drop samples from a batch of 7" in result.summary["warnings"][0]
+
+
+def test_a_batch_is_enlarged_if_collate_pads_or_crops():
+    for length in max, min:
+
+        def collate(items, length=length):
+            size = length(len(x) for x, _ in items)
+            rows = [nn.functional.pad(x, (0, size - len(x))) for x, _ in items]
+            return torch.stack(rows), torch.stack([y for _, y in items])
+
+        items = [(X[i, : 1 + i % 5], Y[i]) for i in range(len(X))]
+        task = decentral.Task(
+            nn.Linear(1, 2),
+            lambda model, batch: cross_entropy(model(batch[0][:, :1]), batch[1]),
+            items,
+            items,
+            collate=collate,
+        )
+        assert prepare(load(config_of(task, record={}))).evaluation.batch_size == 16
