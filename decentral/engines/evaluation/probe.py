@@ -109,6 +109,21 @@ def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) ->
             Scoring(experiment.task, plan, data, samples, False).of_model(model, x, model.b)
 
 
+def loss_depends_on_batch(experiment: Experiment, size: int, other: int) -> bool:
+    """Return whether the initial loss differs between batches of `size` and of `other` samples.
+
+    Raises:
+        UserError: If the task fails on such a batch.
+    """
+    if not len(_spread_samples(experiment, size)[1]):  # a stream without a test set
+        return False
+    model = experiment.flat_model()
+    plan = replace(experiment.evaluation, batch_size=size)
+    subject = f"{experiment.config.task.name} fails on {other} samples of its evaluation"
+    with trials.isolated(experiment.task), model.precision(), _blaming(subject):
+        return _depends_on_batch(experiment, plan, model, other)
+
+
 def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
     """Return up to `count` evenly spaced samples to evaluate: a set may be sorted by class."""
     task = experiment.task
