@@ -9,7 +9,7 @@ import torch
 
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
-from decentral.algorithms.schedules import Every, Never, Schedule
+from decentral.algorithms.schedules import Adaptive, Every, Never, Schedule
 from decentral.compat.programs import make_step_rule
 from decentral.errors import UserError
 from decentral.network.averaging.models import (
@@ -31,7 +31,7 @@ from decentral.network.faults import Faults
 from decentral.network.mixing import Mixing
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
-from decentral.training.ddp_recipe import DdpRecipe
+from decentral.training.ddp_recipe import AveragingPattern, DdpRecipe
 from decentral.training.interfaces import Outer
 from decentral.training.replica import AveragingOptions
 from decentral.training.rule import StepRule
@@ -93,23 +93,31 @@ class Algorithm:
         """The method whose steps the warm-up of `ddp_recipe` takes."""
         return replace(parallel(self.bits), name="parallel_sgd", clip_changes=self.clip_changes)
 
+    @property
+    def averaging_pattern(self) -> AveragingPattern:
+        """When workers average, for `ddp_recipe`. A period that adapts counts as it begins."""
+        schedule = self.schedule
+        period = schedule.initial_period if isinstance(schedule, Adaptive) else schedule.period
+        return AveragingPattern(period, self.gossip_period if self.needs_topology else None)
+
     def warmup_steps(self, steps: int) -> int:
         """Return how many of a run's `steps` are the warm-up of `ddp_recipe`, or 0 without it."""
-        warmup = self.ddp_warmup or 0
-        return int(warmup) if warmup >= 1 else math.floor(round(warmup * steps, 6))
+        return steps_of_warmup(self.ddp_warmup or 0, steps)
 
     def recipe(
         self,
         steps: int,
         optimizer: torch.optim.Optimizer,
         nested: Sequence[torch.optim.Optimizer] = (),
+        prints: bool = True,
     ) -> DdpRecipe | None:
         """Return the `DdpRecipe` of a replica in a run of `steps`, or None without `ddp_recipe`."""
         if self.ddp_warmup is None:
             return None
         rule = self.warmup_method.rule
         assert isinstance(rule, StepRule), "parallel_sgd is synchronous"
-        return DdpRecipe(self.warmup_steps(steps), rule, optimizer, nested)
+        warmup = self.warmup_steps(steps)
+        return DdpRecipe(warmup, rule, self.averaging_pattern, optimizer, nested, prints)
 
     def averaging_options(self, **others: Any) -> AveragingOptions:
         """Return the options for a replica with this method's codecs and overlap, and `others`."""
@@ -219,6 +227,11 @@ def parallel(bits: MessageBits | None) -> Algorithm:
     """Build the method whose workers average their gradients, optionally in `bits` bits."""
     rule = Parallel() if bits is None else QuantizedParallel(bits)
     return Algorithm(rule, Averaging.NOBODY, Never())
+
+
+def steps_of_warmup(warmup: int | float, steps: int) -> int:
+    """Return the length of a `ddp_warmup`, which may be a share, in a run of `steps`."""
+    return int(warmup) if warmup >= 1 else math.floor(round(warmup * steps, 6))
 
 
 def with_ddp_recipe(

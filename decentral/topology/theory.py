@@ -5,6 +5,7 @@ The notation is that of Chen et al., "Accelerating gossip SGD with periodic glob
 global averages. The argument `period` is H, with None for infinity.
 """
 
+import itertools
 import math
 from collections.abc import Sequence
 from typing import NamedTuple
@@ -20,6 +21,10 @@ PROBES = 16  # random vectors that estimate the slow modes, and as many for the 
 MIN_GROWTH_ROUNDS = 200  # over which `momentum_growth` averages
 WARM_UP = 30  # mixing steps after which only the slow modes remain
 NEGLIGIBLE = 1e-6  # relative error at which a series is truncated
+# For `effective_neighbours_of_method`, which every worker computes, and so must be quick:
+MAX_SUMMED_WORKERS = 128  # above this number, random vectors estimate the norms
+METHOD_PROBES = 32  # the number of these vectors
+MAX_STARTS = 64  # steps of a sequence at which products begin; longer sequences are sampled
 
 
 def beta(topology: Topology) -> float:
@@ -219,6 +224,65 @@ def effective_neighbours(topology: Topology, gamma: float) -> float:
     else:
         variance = _settled_by_probes(matrices, gamma)
     return 1 / (1 - gamma) / (variance / tau)
+
+
+def effective_neighbours_of_method(
+    n: int, matrices: Sequence[csr_array], gamma: float, period: int | None, gossip_period: int = 1
+) -> float:
+    """Return `effective_neighbours` of a method's whole sequence of gossip and global averages.
+
+    The result is exact up to `MAX_SUMMED_WORKERS` workers and `MAX_STARTS` steps in the sequence of
+    graphs. Otherwise it is an estimate, which is the same in every call.
+
+    Args:
+        n: the number of workers.
+        matrices: the doubly stochastic matrices of the topology. Empty if workers do not gossip.
+        gamma: the decay of the variance per step, in (0, 1).
+        period: the number of steps between global averages, or None if there are none.
+        gossip_period: the number of steps between two averages with neighbours.
+    """
+    # Noise that has passed the product P of s + 1 steps adds gamma^s ||P||_F^2 / n to the variance.
+    # That is gamma^s (1 + ||P - J||_F^2) / n, and P = J if the steps include a global average.
+    mean_variance = 1 / n / (1 - gamma)
+    if not matrices:
+        if period is None:
+            return 1.0
+        without_average = (period - (1 - gamma**period) / (1 - gamma)) / period / (1 - gamma)
+        return 1 / (1 - gamma) / (mean_variance + (1 - 1 / n) * without_average)
+
+    rng = np.random.default_rng(0)
+    cycle = len(matrices) * gossip_period
+    starts = rng.permutation(cycle)[:MAX_STARTS].tolist()
+    is_exact = n <= MAX_SUMMED_WORKERS and cycle <= MAX_STARTS
+    tolerance = 1e-12 if is_exact else 1e-3
+    probes = math.ceil(METHOD_PROBES / len(starts))
+    factors = [W.toarray() if W.nnz > n * n / 10 else W for W in matrices]  # for speed
+    variance = 0.0
+    for start in starts:
+        z = np.eye(n) if is_exact else rng.choice([-1.0, 1.0], (n, probes)) / math.sqrt(probes)
+        z -= z.mean(axis=0)
+        total = mean_variance
+        for s, step in enumerate(itertools.count(start)):
+            if (step + 1) % gossip_period == 0:
+                z = factors[step // gossip_period % len(factors)] @ z
+            share = _share_without_average(start, s + 1, cycle, period)
+            term = gamma**s * share * float(np.vdot(z, z)) / n
+            total += term
+            if term <= tolerance * (1 - gamma) * total:
+                break
+        variance += total / len(starts)
+    return 1 / (1 - gamma) / variance
+
+
+def _share_without_average(start: int, length: int, cycle: int, period: int | None) -> float:
+    """Return the share of the windows of `length` steps that contain no global average.
+
+    The windows begin at the steps `start`, `start + cycle`, `start + 2 cycle`, and so on.
+    """
+    if period is None:
+        return 1.0
+    stride = math.gcd(cycle, period)
+    return len(range(start % stride, period - length, stride)) * stride / period
 
 
 def _settled_circulant(power: np.ndarray, gamma: float) -> float:

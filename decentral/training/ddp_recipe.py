@@ -1,35 +1,66 @@
 """Converts the settings of DDP for workers that take their own steps: `algorithm.ddp_recipe`.
 
 The workers first average their gradients, as DDP does. After this warm-up, each of the n workers
-steps with its own gradient g, whose square is about n times that of the mean gradient:
+steps with its own gradient g, whose square is about n times that of the mean gradient. Longer steps
+are safe only if their noise is averaged soon, so the recipe counts the k workers that mix:
 
-    Adam:       v <- beta v + (1 - beta) g^2 / n,    beta = min(beta2^(1/n), max(beta2, 0.999))
+    k = min(n, 1.5 n_W(0.95)), with the effective number of neighbours n_W of the method's steps
+
+    Adam:       v <- beta v + (1 - beta) g^2 / k,    beta = min(beta2^(1/n), max(beta2, 0.999))
+                v <- v n / k at the end of the warm-up
     clipping:   g <- c g, and then each parameter's gradient is clipped to clip_norm
-                c <- min(1, sqrt(n) clip_norm / ||g||) for the next step, with the unscaled g
+                c <- min(1, sqrt(k) clip_norm / ||g||) for the next step, with the unscaled g
 
+If k < n and the optimizer is not Adam, c has clip_norm in place of sqrt(k) clip_norm.
 This is a heuristic of this project; benchmarks/methods/ddp_recipe.py measures it on small models.
 """
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.network.comm import accumulation_dtype
+from decentral.network.comm import Comm, accumulation_dtype
+from decentral.network.mixing import Mixing
+from decentral.topology.theory import effective_neighbours_of_method
 from decentral.training.model.gradients import Reduction, clip_coefficient
 from decentral.training.norms import norm
 from decentral.training.rule import StepRule
 from decentral.training.shaped_optimizer import ShapedOptimizer
+from decentral.utils.messages import say_once
 
 # A key of each parameter group, so that it is saved and copied with the optimizer's state. Its
-# value is the n for which that state has been converted, or 0 during the warm-up.
+# value is the pair (n, k) of the last step, or (0, 0) during the warm-up. A run that release 0.13
+# began has only the number n or 0 there, and keeps k = n. A second key would not do, because
+# torch.distributed.checkpoint refuses a file that lacks one.
 CONVERTED_FOR = "decentral_converted_for"
 COEFFICIENT = "clip_coefficient"  # the key of c in the replica's state, [..., 1]
 MAX_BETA2 = 0.999  # to which the conversion raises a lower beta2
+GAMMA, MARGIN = 0.95, 1.5  # k = min(n, MARGIN n_W(GAMMA)); chosen with two small tasks
+
+
+class AveragingPattern(NamedTuple):
+    """When the workers of a method average.
+
+    Attributes:
+        period: The number of steps between global averages, or None if there are none.
+        gossip_period: The same for averages with neighbours.
+    """
+
+    period: int | None
+    gossip_period: int | None
+
+    def mixing_workers(self, workers: int, mixing: Mixing | None) -> float:
+        """Return k for a number of present `workers`, who gossip with the matrices of `mixing`."""
+        matrices = () if mixing is None or self.gossip_period is None else mixing.matrices
+        neighbours = effective_neighbours_of_method(
+            workers, matrices, GAMMA, self.period, self.gossip_period or 1
+        )
+        return min(workers, MARGIN * neighbours)
 
 
 class DdpRecipe:
@@ -38,53 +69,89 @@ class DdpRecipe:
     Args:
         warmup_steps: The number of steps of the warm-up.
         warmup_rule: The step rule of the warm-up, which averages gradients.
+        pattern: When workers average after the warm-up.
         optimizer: The local optimizer.
         nested: Optimizers inside `optimizer` that hold its state.
+        prints: Whether this process tells the user about k.
     """
 
     def __init__(
         self,
         warmup_steps: int,
         warmup_rule: StepRule,
+        pattern: AveragingPattern,
         optimizer: Optimizer,
         nested: Sequence[Optimizer] = (),
+        prints: bool = True,
     ):
         self.warmup_steps = warmup_steps
         self.warmup_rule = warmup_rule
+        self._pattern = pattern
+        self._last_count: tuple[int, Mixing | None, float] | None = None  # n, its matrices, and k
         self._optimizer = optimizer
         self._nested = nested
+        self._prints = prints
         for group in optimizer.param_groups:  # torch.distributed.checkpoint loads only known keys
-            group.setdefault(CONVERTED_FOR, 0)
+            group.setdefault(CONVERTED_FOR, (0, 0))
 
     @property
     def has_switched(self) -> bool:
         """Whether a step after the warm-up has begun. A longer run does not return to it."""
-        return bool(self._optimizer.param_groups[0].get(CONVERTED_FOR))
+        return _converted_for(self._optimizer.param_groups[0]) > 0
+
+    @property
+    def _counts_all_workers(self) -> bool:
+        """Whether release 0.13 began the run, so that k is n."""
+        return isinstance(self._optimizer.param_groups[0].get(CONVERTED_FOR), int)
 
     def is_warmup(self, step: int) -> bool:
         """Return whether the current or a later `step` averages gradients."""
         return step < self.warmup_steps and not self.has_switched
 
+    def mixing_workers(self, comm: Comm) -> float:
+        """Return k for the workers that `comm` connects, and print a new k below n."""
+        workers = comm.n
+        if self._counts_all_workers or workers == 1:
+            return workers
+        mixing = None if self._pattern.gossip_period is None else comm.mixing
+        if self._last_count is None or self._last_count[:2] != (workers, mixing):
+            k = self._pattern.mixing_workers(workers, mixing)
+            self._last_count = workers, mixing, k
+            if k < workers and self._prints:
+                say_once(f"ddp_recipe: counts k = {k:.3g} of {workers} workers, who mix slowly")
+        return self._last_count[2]
+
+    def clipping_factor(self, workers: int, k: float) -> float:
+        """Return the multiple of `clip_norm` to which a worker's whole gradient is scaled."""
+        # Without Adam's normalization, the limit sets the length of a step.
+        if k < workers and not all(map(is_adam, self._optimizer.param_groups)):
+            return 1.0
+        return math.sqrt(k)
+
     @contextmanager
-    def converted(self, workers: int, steps_taken: Tensor | None = None) -> Iterator[None]:
+    def converted(
+        self, workers: int, k: float, steps_taken: Tensor | None = None
+    ) -> Iterator[None]:
         """Let Adam take a step after the warm-up. Outside the context it has the user's options.
 
-        Adam keeps n v as its second moment, so a fused kernel needs only other options.
+        Adam keeps k v as its second moment, so a fused kernel needs only other options.
 
         Args:
             workers: The number of present workers, n.
+            k: The result of `mixing_workers`.
             steps_taken: The steps of stacked workers, [n], if Adam's common counter is not valid.
         """
         originals = []
+        converted_for = workers if self._counts_all_workers else (workers, k)
         for index, group in enumerate(self._optimizer.param_groups):
-            before = group.get(CONVERTED_FOR) or 1
-            group[CONVERTED_FOR] = workers
+            before = _converted_for(group) or 1
+            group[CONVERTED_FOR] = converted_for
             if not is_adam(group):
                 continue
             if before != workers:
                 for state in self._states(index):
                     _convert_state(state, float(group["betas"][1]), before, workers, steps_taken)
-            options = _converted_options(group, workers)
+            options = _converted_options(group, workers, k)
             originals.append((group, {key: group[key] for key in options}))
             group.update(options)
         try:
@@ -102,16 +169,31 @@ class DdpRecipe:
         return [state[p] for state in states for p in parameters if p in state]
 
 
+def _converted_for(group: Mapping[str, Any]) -> int:
+    """Return the n for which the state of a parameter group has been converted, or 0."""
+    stored = group.get(CONVERTED_FOR, 0)
+    return stored if isinstance(stored, int) else stored[0]
+
+
 def is_adam(group: Mapping[str, Any]) -> bool:
     """Return whether a parameter group has the options of torch's Adam or AdamW."""
     return "amsgrad" in group and "decoupled_weight_decay" in group
 
 
-def unconverted_note(groups: Sequence[Mapping[str, Any]]) -> str | None:
-    """Return a message if some of the parameter `groups` keep their settings, or else None."""
+def unconverted_note(groups: Sequence[Mapping[str, Any]], clips: bool = False) -> str | None:
+    """Return a message if some of the parameter `groups` keep their settings, or else None.
+
+    `clips` says whether the recipe clips the gradients.
+    """
     if all(map(is_adam, groups)):
         return None
-    return "ddp_recipe converts only torch's Adam and AdamW; other optimizers keep their settings"
+    note = "ddp_recipe converts only torch's Adam and AdamW; other optimizers keep their settings"
+    if not clips:
+        return note
+    return (
+        f"{note}. After the warm-up, each of the n workers clips its gradient to sqrt(n) times"
+        " clip_norm, which allows longer steps, or to clip_norm if the recipe counts k < n workers"
+    )
 
 
 def longer_beta2(beta2: float, workers: int) -> float:
@@ -119,9 +201,9 @@ def longer_beta2(beta2: float, workers: int) -> float:
     return min(beta2 ** (1 / workers), max(beta2, MAX_BETA2))
 
 
-def _converted_options(group: Mapping[str, Any], workers: int) -> dict[str, Any]:
-    """Return the options with which Adam steps as if its second moment took g^2 / `workers`."""
-    root = math.sqrt(workers)
+def _converted_options(group: Mapping[str, Any], workers: int, k: float) -> dict[str, Any]:
+    """Return the options with which Adam steps as if its second moment took g^2 / `k`."""
+    root = math.sqrt(k)
     beta1, beta2 = group["betas"]
     options = {
         "lr": group["lr"] * root,
@@ -136,7 +218,7 @@ def _converted_options(group: Mapping[str, Any], workers: int) -> dict[str, Any]
 def _convert_state(
     state: Mapping[str, Any], beta2: float, before: int, workers: int, steps_taken: Tensor | None
 ) -> None:
-    """Rescale Adam's `state` from `before` to `workers`, so that its bias-corrected v is kept."""
+    """Rescale Adam's `state` from `before` to `workers`, to keep its bias-corrected v k / n."""
     if "exp_avg_sq" not in state:
         return
     steps = max(1, int(state["step"]))
@@ -193,7 +275,7 @@ class DelayedClipping:
                 gradient.mul_(factor)
         return local.double().square().sum(dim=-1)
 
-    def finish(self, workers: int) -> None:
-        """Set the coefficient of the next step, once all parts have been clipped."""
-        length = norm(self._norms).unsqueeze(-1) / math.sqrt(workers)
+    def finish(self, factor: float) -> None:
+        """Set the next step's coefficient for the limit `factor` * `clip_norm`, after all parts."""
+        length = norm(self._norms).unsqueeze(-1) / factor
         update_coefficient_(self._coefficient, length, self._clip_norm)

@@ -229,14 +229,15 @@ class SynchronousReplica(Replica):
             clipping = DelayedClipping(reduction, self.state[COEFFICIENT], self.shapes)
         has_one_counter = self.x.dim() > 1 and not isinstance(self.optimizer, ShapedOptimizer)
         steps_taken = self._local_optimizer.steps_taken if has_one_counter else None
+        k = recipe.mixing_workers(self.comm)
         reduction.delayed_clipping = clipping
         try:
-            with recipe.converted(self.comm.n, steps_taken):
+            with recipe.converted(self.comm.n, k, steps_taken):
                 yield
         finally:
             reduction.delayed_clipping = None
         if clipping is not None:
-            clipping.finish(self.comm.n)
+            clipping.finish(recipe.clipping_factor(self.comm.n, k))
 
     def mean_gradient(self, with_buffers: bool = False) -> Tensor:
         """Compute the mean gradient, and clip it if the rule averages gradients in every step."""

@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from torch import nn
 
 from decentral.algorithms import PRESETS, Algorithm
@@ -146,5 +145,5 @@ def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) ->
 
 def _warn(replica_groups: ReplicaGroups, text: str) -> None:
     """Log the warning `text` once, on the first process of the first worker only."""
-    if replica_groups.number == 0 and dist.get_rank() == replica_groups.local_ranks[0]:
+    if replica_groups.is_first_process:
         warn_once(f"{text}.")

@@ -3,6 +3,7 @@
 import copy
 import math
 
+import numpy as np
 import torch
 from torch.nn.utils import clip_grad_norm_, get_total_norm
 
@@ -23,46 +24,79 @@ CONFIG = bucketed_task.CONFIG | {
     "record": {"every": 1},
 }
 LOCAL = {"algorithm": RECIPE | {"name": "local_sgd"}, "topology": None}
+RARE = LOCAL | {"algorithm.period": 32}  # k is 2.4 for four workers, and 2.3 for three
 
 
 class HandWrittenAdam:
-    """Adam or AdamW, whose second moment takes g^2 / n."""
+    """Adam or AdamW, whose second moment takes g^2 / k."""
 
     def __init__(self, parameters, options):
         self.parameters, self.options = parameters, options
         self.m, self.v, self.top = ([torch.zeros_like(p) for p in parameters] for _ in range(3))
         self.beta2 = options["betas"][1]
+        self.ratio = 1  # n / k
 
     @torch.no_grad()
-    def step(self, t, lr, n):
+    def step(self, t, lr, n, k):
         (beta1, given), decay = self.options["betas"], self.options["weight_decay"]
         beta2 = min(given ** (1 / n), max(given, 0.999))
         for p, m, v, top in zip(self.parameters, self.m, self.v, self.top, strict=True):
             if t > 1:  # the bias-corrected moment stays when beta2 changes
                 for moment in (v, top):
                     moment *= (1 - beta2 ** (t - 1)) / (1 - self.beta2 ** (t - 1))
+                    moment *= n / k / self.ratio
             is_coupled = self.options["name"] == "adam"
             g = p.grad + decay * p * is_coupled
             p *= 1 - lr * decay * (not is_coupled)
             m.copy_(beta1 * m + (1 - beta1) * g)
-            v.copy_(beta2 * v + (1 - beta2) * g**2 / n)
+            v.copy_(beta2 * v + (1 - beta2) * g**2 / k)
             top.copy_(top.maximum(v) if self.options.get("amsgrad") else v)
             p -= lr * m / (1 - beta1**t) / ((top / (1 - beta2**t)).sqrt() + self.options["eps"])
-        self.beta2 = beta2
+        self.beta2, self.ratio = beta2, n / k
+
+
+def effective_neighbours_by_hand(n, matrices, period, gossip_period=1):
+    """Return n_W(0.95), by following the covariance of x <- W (sqrt(0.95) x + noise)."""
+    eye, mean = np.eye(n), np.full((n, n), 1 / n)
+    matrices = [W.toarray() for W in matrices] or [eye]
+    cycle = math.lcm(period or 1, len(matrices) * gossip_period)
+    covariance, variances = np.zeros((n, n)), []
+    for step in range(600 + cycle):  # 0.95^600 is 4e-14
+        W = eye
+        if period and (step + 1) % period == 0:
+            W = mean
+        elif (step + 1) % gossip_period == 0:
+            W = matrices[step // gossip_period % len(matrices)]
+        covariance = W @ (0.95 * covariance + eye) @ W.T
+        variances.append(covariance.trace() / n)
+    return 1 / (1 - 0.95) / np.mean(variances[600:])
 
 
 def by_hand(config):
-    """Return the mean model's parameters after the run of `config`."""
+    """Return the mean model's parameters after the run of `config`.
+
+    The last worker may be killed. `optimizer.name` is adam, adamw, or sgd without momentum.
+    """
     experiment = build(config := load(config))
     n, clip_norm, options = config.workers, config.gradient.clip_norm, config.algorithm.options
     x, y = experiment.task.train.tensors
-    sampler = experiment.data.sampler([*range(n)])
     models = [copy.deepcopy(experiment.task.model).double() for _ in range(n)]
     weights = [[*model.parameters()] for model in models]
     settings = config.optimizer.options | {"name": config.optimizer.name}
-    optimizers = [HandWrittenAdam(own, settings) for own in weights]
+    is_adam = config.optimizer.name != "sgd"
+    optimizers = [HandWrittenAdam(own, settings) for own in weights] if is_adam else []
+    period = options.get("period")
+    deaths = [fault.step for fault in config.faults]
     coefficients = [1.0] * n
     for step in range(config.steps):
+        if step in deaths:
+            n -= 1
+            models, weights, optimizers = models[:n], weights[:n], optimizers[:n]
+        if step == 0 or step in deaths:
+            members = [*range(n)]
+            sampler = experiment.data.sampler(members, members)
+            matrices = experiment.topology_of(members).matrices if config.topology else ()
+            k = min(n, 1.5 * effective_neighbours_by_hand(n, matrices, period))
         is_warmup = step < options["ddp_warmup"]
         for model, own, rows in zip(models, weights, sampler.indices(step), strict=True):
             loss = experiment.task.loss(model(x[rows].double()), y[rows])
@@ -77,17 +111,20 @@ def by_hand(config):
             if is_warmup:
                 clip_grad_norm_(own, clip_norm)
             else:
-                norm /= math.sqrt(n)
+                norm /= math.sqrt(k) if is_adam or k == n else 1
                 for parameter in own:
                     parameter.grad *= coefficients[i]
                     clip_grad_norm_(parameter, clip_norm)
             coefficients[i] = min(1, clip_norm / (norm + 1e-6))
+        lr = settings["lr"] * 0.9**step
         for optimizer in optimizers:
-            optimizer.step(step + 1, settings["lr"] * 0.9**step, 1 if is_warmup else n)
-        if (step + 1) % options.get("period", math.inf) == 0 or step + 1 == config.steps:
+            optimizer.step(step + 1, lr, *((1, 1) if is_warmup else (n, k)))
+        for own in () if is_adam else weights:
+            torch.optim.SGD(own, lr).step()
+        if (step + 1) % (period or math.inf) == 0 or step + 1 == config.steps:
             mix(weights, torch.full((n, n), 1 / n, dtype=float))
         elif config.topology is not None:
-            mix(weights, torch.tensor(experiment.topology.matrices[0].toarray()))
+            mix(weights, torch.tensor(matrices[0].toarray()))
     return dict(models[0].named_parameters())
 
 

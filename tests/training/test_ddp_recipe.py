@@ -6,12 +6,13 @@ import pytest
 import torch
 
 import decentral
+from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.sweeps.budget import probe_steps
 from decentral.config.reading import load
 from decentral.records.budget import Budget
-from decentral.training.ddp_recipe import DdpRecipe
+from decentral.training.ddp_recipe import AveragingPattern, DdpRecipe
 from tests.helpers.bucketed_task import assert_same_weights
-from tests.helpers.recipe_by_hand import ADAMW, CONFIG, LOCAL, RECIPE, WARMUP, by_hand
+from tests.helpers.recipe_by_hand import ADAMW, CONFIG, LOCAL, RARE, RECIPE, WARMUP, by_hand
 from tests.helpers.runs import Diary, command, crash
 
 
@@ -22,6 +23,7 @@ def assert_as_by_hand(config, **keys):
     assert [*result.metrics.lr] == pytest.approx([0.01 * 0.9**step for step in range(10)])
 
 
+SGD = {"optimizer": {"name": "sgd", "lr": 0.01}, "gradient.clip_norm": 0.3}
 CASES = {
     "gossip_pga": {},
     "local_sgd": LOCAL,
@@ -33,6 +35,11 @@ CASES = {
     "amsgrad": {"optimizer.amsgrad": True},
     "beta2 at its limit": {"optimizer.betas": [0.9, 0.998]},
     "beta2 above its limit": {"optimizer.betas": [0.9, 0.9999]},
+    "k < n": RARE,
+    "k < n, amsgrad": RARE | {"optimizer.amsgrad": True},
+    "k < n on a ring": {"workers": 12, "algorithm.period": 6},
+    "clipped sgd": SGD,
+    "clipped sgd, k < n": RARE | SGD,
 }
 
 
@@ -56,6 +63,50 @@ ON_RAY = {
 @pytest.mark.nightly_except("early", "machines")
 def test_real_workers_follow_the_equations(cluster, name):
     assert_as_by_hand(load(CONFIG, ON_RAY[name]), engine="ray")
+
+
+def assert_as_by_hand_after_a_death_and_a_resume(out, keys, engine):
+    faults = [{"kind": "kill", "worker": 3, "step": WARMUP + 2}]
+    config = load(CONFIG, keys | {"faults": faults, "on_worker_failure": "shrink"})
+    crash(load(config, {"engine": engine, "checkpoint.every": 7}), out, 8)
+    watcher = Diary()
+    assert_as_by_hand(config, engine=engine, out=out, auto_resume=True, watcher=watcher)
+    assert sum("of 3 workers, who mix slowly" in line for line in watcher.said) == 1
+
+
+@pytest.mark.parametrize("keys", [RARE, RARE | SGD], ids=["adamw", "sgd"])
+@pytest.mark.slow
+def test_k_follows_the_present_workers_in_the_simulator(tmp_path, keys):
+    assert_as_by_hand_after_a_death_and_a_resume(tmp_path, keys, "sim")
+
+
+@pytest.mark.slow
+def test_k_follows_the_present_real_workers(cluster, tmp_path):
+    assert_as_by_hand_after_a_death_and_a_resume(tmp_path, RARE, "ray")
+
+
+@pytest.mark.parametrize(
+    ("keys", "lines"),
+    [
+        ({}, []),
+        (RARE, ["ddp_recipe: counts k = 2.41 of 4 workers, who mix slowly"]),
+        (
+            RARE | {"topology": "complete"},
+            ["ddp_recipe: counts k = 2.41 of 4 workers, who mix slowly"],
+        ),
+    ],
+    ids=["k = n", "k < n", "a topology for the clock"],
+)
+def test_the_run_prints_a_k_below_n(keys, lines):
+    decentral.run(load(CONFIG, keys), watcher=(watcher := Diary()))
+    assert [line for line in watcher.said if "k = " in line] == lines
+
+
+def test_gossip_aga_counts_with_its_first_period():
+    method = {"name": "gossip_aga", "initial_period": 5, "ddp_recipe": True, "gossip_period": 2}
+    algorithm = choose_algorithm(load(CONFIG, {"algorithm": method}))
+    algorithm.schedule.state["period"] = 40  # as after a resume
+    assert algorithm.averaging_pattern == AveragingPattern(period=5, gossip_period=2)
 
 
 @pytest.mark.parametrize("keys", [{}, {"bits": 4}, {"bits": 16, "overlap": True}], ids=str)
@@ -152,10 +203,10 @@ def test_the_second_moment_stays_when_the_number_of_workers_changes():
     def step_length(workers_by_step):
         x = torch.zeros(1, dtype=float)
         optimizer = torch.optim.Adam([x], lr=1.0, betas=(0.0, 0.9), eps=0.0)
-        recipe = DdpRecipe(0, None, optimizer)
+        recipe = DdpRecipe(0, None, None, optimizer)
         for workers in workers_by_step:
             x.zero_().grad = torch.full_like(x, math.sqrt(workers))  # so g^2 / n is 1
-            with recipe.converted(workers):
+            with recipe.converted(workers, workers):
                 optimizer.step()
         return -x.item()
 
@@ -167,7 +218,7 @@ def test_float16_converts_each_workers_own_number_of_steps():
     x = torch.zeros(2, 3, dtype=float)
     optimizer = torch.optim.Adam([x], betas=(0.0, 0.9))
     optimizer.state[x] = {"step": torch.tensor(1.0), "exp_avg_sq": torch.ones_like(x)}
-    with DdpRecipe(0, None, optimizer).converted(4, steps_taken=torch.tensor([5, 9])):
+    with DdpRecipe(0, None, None, optimizer).converted(4, 4, steps_taken=torch.tensor([5, 9])):
         expected = [4 * (1 - 0.9 ** (steps / 4)) / (1 - 0.9**steps) for steps in (5, 9)]
         assert optimizer.state[x]["exp_avg_sq"][:, 0].tolist() == pytest.approx(expected)
 

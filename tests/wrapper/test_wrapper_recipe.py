@@ -12,7 +12,7 @@ import decentral
 from decentral.config.reading import load
 from decentral.engines.experiment import build
 from tests.helpers.processes import run_on_ranks
-from tests.helpers.recipe_by_hand import ADAMW, CONFIG, LOCAL, WARMUP, by_hand
+from tests.helpers.recipe_by_hand import ADAMW, CONFIG, LOCAL, RARE, WARMUP, by_hand
 
 pytestmark = pytest.mark.slow
 
@@ -60,7 +60,7 @@ def trained(rank, config):
     return Loop(rank, config).end()
 
 
-@pytest.mark.parametrize("changes", [{}, LOCAL], ids=["gossip_pga", "local_sgd"])
+@pytest.mark.parametrize("changes", [{}, LOCAL, RARE], ids=["gossip_pga", "local_sgd", "k < n"])
 def test_a_loop_follows_the_equations(changes):
     config = load(CONFIG, UNCLIPPED | changes)
     assert_as_by_hand(run_on_ranks(3, trained, config)[0], config)

@@ -135,5 +135,6 @@ def _about_recipe(experiment: Experiment) -> None:
         warn(f"algorithm.ddp_warmup is {warmup} steps, so the whole run averages gradients")
     elif warmup:
         say(f"ddp_recipe: the first {warmup} steps average gradients; {algorithm.name} follows")
-    if note := unconverted_note(experiment.make_optimizer([torch.zeros(1)]).param_groups):
+    groups = experiment.make_optimizer([torch.zeros(1)]).param_groups
+    if note := unconverted_note(groups, clips=config.gradient.clip_norm is not None):
         say(note)

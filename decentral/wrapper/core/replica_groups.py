@@ -57,6 +57,11 @@ class ReplicaGroups(NamedTuple):
     sizes: tuple[int, ...] = ()
     leaders: LeaderRanks | None = None
 
+    @property
+    def is_first_process(self) -> bool:
+        """Whether this is the first process of the first worker, which prints for all."""
+        return self.number == 0 and dist.get_rank() == self.local_ranks[0]
+
     def sum(self, values: Tensor) -> Tensor:
         """Sum `values` in place over the processes of this replica group."""
         if self.local_group is not None:

@@ -87,6 +87,7 @@ class MethodState:
         self._rule = algorithm.rule
         self._settings = zlib.crc32(settings.encode())
         device, replica_groups = model.parameters.device, model.replica_groups
+        self._prints = replica_groups.is_first_process
         self._keys = Keys.from_seed(seed, torch.tensor(replica_groups.number, device=device))
         self._options = algorithm.averaging_options(
             outer_device=outer_device,
@@ -113,6 +114,8 @@ class MethodState:
             clips=None if limit is None else Clipping(limit, model.layout),
         )
         optimizers = cast(torch.optim.Optimizer, self._optimizers)
+        # The warm-up is in steps, so the length of the run is not needed.
+        recipe = self._algorithm.recipe(0, optimizers, self._optimizers.nested, self._prints)
         self.replica = SynchronousReplica(
             self._rule,
             LocalOptimizer(model, lambda flat: optimizers, counted=model.counted),
@@ -121,9 +124,7 @@ class MethodState:
             options,
             Periods(self._algorithm.gossip_period, self._algorithm.schedule.group_period),
             repair,
-            self._algorithm.recipe(
-                0, optimizers, self._optimizers.nested
-            ),  # the warm-up is in steps
+            recipe,
         )
         self.replica.is_replaced = self.replaced.found
         self.replaced.forget()

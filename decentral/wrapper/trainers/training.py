@@ -4,6 +4,7 @@ It wraps the trainer's optimizer, resumes the workers, and puts the mean of all 
 model while the trainer evaluates or saves it.
 """
 
+import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,6 +14,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from decentral.algorithms.algorithm import DDP_WARMUP, steps_of_warmup
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.utils.messages import warn
@@ -52,12 +54,27 @@ class Arguments(NamedTuple):
     def timeout_s(self) -> float:
         return {**(wrap.__kwdefaults__ or {}), **self.options}["timeout_s"]
 
-    def wrap(self, model: nn.Module, optimizers: Sequence[Any]) -> AveragingOptimizer:
-        """Call `decentral.wrap` with these arguments, first calling `mesh` if it is callable."""
-        options = {**self.options}
+    def wrap(self, model: nn.Module, optimizers: Sequence[Any], steps: float) -> AveragingOptimizer:
+        """Call `decentral.wrap` with these arguments, first calling `mesh` if it is callable.
+
+        `steps` is the length of the training, or infinite if that is unknown.
+        """
+        options = {**self.options, **self._warmup_in_steps(steps)}
         if callable(options.get("mesh")):  # a trainer may open the process group late
             options["mesh"] = options["mesh"]()
         return wrap(model, optimizers, self.algorithm, self.topology, **options)
+
+    def _warmup_in_steps(self, steps: float) -> dict[str, int]:
+        """Return the option that replaces a `ddp_warmup` that is a share of the `steps`."""
+        named = self.algorithm if isinstance(self.algorithm, Mapping) else {}
+        method = {**named, **self.options}
+        share = method.get("ddp_warmup")
+        if share is None:
+            share = DDP_WARMUP
+        is_share = isinstance(share, float) and 0 < share < 1
+        if not (method.get("ddp_recipe") and is_share and 0 < steps < math.inf):
+            return {}
+        return {"ddp_warmup": steps_of_warmup(share, int(steps))}
 
 
 class Training:
@@ -95,7 +112,7 @@ class Training:
         else:
             for optimizer in optimizers if has_workers else ():
                 clear_method_state(optimizer)
-            self.optimizer = arguments.wrap(model, optimizers)
+            self.optimizer = arguments.wrap(model, optimizers, steps)
         self.strategy = strategy = self.optimizer.strategy
         self.site = self.optimizer.site
         self.has_others = len(strategy.replica_groups.workers) > 1

@@ -236,7 +236,7 @@ class WithAdam(Loop):
         return optimizer, model, torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.99)
 
     def __call__(self, worker):
-        return super().__call__(worker), self.inner.param_groups[0][CONVERTED_FOR]
+        return super().__call__(worker), self.inner.param_groups[0][CONVERTED_FOR][0]
 
 
 @pytest.mark.nightly

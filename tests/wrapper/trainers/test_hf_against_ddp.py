@@ -237,6 +237,23 @@ def test_another_optimizer_is_refused(tmp_path):
     on_two_ranks(with_another_optimizer, tmp_path)
 
 
+def with_warmups(folder):
+    recipe = {"algorithm": "local_sgd", "period": 50, "ddp_recipe": True}
+    models = []
+    for warmup in ({}, {"ddp_warmup": 2}, {"ddp_warmup": 3}):
+        trainer = make_trainer(folder, recipe | warmup, max_steps=20, save_strategy="no")
+        trainer.train()
+        models.append(numbers(trainer.model.state_dict()))
+    return models
+
+
+@pytest.mark.nightly
+def test_the_default_warmup_of_ddp_recipe_is_a_tenth_of_the_trainers_steps(tmp_path):
+    default, tenth, longer = on_two_ranks(with_warmups, tmp_path)[0]
+    assert default == pytest.approx(tenth, abs=1e-12)
+    assert default != pytest.approx(longer, abs=1e-6)
+
+
 def with_recipe(folder):
     options = {"optim": "adamw_torch_fused", "save_strategy": "steps", "save_steps": 3}
     recipe = {"algorithm": "local_sgd", "period": 50, "ddp_recipe": True, "ddp_warmup": 3}

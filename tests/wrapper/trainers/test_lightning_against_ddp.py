@@ -285,11 +285,13 @@ def with_recipe(folder):
         return numbers(module.state_dict())
 
     recipe = {"algorithm": "local_sgd", "period": 50, "ddp_recipe": True, "ddp_warmup": 3}
-    return [[trained(average, steps) for average in (None, recipe)] for steps in (3, 5)]
+    share = trained(recipe | {"ddp_warmup": 0.6}, 5)
+    return *[[trained(average, steps) for average in (None, recipe)] for steps in (3, 5)], share
 
 
 @pytest.mark.nightly
 def test_ddp_recipe_begins_as_ddp(tmp_path):
-    (ddp, ours), (later_ddp, later) = on_two_ranks(with_recipe, tmp_path)[0]
+    (ddp, ours), (later_ddp, later), share = on_two_ranks(with_recipe, tmp_path)[0]
     assert ours == pytest.approx(ddp, abs=1e-12)
     assert later != pytest.approx(later_ddp, abs=1e-6)
+    assert share == pytest.approx(later, abs=1e-12)
