@@ -269,6 +269,12 @@ class TestTransientStage:
         ).axes
         assert [text.get_text() for text in area.texts] == ["Parallel SGD"]
 
+    @pytest.mark.nightly
+    def test_the_shipped_experiment_with_iid_data_has_the_papers_order(self):
+        found = decentral.compare("paper/transient_iid", **{"compare.seeds": 1}, steps=768).results
+        ratios = {found.groups[r].method: s.ratios[-8:].mean() for r, s in found.stages.items()}
+        assert sorted(ratios, key=ratios.get) == ["Gossip-PGA", "Gossip-SGD", "Local-SGD"]
+
 
 class TestLongSweeps:
     @pytest.mark.parametrize(("error", "first"), [(KeyboardInterrupt, 8), (ValueError, 0)])
