@@ -13,7 +13,8 @@ from decentral.analysis.reports import answer, grids, looks, networks, page, run
 from decentral.analysis.results import conditions, curves, phases, transient, worker_noise
 from decentral.analysis.results.choice import as_list
 from decentral.analysis.results.contents import contents_of
-from decentral.analysis.results.runs import BEST, read_all
+from decentral.analysis.results.judging import recorded_name
+from decentral.analysis.results.runs import read_all
 from decentral.analysis.results.scores import bound_notes
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
@@ -102,7 +103,7 @@ def write(
     paired = conditions.on_common_seeds(ranked)
     charts = transient.charts(results.stages, ranked)
     files_only = phases.superseded(ranked, shown)
-    main = results.main.name.removeprefix(BEST)
+    main = recorded_name(results.main)
     for chart in curves.charts(paired, main, [*columns, *files_only]):
         noise = worker_noise.explanation(ranked, [chart.column])
         charts.append(replace(chart, moment="; ".join(filter(None, [chart.moment, noise]))))

@@ -14,9 +14,10 @@ from decentral.analysis.reports.tables import (
     headings_of,
     p_text,
 )
-from decentral.analysis.results import conditions
+from decentral.analysis.results import alike, conditions
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group, by_method
+from decentral.analysis.results.judging import JUDGED
 from decentral.analysis.results.scores import Column
 from decentral.analysis.results.verdicts import OPEN, Answer, Standing, Verdict
 from decentral.utils.units import first_few, written
@@ -27,8 +28,14 @@ COSTS = {"sim_time_s": "time", "bytes_sent": "sent"}  # with their titles
 
 
 def paragraph(results: Results) -> str:
-    """Name the best method if there is one condition, and say if the times prevent a winner."""
-    return " ".join([*_best(results), *_unequal_times(results)])
+    """Name the best method if there is one condition, and say what may prevent a winner."""
+    return " ".join([*_best(results), *_unlike(results), *_unequal_times(results)])
+
+
+def _unlike(results: Results) -> Iterator[str]:
+    """Yield a sentence if runs that are ranked together were not measured alike."""
+    if found := dict.fromkeys(each for answer in results.answers for each in answer.unlike):
+        yield alike.sentence([*found])
 
 
 def _best(results: Results) -> Iterator[str]:
@@ -144,6 +151,8 @@ def _remarks(results: Results) -> Iterator[str]:
     cells = results.cells_of(results.main.name)
     if len({(*cells[each.row].values,) for each in listed if cells[each.row].values}) > 1:
         yield "The order and the differences use only the seeds that two rows share."
+    if results.main.name.startswith(JUDGED):
+        yield "The judged model is a run's best model, or else its EMA, or else its last model."
     if keys := conditions.set_by_methods(results.groups, results.picked):
         yield f"The methods also differ in {', '.join(keys)}."
     if keys := conditions.model_options(results.groups, results.picked):

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 import numpy as np
 
 from decentral.analysis.results.groups import Group
-from decentral.analysis.results.runs import BEST, is_of_ema
+from decentral.analysis.results.runs import BEST
 from decentral.errors import UserError
 from decentral.records.directions import direction_of
 from decentral.records.run_directory import (
@@ -126,8 +126,7 @@ def _is_recorded(column: str, groups: Sequence[Group]) -> bool:
 
 def is_ema(column: str, groups: Sequence[Group]) -> bool:
     """Return whether a column measures the moving average, and not a user's metric of that name."""
-    runs = [run for group in groups for run in group.runs if run.config.ema is not None]
-    return any(is_of_ema(column.removeprefix(BEST), run.columns) for run in runs)
+    return any(column in run.ema_columns for group in groups for run in group.runs)
 
 
 def without_ema(column: str, groups: Sequence[Group]) -> str:

@@ -135,19 +135,19 @@ def final_results(
     asked = {*asked, *(name for name in optional if name.startswith(BEST))}
     measured = names.measured(groups, asked)
     columns = [final_column(column, groups) for column in measured]
-    main_name = ranking.main_column(groups)
-    main = next((column for column in columns if column.name == main_name), None)
+    deciding = ranking.main_columns(groups) or ()
+    # Runs that are judged by different kinds of model have no recorded column in common.
+    columns[:0] = {each.name: each for each in deciding if each.name not in measured}.values()
     columns += [final_column(axis.column, groups) for axis in names.AXES[1:3]]
     for goal in targets:
         columns += [cost(axis, *goal, groups) for axis in names.AXES[:3]]
-    main = main or columns[0]
+    by_name = {column.name: column for column in columns}
+    main, criterion = [by_name[each.name] for each in deciding] or [columns[0], columns[0]]
     baselines = conditions.baselines(groups, baseline, picked, is_baseline_named)
     cells = _corrected([_compared(column, groups, baselines) for column in columns], columns, main)
     contests = conditions.contests(groups, picked)
     hidden = *phases.superseded(groups, measured), *names.monitors(groups)
     others = [final_column(column, groups) for column in hidden if column not in measured]
-    criterion_name = ranking.criterion(groups, main.name)
-    criterion = next(column for column in columns if column.name == criterion_name)
     answers = [answer_of(groups, contest, criterion, main) for contest in contests]
     place = columns.index(main)
     cells[place] = _with_tests_of(answers, cells[place], baselines)

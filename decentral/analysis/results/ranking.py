@@ -12,19 +12,35 @@ from decentral.analysis.results import columns as names
 from decentral.analysis.results import conditions
 from decentral.analysis.results.conditions import Contest
 from decentral.analysis.results.groups import Group
-from decentral.analysis.results.runs import BEST, ROUNDING, Run, sweeps_of
+from decentral.analysis.results.judging import judged, measures_ema
+from decentral.analysis.results.runs import ROUNDING, Run, sweeps_of
 from decentral.analysis.results.scores import Column, final_column
 from decentral.analysis.results.statistics import comparable, comparable_means
 from decentral.analysis.results.sweep_config import VALIDATION
-from decentral.records.run_directory import DISTANCE, EMA, GAP, OF_TRAINING, TRAIN_LOSS
+from decentral.records.run_directory import DISTANCE, GAP, OF_TRAINING, TRAIN_LOSS
 
-MAIN = (GAP, "eval_accuracy", "eval_loss", TRAIN_LOSS, "loss")  # see `main_column`
+MAIN = (GAP, "eval_accuracy", "eval_loss", TRAIN_LOSS, "loss")  # see `_main_metric`
 MIN_ROUNDING = 1e-7  # relative; accuracies are computed in float32
 MIN_GAP = 1e-14  # a gap is the difference of two losses in float64
 
 
-def main_column(groups: Sequence[Group]) -> str | None:
-    """Return the name of the main result of the runs, or None if none is recorded.
+def main_columns(groups: Sequence[Group]) -> tuple[Column, Column] | None:
+    """Return the main result of the runs and the criterion, or None if no result is recorded.
+
+    The criterion selects winners and finalists. It is the validation counterpart of the main result
+    if all runs have one, so that the test set takes no part in the selection, or else that result.
+    """
+    if (metric := _main_metric(groups)) is None:
+        return None
+    runs = [run for group in groups for run in group.finished]
+    main = judged(metric, groups, runs)
+    validation = judged(metric.replace("eval_", VALIDATION, 1), groups, runs)
+    values = [validation.value(run) for run in runs if not run.diverged]
+    return main, validation if values and all(map(math.isfinite, values)) else main
+
+
+def _main_metric(groups: Sequence[Group]) -> str | None:
+    """Return the metric of the main result, or None if none is recorded.
 
     This is the metric that the sweep tunes for, or else the first recorded metric in MAIN. A
     validation metric is replaced by its test metric, because tuning biases the validation metric.
@@ -41,20 +57,11 @@ def main_column(groups: Sequence[Group]) -> str | None:
     preferred = [name for name in MAIN if not (skips_accuracy and name == "eval_accuracy")]
     if any(sweep.compare.one_machine for sweep in sweeps_of(runs)):
         preferred.insert(0, loss_column(runs))
-    if _is_about_ema(runs):
-        preferred[:0] = [name + EMA for name in preferred if name in known]
+    # The moving average lacks some metrics, such as the optimality gap.
+    preferred.sort(key=lambda name: not measures_ema(judged(name, groups, runs), runs))
     if metric := _pick_metric(runs):
         preferred[:0] = metric.replace(VALIDATION, "eval_"), metric
-    return next((judged(name, runs) for name in preferred if name in known), None)
-
-
-def _is_about_ema(runs: Sequence[Run]) -> bool:
-    """Return whether all `runs` keep a moving average, and vary it or choose their best by it."""
-    if any(run.config.ema is None for run in runs):
-        return False
-    is_varied = len({str(run.config.ema) for run in runs}) > 1
-    criteria = [run.config.record.metric_for_best_model or "" for run in runs]
-    return is_varied or all(name.endswith(EMA) for name in criteria)
+    return next((name for name in preferred if name in known), None)
 
 
 def loss_column(runs: Sequence[Run]) -> str:
@@ -68,23 +75,6 @@ def loss_column(runs: Sequence[Run]) -> str:
 
 def _pick_metric(runs: Sequence[Run]) -> str | None:
     return next((sweep.compare.pick.by for sweep in sweeps_of(runs) if sweep.compare.pick), None)
-
-
-def judged(metric: str, runs: Sequence[Run]) -> str:
-    """Return the column of `metric` for the best model if all `runs` keep one, or else `metric`."""
-    have_best = [BEST + metric in run.columns for run in runs if run.finished and not run.diverged]
-    return BEST + metric if have_best and all(have_best) else metric
-
-
-def criterion(groups: Sequence[Group], main: str) -> str:
-    """Return the metric that selects winners and finalists.
-
-    This is the validation counterpart of `main` if all runs have one, so that the test set takes no
-    part in the selection. Otherwise it is `main`.
-    """
-    name = main.replace("eval_", "validation_", 1)
-    runs = [run for group in groups for run in group.finished if not run.diverged]
-    return name if runs and all(math.isfinite(run.final(name)) for run in runs) else main
 
 
 def rank(
@@ -191,7 +181,8 @@ def ordered(groups: Sequence[Group], baseline: Group, picked: Collection[str]) -
 
     Groups that cannot win come last.
     """
-    column = final_column(criterion(groups, main_column(groups) or "loss"), groups)
+    columns = main_columns(groups)
+    column = columns[1] if columns else final_column("loss", groups)
     baselines = conditions.baselines(groups, baseline, picked)
     contests = conditions.contests(groups, picked)
     order = [row for _, rows in contests for row in listed(groups, rows, column, baselines)]

@@ -69,6 +69,7 @@ class Run:
         worker_test: The test samples of each worker and of the whole test set, if these differ.
         has_doubtful_accuracy: Whether the loss has not confirmed the default accuracy.
         sweep: The sweep that the run belongs to, if any.
+        task_code: Like `code`, but only for the user's task.
     """
 
     path: Path
@@ -90,6 +91,7 @@ class Run:
     worker_test: tuple[int, int] | None = None
     has_doubtful_accuracy: bool = False
     sweep: StoredSweep | None = None
+    task_code: str | None = None
 
     @property
     def point(self) -> StoredPoint:
@@ -131,6 +133,12 @@ class Run:
         """Whether the run has ended with a model whose loss is not finite."""
         finals = {name: self.final(name) for name in (*LOSSES_OF_MEAN, "loss")}
         return has_diverged({name: v for name, v in finals.items() if not math.isnan(v)})
+
+    @cached_property
+    def ema_columns(self) -> set[str]:
+        """The columns that measure the moving average, also as the best model."""
+        names = _ema_columns(self.columns, self.config)
+        return (names | {BEST + name for name in names}) & self.columns.keys()
 
     @property
     def steps(self) -> int:
@@ -232,13 +240,14 @@ def read(path: Path) -> Run:
     optional = derived.keys() - columns.keys()
     if has_changed:
         optional |= {records.PASSES} & columns.keys()  # otherwise it is a user's column
+    task = config.task.name
     run = Run(
         path,
         config,
         derived | columns,
         status,
         labels,
-        _code(path, config),
+        _code(path, own_code.functions(config)),
         frozenset(optional),
         workers.per_worker_metrics(worker_rows[-1]) if worker_rows else {},
         data=data,
@@ -248,6 +257,7 @@ def read(path: Path) -> Run:
         directions=directions,
         worker_test=_worker_test(summary),
         has_doubtful_accuracy=summary.get(records.DOUBTFUL_ACCURACY) is True,
+        task_code=_code(path, [name for name in own_code.functions(config) if name == task]),
     )
     steps = config.steps
     if config.epochs is not None and isinstance(summary.get("final"), dict):
@@ -305,9 +315,11 @@ def _worker_test(summary: Mapping[str, Any]) -> tuple[int, int] | None:
     return None
 
 
-def is_of_ema(name: str, columns: Collection[str]) -> bool:
-    """Return whether `name` is the moving average's counterpart of another of the `columns`."""
-    return name.endswith(records.EMA) and name.removesuffix(records.EMA) in columns
+def _ema_columns(columns: Collection[str], config: Config) -> set[str]:
+    """Return the moving average's counterparts of other `columns`, but no metric of such a name."""
+    if config.ema is None:
+        return set()
+    return {name + records.EMA for name in columns}.intersection(columns)
 
 
 def _of_best_model(
@@ -321,9 +333,10 @@ def _of_best_model(
     if not isinstance(best, dict) or best.get("step") not in steps.tolist():
         return {}
     row = steps.tolist().index(best["step"])
-    if config.ema is not None:  # only one of the two models of that step is the best model
-        is_ema = is_of_ema(str(best.get("metric")), columns)
-        columns = {n: values for n, values in columns.items() if is_of_ema(n, columns) == is_ema}
+    # Only one of the two models of that step is the best model.
+    of_ema = _ema_columns(columns, config)
+    is_ema = str(best.get("metric")) in of_ema
+    columns = {name: values for name, values in columns.items() if (name in of_ema) == is_ema}
     return {
         BEST + name: np.where(steps == steps[-1], values[row], math.nan)
         for name, values in columns.items()
@@ -340,9 +353,8 @@ def read_sites(url: str) -> Run:
     return Run(Path(url), config, _columns(rows), "done", None, url=url, rounds=rounds, sites=table)
 
 
-def _code(path: Path, config: Config) -> str | None:
-    """Return a short hash of the user code that the run used, or None if there is no copy."""
-    functions = own_code.functions(config)
+def _code(path: Path, functions: Sequence[str]) -> str | None:
+    """Return a short hash of the code of the user's `functions`, or None if there is no copy."""
     texts = records.read_code(path) if functions else {}
     if not texts:
         return None

@@ -5,6 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from pydantic import BaseModel, TypeAdapter, ValidationError
 
@@ -25,6 +26,9 @@ class StoredPoint(BaseModel, frozen=True):
         reference: A key that a run shares with the one-machine runs that it is compared with.
         initial_loss: For a one-machine run, the loss of the untrained model, if known.
         data_hash: A hash of the data's fingerprint, if the sweep varies options of a user's task.
+        old_task: A hash of what the run's task has loaded, if the task now loads something else.
+        evaluation_batch: The size of its evaluation batches, if the sweep's runs differ in that
+            size and their loss depends on it.
     """
 
     method: str
@@ -32,6 +36,13 @@ class StoredPoint(BaseModel, frozen=True):
     reference: str = ""
     initial_loss: float | None = None
     data_hash: str | None = None
+    old_task: str | None = None
+    evaluation_batch: int | None = None
+
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        """Load a pickled point. That of an earlier release lacks the newer fields."""
+        fields = vars(StoredPoint(**state["__dict__"]))
+        super().__setstate__(state | {"__dict__": fields})
 
 
 POINTS = "points.json"

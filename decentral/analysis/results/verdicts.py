@@ -7,9 +7,11 @@ from enum import Enum
 from statistics import fmean
 from typing import NamedTuple
 
+from decentral.analysis.results import alike
 from decentral.analysis.results.conditions import Contest
 from decentral.analysis.results.groups import Group
-from decentral.analysis.results.ranking import are_equal, judged, loss_column, rank
+from decentral.analysis.results.judging import judged
+from decentral.analysis.results.ranking import are_equal, loss_column, rank
 from decentral.analysis.results.scores import Column, final_column
 from decentral.analysis.results.statistics import (
     Comparison,
@@ -64,6 +66,7 @@ class Answer(NamedTuple):
         held_equal: What the groups have in common: a unit (`steps`, `epochs`, `seconds` or `bytes`)
             and its amount. None if their lengths differ in each of these.
         times: The mean simulated seconds of the `ranked` groups, except for one-machine runs.
+        unlike: How the `ranked` groups differ in their data, code or evaluation batches.
     """
 
     conditions: str
@@ -72,6 +75,7 @@ class Answer(NamedTuple):
     tests: Mapping[int, Comparison]
     held_equal: tuple[str, float] | None
     times: Mapping[int, float]
+    unlike: Sequence[str] = ()
 
     def rows_with(self, *verdicts: Verdict) -> list[int]:
         """Return the indices of the groups that have one of these verdicts."""
@@ -126,6 +130,8 @@ def answer_of(groups: Sequence[Group], contest: Contest, criterion: Column, main
     rivals = [row for row in ranked[1:] if criterion is main or row in entrants.values()]
     family = corrected([t_test(groups[row], groups[ranked[0]], main) for row in rivals])
     tests = {row: test for row, test in zip(rivals, family, strict=True) if test is not None}
+    runs = [run for group in groups for run in group.runs]
+    loss = judged(loss_column(runs), groups, runs)
     standings = []
     for row in entrants.values():
         if row not in ranked:
@@ -133,10 +139,12 @@ def answer_of(groups: Sequence[Group], contest: Contest, criterion: Column, main
         elif row == ranked[0]:
             standings.append(Standing(row, Verdict.BEST))
         else:
-            standings.append(_standing(row, groups[row], groups[ranked[0]], main, tests.get(row)))
+            best = groups[ranked[0]]
+            standings.append(_standing(row, groups[row], best, main, loss, tests.get(row)))
     held_equal = _held_equal([groups[row] for row in compared or contest.rows])
     times = _mean_times(groups, [row for row in ranked if row in compared])
-    return Answer(contest.name, ranked, standings, tests, held_equal, times)
+    unlike = alike.differences([run for row in ranked for run in groups[row].runs])
+    return Answer(contest.name, ranked, standings, tests, held_equal, times, unlike)
 
 
 def t_test(group: Group, other: Group, column: Column) -> Comparison | None:
@@ -167,7 +175,7 @@ def _mean_times(groups: Sequence[Group], rows: Sequence[int]) -> dict[int, float
 
 
 def _standing(
-    row: int, group: Group, best: Group, main: Column, test: Comparison | None
+    row: int, group: Group, best: Group, main: Column, loss: Column, test: Comparison | None
 ) -> Standing:
     values = comparable([main.by_seed(group.runs), main.by_seed(best.runs)])
     own_mean, best_mean = comparable_means(values)
@@ -182,8 +190,6 @@ def _standing(
         )
     # The difference is the same in each seed. For a count such as an accuracy, that happens by
     # chance, so it takes more seeds or the confirmation of a loss.
-    runs = [*group.runs, *best.runs]
-    loss = final_column(judged(loss_column(runs), runs), [group, best])
     if are_equal(group, best, main) or difference == 0:
         decided, difference = Verdict.EQUAL, 0.0
         is_confirmed = are_equal(group, best, loss)

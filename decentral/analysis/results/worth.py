@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 from decentral.analysis.results.groups import Group
-from decentral.analysis.results.ranking import judged, loss_column, rank
+from decentral.analysis.results.judging import judged
+from decentral.analysis.results.ranking import loss_column, rank
 from decentral.analysis.results.runs import Run
-from decentral.analysis.results.scores import Column, final_column
+from decentral.analysis.results.scores import Column
 from decentral.analysis.results.statistics import comparable_means
 from decentral.records.run_directory import GAP
 
@@ -70,7 +71,7 @@ def worths_of(groups: Sequence[Group], all_runs: Sequence[Run]) -> Worths:
     """Compare `groups` with the one-machine runs among `all_runs`, on the seeds that they share."""
     runs = [run for group in groups for run in group.runs]
     references = [run for run in all_runs if run.point.length and run.is_picked]
-    loss = final_column(judged(loss_column(runs), [*runs, *references]), groups)
+    loss = judged(loss_column(runs), groups, [*runs, *references])
     by_length: dict[tuple[object, float], list[Run]] = defaultdict(list)
     for run in references:
         by_length[(run.sweep, run.point.reference), run.point.length or 0].append(run)

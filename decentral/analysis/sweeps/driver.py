@@ -1,10 +1,11 @@
 """Run a sweep and collect its results.
 
 The sweep's directory contains compare.yaml (its config), points/ (one run directory per point),
-points.json (their roles), table.csv (their results), picked.yaml (the best values), winner.yaml
-(the best config), warnings.yaml (if there are warnings), progress.json (for `decentral watch`) and
-report/. A finished point runs again only if the user code or files that it uses have changed, so
-repeating the command continues a sweep that was interrupted or extended.
+points.json (their roles), tasks.json (what a user's task has loaded), table.csv (their results),
+picked.yaml (the best values), winner.yaml (the best config), warnings.yaml (if there are warnings),
+progress.json (for `decentral watch`) and report/. A finished point runs again only if the user code
+or data that it uses have changed, so repeating the command continues a sweep that was interrupted
+or extended.
 """
 
 import hashlib
@@ -21,7 +22,9 @@ from decentral.analysis.results.runs import read as read_run
 from decentral.analysis.results.stored_sweep import StoredPoint, StoredSweep, write_points
 from decentral.analysis.results.sweep_config import VALIDATION, PickConfig
 from decentral.analysis.results.worth import worths_of
+from decentral.analysis.sweeps import task_versions
 from decentral.analysis.sweeps.comparison import Comparison, results_of
+from decentral.analysis.sweeps.evaluation_batch import batch_size_of
 from decentral.analysis.sweeps.finalists import deciding_runs, with_finalists
 from decentral.analysis.sweeps.job import ERROR, Job, run_jobs
 from decentral.analysis.sweeps.observer import Observer, Recording
@@ -130,7 +133,10 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     run_dirs, outdated, earlier = find(sweep, directory)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
     with muted():  # `_run_unfinished` gives the reasons
-        unfinished = [job.point for job in _unfinished(_jobs(first_round, run_dirs))]
+        waiting = {job.point.identity for job in _unfinished(_jobs(sweep.points, run_dirs))}
+    review = task_versions.review(sweep.points, run_dirs.keys() - waiting, directory)
+    waiting |= {point.identity for point in review.outdated}
+    unfinished = [point for point in first_round if point.identity in waiting]
     _check_one_machine(first_round, unfinished)
     tasks = _check(unfinished, sweep.compare.pick)
     outer = receiver()
@@ -158,18 +164,25 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
                 f"{files} has changed: {len(outdated)} runs start again, and"
                 f" {directory / OUTDATED} keeps their old results"
             )
+        for line in review.notes:
+            say(f"{line}, and {directory / OUTDATED} keeps their old results")
+        for warning in dict.fromkeys(review.warnings):
+            warn(warning)
+        for point in review.outdated:
+            set_aside(run_dirs[point.identity])
+        review.write(directory)
         observer = Recording(observer, directory)
         current = replace(sweep, points=first_round)
         _run_unfinished(current, run_dirs, observer, tasks)
         if sweep.compare.finalists is not None:
             with muted():  # the final results repeat these warnings
-                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs)
+                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs, review.old_tasks)
             current = with_finalists(sweep, so_far, run_dirs)
             _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
         for job in outdated:
             if is_finished(run_dirs[job.point.identity]):
                 set_aside(job.directory)
-        comparison = _collect(current, run_dirs)
+        comparison = _collect(current, run_dirs, review.old_tasks)
         for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
             warn(warning)
         warnings = [*received.warnings, *result_warnings(comparison)]
@@ -244,8 +257,13 @@ def _can_resume(job: Job) -> bool:
     return Checkpoints.of(config.checkpoint, directory).has_any()
 
 
-def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
-    """Read the results of the sweep's points, and write points.json, table.csv and picked.yaml."""
+def _collect(
+    sweep: Sweep, run_dirs: Mapping[str, Path], old_tasks: Mapping[str, str] | None = None
+) -> Comparison:
+    """Read the results of the sweep's points, and write points.json, table.csv and picked.yaml.
+
+    `old_tasks` has the `StoredPoint.old_task` of runs, by identity.
+    """
     settings, directory = sweep.compare, sweep.directory
     runs = _read_runs(sweep.points, run_dirs)
     picked = pick(sweep.points, settings, runs)
@@ -262,6 +280,8 @@ def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
             reference=point.reference,
             initial_loss=initial_loss(point) if point.length and point.identity in runs else None,
             data_hash=data_hashes.get(point.identity),
+            old_task=old_tasks.get(point.identity) if old_tasks else None,
+            evaluation_batch=batch_size_of(point.config) if sweep.has_unequal_batches else None,
         )
     write_points(directory, points)
     results = results_of(all_runs)

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 
 from decentral.analysis.results.groups import NEVER_AVERAGED, Group
-from decentral.analysis.results.ranking import judged, rank
+from decentral.analysis.results.judging import judged
+from decentral.analysis.results.ranking import rank
 from decentral.analysis.results.runs import Run
-from decentral.analysis.results.scores import final_column
 from decentral.analysis.results.statistics import comparable_means
 from decentral.analysis.results.sweep_config import CompareConfig
 from decentral.analysis.sweeps.spec import Point
@@ -23,6 +23,7 @@ class Picked(NamedTuple):
         score: The mean of the metric `compare.pick.by` over `compare.seeds`.
         points: The runs with these values, one per seed, including the seeds of a finalist.
         at_edge: The keys whose best value is the lowest or highest value tried.
+        tied: The other values of these keys that have exactly the same score.
     """
 
     method: str
@@ -30,6 +31,7 @@ class Picked(NamedTuple):
     score: float
     points: tuple[Point, ...]
     at_edge: tuple[str, ...]
+    tied: tuple[Mapping[str, Any], ...] = ()
 
 
 def pick(points: Sequence[Point], compare: CompareConfig, runs: Mapping[str, Run]) -> list[Picked]:
@@ -65,18 +67,24 @@ def pick(points: Sequence[Point], compare: CompareConfig, runs: Mapping[str, Run
             seeds = [runs[identity] for identity in counted if identity in runs]
             # Labels break ties, so the first value of the grid wins them.
             groups.append(Group(f"{place:09}", members[0].method, {}, seeds))
-        column = final_column(judged(chosen.by, [run for g in groups for run in g.runs]), groups)
+        column = judged(chosen.by, groups, [*runs.values()])
         scores = [column.by_seed(group.runs) for group in groups]
         complete = [row for row, score in enumerate(scores) if score.keys() == {*compare.seeds}]
         # A method that never averages cannot win, but it keeps its row in the results.
         can_average = any(group.method in averaging for group in groups)
-        for best in rank(groups, complete, column, None if can_average else NEVER_AVERAGED)[:1]:
+        ranked = rank(groups, complete, column, None if can_average else NEVER_AVERAGED)
+        for best in ranked[:1]:
             members = tuple(candidates[best])
             values = {key: members[0].values.get(key) for key in chosen.keys}
             tried = {key: [each[0].values.get(key) for each in candidates] for key in chosen.keys}
             at_edge = tuple(key for key in chosen.keys if _is_at_edge(values[key], tried[key]))
             (score,) = comparable_means([scores[best]])
-            picked.append(Picked(members[0].method, values, score, members, at_edge))
+            tied = tuple(
+                {key: tried[key][row] for key in chosen.keys}
+                for row in ranked[1:]
+                if comparable_means([scores[row]]) == comparable_means([scores[best]])
+            )
+            picked.append(Picked(members[0].method, values, score, members, at_edge, tied))
     return picked
 
 

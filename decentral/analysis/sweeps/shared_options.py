@@ -30,6 +30,8 @@ class SharedOptions:
         self._valid = {*inspect.signature(preset).parameters} if preset else set[str]()
         self._skipped_by: dict[str, dict[str, None]] = {}  # the methods, by option
         self._errors: dict[str, UserError] = {}
+        self._warmup_error: UserError | None = None  # of a method without `ddp_recipe`
+        self._uses_warmup = False
 
     def lacking(self, config: Config, method: str, own_keys: Collection[str]) -> list[str]:
         """Return the dotted keys of the shared options that the algorithm of `config` lacks.
@@ -45,6 +47,7 @@ class SharedOptions:
             self._skipped_by.setdefault(option, {})[method] = None
             config = load(config, {lacking[-1]: None})
         self._valid |= {*config.algorithm.options}
+        self._uses_warmup |= "ddp_warmup" in config.algorithm.options
         return lacking
 
     def _first_lacking(self, config: Config, shared: Collection[str]) -> str | None:
@@ -56,6 +59,12 @@ class SharedOptions:
                 raise
             self._errors.setdefault(error.option, error)
             return error.option
+        except UserError as error:
+            has_recipe = config.algorithm.options.get("ddp_recipe") is not None
+            if error.key != "algorithm.ddp_warmup" or "ddp_warmup" not in shared or has_recipe:
+                raise
+            self._warmup_error = error
+            return "ddp_warmup"
         has_period = "gossip_period" in shared and "gossip_period" in config.algorithm.options
         return "gossip_period" if has_period and not gossips else None
 
@@ -64,6 +73,8 @@ class SharedOptions:
         for option, error in self._errors.items():
             if option not in self._valid:
                 raise error
+        if self._warmup_error is not None and not self._uses_warmup:
+            raise self._warmup_error
 
     def messages(self) -> Iterator[str]:
         """Yield a line for each option that some methods have skipped."""

@@ -13,6 +13,7 @@ from decentral.analysis.reports.text import text_lines
 from decentral.analysis.results.columns import title
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group
+from decentral.analysis.results.judging import JUDGED, recorded_name
 from decentral.analysis.results.runs import BEST
 from decentral.analysis.results.scores import Column
 from decentral.analysis.sweeps.pick import Picked
@@ -42,6 +43,7 @@ def result_lines(sweep: Sweep, results: Results, picked: Sequence[Picked], width
     budget = sweep.compare.budget
     end = "last step" if budget is None else f"after {written(budget.amount, budget.unit, 3)}"
     end = "best models" if results.main.name.startswith(BEST) else end
+    end = "judged models" if results.main.name.startswith(JUDGED) else end
     caption = f"{sweep.name}: mean ± standard deviation over seeds, {end}"
     head = ["", *(name for name, _ in columns)]
     lines = text_lines(tables.Table(caption, head, rows, headings=headings_of(sections)), width)
@@ -62,9 +64,11 @@ def _columns(sweep: Sweep, results: Results) -> list[tuple[str, Callable[[Group]
     if compare.budget is not None:
         columns.append(("steps", lambda g: f"{np.mean([run.steps for run in g.shown]):,.0f}"))
     prefix = BEST if results.main.name.startswith(BEST) else ""
-    for name in dict.fromkeys([results.main.name, *(prefix + name for name in METRICS)]):
+    # The other recorded metrics would mix different kinds of model in one row.
+    others = () if results.main.name.startswith(JUDGED) else METRICS
+    for name in dict.fromkeys([results.main.name, *(prefix + name for name in others)]):
         if name in known:
-            heading = title(name.removeprefix(BEST), results.groups)
+            heading = title(recorded_name(known[name]), results.groups)
             columns.append((heading, partial(_spread, known[name])))
     if compare.one_machine:
         columns.append(("worth", lambda group: str(results.worths.of(group))))

@@ -21,7 +21,7 @@ from pydantic import ValidationError
 from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.results.stored_sweep import read_stored_sweep
 from decentral.analysis.results.sweep_config import MAX_POINTS, VALIDATION, CompareConfig
-from decentral.analysis.sweeps import one_machine
+from decentral.analysis.sweeps import evaluation_batch, one_machine
 from decentral.analysis.sweeps.length import (
     counted_in_steps,
     forget_samples,
@@ -127,6 +127,7 @@ class Sweep:
         directory: The directory to which the sweep writes.
         notes: Messages for the user about how the config was expanded.
         keeps_clipping: Whether runs clip before the average because the sweep began that way.
+        has_unequal_batches: Whether the runs differ in an evaluation batch that affects their loss.
     """
 
     name: str
@@ -136,6 +137,7 @@ class Sweep:
     directory: Path
     notes: Sequence[str] = ()
     keeps_clipping: bool = False
+    has_unequal_batches: bool = False
 
     @property
     def resumes_runs(self) -> bool:
@@ -156,7 +158,7 @@ def read_sweep(
     overrides: Mapping[str, Any] | None = None,
     out: str | Path | None = None,
 ) -> Sweep:
-    """Read a sweep's config, apply overrides, and list its runs. Only epochs require its data.
+    """Read a sweep's config, apply overrides, and list its runs. This may build a user's task.
 
     Args:
         source: A YAML file, a mapping or a Config.
@@ -200,6 +202,18 @@ def read_sweep(
     shared.check()
     _check_points(points, compare)
     notes = [*shared.messages()]
+    is_unequal = evaluation_batch.batches_matter([point.config for point in points])
+    if size := evaluation_batch.shared_batch_size(
+        [p.config for p in points], directory, is_unequal
+    ):
+        raw = configs.override(raw, {evaluation_batch.KEY: size})
+        points = _expand(raw, compare, shared, old_clipping)
+        # A method that replaces the whole section `record` does not get the shared size.
+        is_unequal = evaluation_batch.batches_matter([point.config for point in points])
+        notes.append(
+            "the loss depends on its batch or on random numbers, so all runs are evaluated in"
+            f" batches of {size} samples ({evaluation_batch.KEY})"
+        )
     if kept := [str(seed) for seed in compare.all_seeds if seed not in asked_seeds]:
         notes.append(f"{directory} also has runs with the seeds {', '.join(kept)}, which it keeps")
     if keeps := any(clipping_rule.KEY in point.keys for point in points) and old_clipping():
@@ -207,7 +221,7 @@ def read_sweep(
             f"this sweep began with the rule {clipping_rule.KEY}=true, and keeps it; to clip the"
             " mean gradient as DDP does, run the sweep in a new directory"
         )
-    return Sweep(name, raw, compare, points, directory, notes, keeps)
+    return Sweep(name, raw, compare, points, directory, notes, keeps, is_unequal)
 
 
 def _with_stored_seeds(compare: CompareConfig, directory: Path) -> CompareConfig:

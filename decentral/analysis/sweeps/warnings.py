@@ -1,10 +1,11 @@
 """Warnings about a sweep whose runs are not what its author may expect, or cannot be compared."""
 
 import json
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from decentral.analysis.results.groups import short
 from decentral.analysis.sweeps.comparison import Comparison
 from decentral.analysis.sweeps.places import has_old_clock
 from decentral.analysis.sweeps.same_task import SUBJECT
@@ -12,6 +13,7 @@ from decentral.analysis.sweeps.spec import Sweep, unreached_keys
 from decentral.engines.experiment import MIN_LARGE_PARAMETERS
 from decentral.records.budget import read_budget
 from decentral.records.run_directory import read_summary
+from decentral.utils.units import first_few
 
 MAX_CLOSING_SHARE = 0.05  # warn if a final average would cost more than this fraction of the budget
 
@@ -24,6 +26,12 @@ def config_warnings(sweep: Sweep) -> Iterator[str]:
             f"{method}: the grid's {key} does not reach it, because a whole section replaces that"
             f" key. To use the grid, write dotted keys, as in {{{section}.name: ...}}. To keep one"
             f" value, set {key} in the method"
+        )
+    if sweep.has_unequal_batches:
+        yield (
+            "the loss depends on its batch or on random numbers, but the runs are evaluated in"
+            " batches of different sizes; to compare them, run the sweep in a new directory, with"
+            " at most one value of record.batch_size"
         )
     if sweep.compare.budget is None or sweep.compare.budget.seconds is None:
         return
@@ -75,10 +83,21 @@ def validity_warnings(comparison: Comparison) -> Iterator[str]:
 
 
 def result_warnings(comparison: Comparison) -> Iterator[str]:
-    """Yield warnings about failed runs, and about best values at the edge of the grid."""
+    """Yield warnings about failed runs, and about best values that tie or end the grid."""
     for method, failed in comparison.failed.groupby("method", sort=False):
         runs = (comparison.table.method == method).sum()
         yield f"{method}: {len(failed)} of {runs} runs failed, and are not in the final results"
+    ties: dict[str, dict[str, None]] = {}
+    for choice in comparison.picked:
+        if choice.tied:
+            others = first_few([*map(_in_words, choice.tied)], 3, "; ")
+            tie = f"{_in_words(choice.values)} ties exactly with {others}"
+            ties.setdefault(tie, {})[choice.method] = None
+    for tie, methods in ties.items():
+        yield (
+            f"{', '.join(methods)}: {tie}, and was picked only because it comes first in the grid;"
+            " add seeds, or set compare.pick.by to a metric that these values change"
+        )
     at_edge: dict[tuple[str, Any], dict[str, None]] = {}
     for choice in comparison.picked:
         for key in choice.at_edge:
@@ -88,6 +107,10 @@ def result_warnings(comparison: Comparison) -> Iterator[str]:
             f"{', '.join(methods)}: the best {key}, {value:g}, is the lowest or highest that was"
             " tried, so the grid may be too small; try more values"
         )
+
+
+def _in_words(values: Mapping[str, Any]) -> str:
+    return " ".join(f"{key}={short(value)}" for key, value in values.items())
 
 
 def budget_warnings(comparison: Comparison) -> Iterator[str]:

@@ -10,7 +10,7 @@ from typing import Any
 from decentral.analysis.reports.answer import held_equal, paragraph, standings
 from decentral.analysis.reports.tables import transient_stages
 from decentral.analysis.reports.text import text_lines
-from decentral.analysis.results import conditions
+from decentral.analysis.results import alike, conditions
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import Group, by_method
 from decentral.analysis.results.ranking import leaders, rank
@@ -52,7 +52,11 @@ def write_winners(
         comments[WINNER] = "# Not a winner: the best result of all conditions. See winner-N.yaml.\n"
     for name, ranked in files.items():
         group = results.groups[ranked[0]]
-        text = comments.get(name, "") + to_yaml(_config_of(sweep, point_of(group), group))
+        runs = [run for row in ranked for run in results.groups[row].runs]
+        text = comments.get(name, "")
+        if found := alike.differences(runs):
+            text += f"# {alike.sentence(found)}\n"
+        text += to_yaml(_config_of(sweep, point_of(group), group))
         write_atomically(sweep.directory / name, text.encode())
 
 

@@ -1,0 +1,38 @@
+"""Finds whether runs that are ranked together differ in their data, code or evaluation batches."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+
+from decentral.analysis.results.runs import Run, sweeps_of
+
+
+def differences(runs: Sequence[Run]) -> list[str]:
+    """Describe how the measurements of `runs` differ, in phrases that follow "the runs"."""
+    data = defaultdict(set)
+    code = defaultdict(set)
+    for run in runs:
+        if run.finished:
+            data[run.sweep].add(run.point.old_task)
+            code[run.config.task.name].add(run.task_code)
+    found = []
+    if any(len(versions) > 1 for versions in data.values()):
+        found.append("have loaded different data or weights")
+    for task, versions in code.items():
+        if len(versions - {None}) > 1:
+            found.append(f"have used different versions of the code of {task}")
+    points = [run.point for run in runs]
+    for sweep in sweeps_of(runs):
+        if sweep.compare.pick and "task.batch_size" in sweep.compare.pick.keys:
+            points += sweep.points.values()  # the pick has ranked these runs too
+    sizes = sorted({point.evaluation_batch for point in points if point.evaluation_batch})
+    if len(sizes) > 1:
+        found.append(
+            f"were evaluated in batches of {' and '.join(map(str, sizes))} samples, with a loss"
+            " that depends on its batch or on random numbers"
+        )
+    return found
+
+
+def sentence(found: Sequence[str]) -> str:
+    """Join the results of `differences` into a sentence."""
+    return f"The ranking may be wrong, because the runs {', and '.join(found)}."

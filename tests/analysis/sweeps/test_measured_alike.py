@@ -1,0 +1,223 @@
+"""A sweep judges each run by the model that it hands over, and measures all runs alike."""
+
+import importlib
+import itertools
+import json
+import pickle
+import sys
+from pathlib import Path
+
+import pytest
+import torch
+import yaml
+from torch import nn
+
+import decentral
+from decentral import UserError
+from decentral.analysis.reports.answer import paragraph
+from decentral.analysis.results.stored_sweep import StoredPoint
+from decentral.analysis.results.verdicts import Verdict
+from decentral.analysis.sweeps.spec import read_sweep
+from tests.helpers.fake_runs import record, results_in, write_run
+
+pytestmark = pytest.mark.slow
+CALLS = itertools.count()
+
+
+@pytest.fixture(autouse=True)
+def _in_this_process(runner, monkeypatch, tmp_path):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+
+
+def classes(x):
+    y = (x.sum(1) > 0).long()
+    loss = nn.functional.cross_entropy
+    return decentral.Task(nn.Linear(3, 2), loss, (x[:40], y[:40]), (x[40:], y[40:]))
+
+
+def fixed(workers, seed):
+    return classes(torch.randn(61, 3))
+
+
+def from_file(workers, seed):
+    return classes(torch.load("rows.pt"))
+
+
+def unseeded(workers, seed):
+    return classes(torch.randn(61, 3, generator=torch.Generator().manual_seed(next(CALLS))))
+
+
+def with_plugin(workers, seed):
+    x = torch.randn(61, 3)
+    loss = importlib.import_module("loss_plugin").loss
+    return decentral.Task(nn.Linear(3, 3), loss, (x[:40], x[:40]), (x[40:], x[40:]))
+
+
+def matching(model, batch):
+    scores = model(batch[0]) @ batch[1].T
+    return nn.functional.cross_entropy(scores, torch.arange(len(scores)))
+
+
+def pairs(workers, seed):
+    x = torch.randn(96, 3)
+    return decentral.Task(nn.Linear(3, 3), matching, (x[:64], x[:64]), (x[64:], x[64:]))
+
+
+def sweep(task, compare, **keys):
+    config = {
+        "workers": 2,
+        "steps": 12,
+        "task": {"name": f"{__name__}:{task.__name__}", "batch_size": 4},
+        "optimizer": {"name": "sgd", "lr": 0.3},
+        "algorithm": {"name": "local_sgd", "period": 3},
+        "network": {"compute_ms": 1},
+        "record": {"evaluations": 2},
+        "compare": compare,
+    }
+    return decentral.compare(config, out="sweep", **keys)
+
+
+def rates(*values):
+    return {"grid": {"optimizer.lr": [*values]}}
+
+
+def write_rows(seed):
+    torch.save(torch.randn(61, 3, generator=torch.Generator().manual_seed(seed)), "rows.pt")
+
+
+def text_of(name):
+    return Path("sweep", name).read_text()
+
+
+class TestJudgedModel:
+    def picked(self, key, values, **keys):
+        compare = {"grid": {key: values}, "pick": {"keys": [key]}}
+        return sweep(fixed, compare, **{"task.validation": 0.25}, **keys)
+
+    def test_a_decay_is_picked_and_reported_by_the_moving_average(self):
+        comparison = self.picked("ema.decay", [0.99, 0.5])
+        (choice,) = comparison.picked
+        assert choice.values == {"ema.decay": 0.5}
+        assert choice.score == comparison.table.validation_loss_ema.min()
+        assert results_in(*comparison.best.directory).main.name == "eval_loss_ema"
+
+    def test_a_best_moving_average_decides(self):
+        keys = {"ema": 0.5, "record.metric_for_best_model": "loss_ema"}
+        comparison = self.picked("optimizer.lr", [0.1, 0.3], **keys)
+        assert comparison.picked[0].score == comparison.table.best_validation_loss_ema.min()
+        assert comparison.results.criterion.name == "best_validation_loss_ema"
+
+    def test_a_moving_average_that_all_runs_share_does_not_decide(self):
+        comparison = self.picked("optimizer.lr", [0.1, 0.3], ema=0.5)
+        assert comparison.picked[0].score == comparison.table.validation_loss.min()
+
+    def test_a_moving_average_is_compared_with_a_plain_model(self, quick, tmp_path):
+        for seed in 0, 1:
+            row = record(10, 1.0, eval_loss=0.5 + seed)
+            write_run(tmp_path / f"plain-{seed}", quick, [row], seed=seed)
+            row |= {"eval_loss_ema": 0.25 + seed}
+            write_run(tmp_path / f"ema-{seed}", quick, [row], seed=seed, ema=0.9)
+        results = results_in(tmp_path)
+        best, other = results.answers[0].standings
+        assert "ema.decay" in results.groups[best.row].config
+        assert (other.verdict, other.difference) == (Verdict.BEHIND, 0.25)
+
+    def test_an_exact_tie_in_a_pick_is_reported(self):
+        self.picked("gradient.clip_norm", [1000, 2000])
+        (warning, *_) = yaml.safe_load(text_of("warnings.yaml"))["warnings"]
+        assert "clip_norm=1000 ties exactly with gradient.clip_norm=2000" in warning
+
+
+class TestLoadedTask:
+    def test_runs_start_again_only_if_their_data_have_changed(self, runner):
+        write_rows(0)
+        old = sweep(from_file, rates(0.1)).table.eval_loss[0]
+        sweep(from_file, rates(0.1))
+        assert len(runner.jobs) == 1
+        write_rows(1)
+        assert sweep(from_file, rates(0.1, 0.3)).table.eval_loss[0] != old
+        (kept,) = Path("sweep/.outdated").glob("*/summary.json")
+        assert json.loads(kept.read_text())["final"]["eval_loss"] == old
+        Path("rows.pt").unlink()
+        sweep(from_file, rates(0.1, 0.3))
+        assert len(runner.jobs) == 3
+
+    def test_runs_start_again_if_a_module_that_the_task_loads_has_changed(self, runner, tmp_path):
+        sys.path.insert(0, str(tmp_path))
+        for power, jobs in (2, 1), (2, 1), (4, 2):
+            code = f"def loss(output, target): return ((output - target) ** {power}).mean() / 99"
+            Path("loss_plugin.py").write_text(code)
+            importlib.invalidate_caches()
+            sweep(with_plugin, rates(0.1))
+            del sys.modules["loss_plugin"]
+            assert len(runner.jobs) == jobs
+
+    def test_random_data_get_a_warning_and_repeat_no_run(self, runner):
+        for _ in range(2):
+            sweep(unseeded, rates(0.1))
+        assert len(runner.jobs) == 1
+        assert "each call of" in text_of("warnings.yaml")
+
+    def test_data_that_change_with_each_command_are_not_repeated_for_ever(self, runner):
+        for seed in range(3):
+            write_rows(seed)
+            sweep(from_file, rates(0.1))
+        write_rows(3)
+        comparison = sweep(from_file, rates(0.1, 0.3))
+        assert len(runner.jobs) == 4
+        assert "different data" in paragraph(comparison.results)
+        assert "different data" in text_of("winner.yaml")
+
+    def test_runs_without_a_record_of_their_data_are_kept(self, runner):
+        sweep(fixed, rates(0.1))
+        Path("sweep/tasks.json").unlink()
+        sweep(fixed, rates(0.1, 0.3))
+        assert len(runner.jobs) == 2
+        assert "no record of the data" in text_of("warnings.yaml")
+
+    def test_a_report_names_different_code_of_one_task(self, quick, tmp_path):
+        for period in 2, 3:
+            keys = {"task": {"name": "mine:task"}, "algorithm__period": period}
+            run = write_run(tmp_path / str(period), quick, [record(10, period)], **keys)
+            (run / "code").mkdir()
+            (run / "code" / "mine.py").write_text(f"def task(): return {period}")
+        assert "versions of the code of mine:task" in paragraph(results_in(tmp_path))
+
+
+class TestEvaluationBatch:
+    def sizes(self, task, *values):
+        return sweep(task, {"grid": {"task.batch_size": [*values]}})
+
+    def test_a_contrastive_loss_is_evaluated_in_one_batch_size(self, runner):
+        self.sizes(pairs, 2, 16)
+        comparison = self.sizes(pairs, 2, 16, 32)
+        assert [job.point.config.record.batch_size for job in runner.jobs] == [16] * 3
+        assert "may be wrong" not in paragraph(comparison.results)
+
+    def test_a_mean_over_samples_keeps_its_config(self, runner):
+        self.sizes(fixed, 2, 16)
+        assert [job.point.config.record.batch_size for job in runner.jobs] == [None] * 2
+
+    def test_a_sweep_that_began_without_one_size_keeps_its_runs_and_says_so(self, runner):
+        self.sizes(pairs, 2)
+        comparison = self.sizes(pairs, 2, 16)
+        assert len(runner.jobs) == 2
+        page = comparison.report(figures=False).read_text()
+        for text in paragraph(comparison.results), text_of("winner.yaml"), page:
+            assert "batches of 2 and 16 samples" in text
+
+
+def test_a_pickled_point_gets_the_fields_that_its_release_lacked():
+    point = StoredPoint(method="a")
+    del point.__dict__["old_task"]
+    assert pickle.loads(pickle.dumps(point)).old_task is None
+
+
+def test_only_a_method_with_the_recipe_gets_a_shared_warmup(quick):
+    quick["algorithm"] = {"name": "local_sgd", "period": 4, "ddp_warmup": 5}
+    methods = {"plain": {}, "recipe": {"algorithm.ddp_recipe": True}}
+    points = read_sweep(quick | {"compare": {"methods": methods}}).points
+    assert [point.config.algorithm.options.get("ddp_warmup") for point in points] == [None, 5]
+    with pytest.raises(UserError, match="is the warm-up of ddp_recipe"):
+        read_sweep(quick | {"compare": {}})
