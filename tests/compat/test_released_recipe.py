@@ -10,7 +10,7 @@ import torch
 import decentral
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.runs import Diary
-from tests.released.recipe.make import CONFIG, SAVED, STEPS, WORKERS, train, wrapped
+from tests.released.recipe.make import CONFIG, ON_RAY, SAVED, STEPS, WORKERS, train, wrapped
 
 pytestmark = pytest.mark.slow
 
@@ -35,14 +35,14 @@ def test_a_stored_run_keeps_n_through_two_resumes_a_death_and_a_join(tmp_path, e
     decentral.run(config, steps=stop + 2, out=out, auto_resume=True, watcher=watcher)
     resumed = decentral.run(config, out=out, auto_resume=True)
     assert not any("k = " in line for line in watcher.said)
+    assert [*resumed.metrics.workers[-5:]] == [3, 2, 2, 3, 3]
     assert [*resumed.metrics.loss] == pytest.approx(expected["run"], rel=ROUND_OFF)
     assert [*decentral.run(config).metrics.loss] != pytest.approx(expected["run"], rel=1e-3)
 
 
 @pytest.mark.nightly
 def test_a_real_worker_that_joins_a_stored_run_takes_n_too(cluster, tmp_path, expected):
-    out = tmp_path / f"run-{SAVED[0]}"
-    resumed = decentral.run(CONFIG, steps=STEPS, engine="ray", out=out, auto_resume=True)
+    resumed = decentral.run(ON_RAY, out=tmp_path / "ray", auto_resume=True)
     assert [*resumed.metrics.loss] == pytest.approx(expected["run"], rel=ROUND_OFF)
 
 

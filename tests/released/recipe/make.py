@@ -6,6 +6,7 @@ of the same runs up to step STEPS in expected.json.
 """
 
 import json
+import os
 import sys
 import tarfile
 import tempfile
@@ -30,6 +31,7 @@ CONFIG = {
     "record": {"every": 1},
     "checkpoint": {"every": 2},
 }
+ON_RAY = CONFIG | {"steps": STEPS, "engine": "ray", "ray": {"cpus_per_worker": 0.25}}
 
 
 def wrapped():
@@ -65,10 +67,13 @@ def save_wrapped(rank: int, folder: str) -> list[float]:
 
 def main(release: str) -> None:
     sys.path.append(str(Path(__file__).parents[3]))
+    from tests.helpers.offline_ray import offline_environment
     from tests.helpers.processes import run_on_ranks
     from tests.helpers.runs import crash
 
-    with tempfile.TemporaryDirectory() as folder:
+    with tempfile.TemporaryDirectory() as folder, tempfile.TemporaryDirectory() as home:
+        os.environ.update(offline_environment(Path(home)))
+        crash(ON_RAY, Path(folder, "ray"), SAVED[0] + 1)
         for stop in SAVED:
             crash(CONFIG | {"steps": STEPS}, Path(folder, f"run-{stop}"), stop + 1)
         expected = {
