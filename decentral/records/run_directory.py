@@ -108,6 +108,15 @@ def write_format(
     write_atomically(path / "format.json", json.dumps(info).encode())
 
 
+def read_version(path: Path) -> tuple[int, int]:
+    """Return the major and minor number of the release that last wrote a run, or (0, 0)."""
+    errors = OSError, ValueError, RecursionError, KeyError, TypeError, AttributeError
+    with suppress(*errors), open_file(path / "format.json") as file:
+        major, minor, *_ = json.loads(file.read())["version"].split(".")
+        return int(major), int(minor)
+    return 0, 0
+
+
 def read_directions(path: Path) -> Directions:
     """Read the directions of a run's metrics. Up to 0.6.0, only the best model's was stored."""
     errors = OSError, ValueError, RecursionError, KeyError, TypeError, AttributeError

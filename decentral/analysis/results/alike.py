@@ -4,6 +4,10 @@ from collections import defaultdict
 from collections.abc import Sequence
 
 from decentral.analysis.results.runs import Run, sweeps_of
+from decentral.config.schema import Config
+from decentral.errors import UserError
+from decentral.records.run_directory import read_version
+from decentral.utils.messages import muted
 
 
 def differences(runs: Sequence[Run]) -> list[str]:
@@ -20,6 +24,11 @@ def differences(runs: Sequence[Run]) -> list[str]:
     for task, versions in code.items():
         if len(versions - {None}) > 1:
             found.append(f"have used different versions of the code of {task}")
+    with_recipe = [run for run in runs if run.config.algorithm.options.get("ddp_recipe")]
+    with_recipe = [run for run in with_recipe if run.finished]
+    old = [run for run in with_recipe if read_version(run.path) < (0, 14)]
+    if len(old) < len(with_recipe) and any(_counts_fewer_workers(run.config) for run in old):
+        found.append("have used the ddp_recipe of release 0.13 as well as the corrected one")
     points = [run.point for run in runs]
     for sweep in sweeps_of(runs):
         if sweep.compare.pick and "task.batch_size" in sweep.compare.pick.keys:
@@ -31,6 +40,21 @@ def differences(runs: Sequence[Run]) -> list[str]:
             " that depends on its batch or on random numbers"
         )
     return found
+
+
+def _counts_fewer_workers(config: Config) -> bool:
+    """Return whether `ddp_recipe` may have k < n in a new run, unlike in one of release 0.13."""
+    from decentral.algorithms.selection import choose_algorithm, choose_topology  # imports torch
+
+    if ":" in config.algorithm.name + str(config.topology and config.topology.name):
+        return True  # a report never runs the code that a stored config names
+    try:
+        with muted():
+            algorithm = choose_algorithm(config)
+            mixing = algorithm.mixing(choose_topology(config, algorithm))
+    except UserError:  # a topology's file is gone
+        return True
+    return algorithm.averaging_pattern.mixing_workers(config.workers, mixing) < config.workers
 
 
 def sentence(found: Sequence[str]) -> str:
