@@ -46,13 +46,18 @@ def _counts_fewer_workers(config: Config) -> bool:
     """Return whether `ddp_recipe` may have k < n in a new run, unlike in one of release 0.13."""
     from decentral.algorithms.selection import choose_algorithm, choose_topology  # imports torch
 
-    if ":" in config.algorithm.name + str(config.topology and config.topology.name):
-        return True  # a report never runs the code that a stored config names
+    # A report neither runs the code nor opens the files that a stored config names.
+    topology = config.topology
+    if topology is not None and (topology.name is None or ":" in topology.name):
+        return True
+    has_parts = any(isinstance(value, dict | str) for value in config.algorithm.options.values())
+    if has_parts or ":" in config.algorithm.name:
+        return True
     try:
         with muted():
             algorithm = choose_algorithm(config)
             mixing = algorithm.mixing(choose_topology(config, algorithm))
-    except UserError:  # a topology's file is gone
+    except UserError:  # the config is damaged
         return True
     return algorithm.averaging_pattern.mixing_workers(config.workers, mixing) < config.workers
 
