@@ -20,7 +20,7 @@ import decentral
 from benchmarks.common import machine
 from benchmarks.common.driver import Out
 from benchmarks.methods import recipe_jobs
-from benchmarks.methods.recipe_jobs import FINE_TUNING, RESNET, RESNET_SGD, TRANSFORMER, Job
+from benchmarks.methods.recipe_jobs import DIGITS, FINE_TUNING, RESNET, RESNET_SGD, TRANSFORMER, Job
 from benchmarks.networks.ray_train_tuning import DDP, PGA, RECORD
 from benchmarks.networks.whole_job_programs.jobs import JOBS
 
@@ -43,6 +43,7 @@ class Row(NamedTuple):
     workers: int = 8
     has_rule: bool = False
     partition: dict[str, Any] | None = None
+    period: int = 8
 
 
 SHORT_MEMORY = TRANSFORMER.optimizer | {"betas": [0.6, 0.95]}
@@ -55,6 +56,14 @@ ROWS = {
     "MiniLM, non-iid": Row(FINE_TUNING, partition={"kind": "dirichlet", "alpha": 0.3}),
     "ResNet, AdamW, 4 times the steps": Row(RESNET._replace(steps=4 * RESNET.steps)),
     "ResNet, SGD": Row(RESNET_SGD),
+    "transformer, period 32": Row(TRANSFORMER, period=32),
+    "transformer, beta2 = 0.95, period 32": Row(
+        TRANSFORMER._replace(optimizer=SHORT_MEMORY), period=32
+    ),
+    "transformer, 32 workers": Row(TRANSFORMER, workers=32),
+    "digits, period 32": Row(DIGITS, period=32),
+    "digits, 32 workers": Row(DIGITS, workers=32),
+    "digits, 32 workers, period 32": Row(DIGITS, workers=32, period=32),
 }
 
 
@@ -70,6 +79,8 @@ def with_rule(optimizer: dict[str, Any], workers: int) -> dict[str, Any]:
 def final_loss(row: Row, method: str, seed: int, steps: int, folder: str) -> float:
     """Simulate one run, and return its test loss."""
     job, algorithm = row.job, METHODS[method]
+    if "period" in algorithm:
+        algorithm = algorithm | {"period": row.period}
     task = {"name": recipe_jobs.task, "model": job.model, "folder": folder}
     config = {
         "workers": row.workers,
@@ -87,19 +98,30 @@ def final_loss(row: Row, method: str, seed: int, steps: int, folder: str) -> flo
     return decentral.run(config).summary["final"]["eval_loss"]
 
 
+def gap_cell(losses: dict[int, float], ddp: dict[int, float]) -> str:
+    """Return the mean difference between `losses` and those of `ddp`, which are keyed by seed."""
+    if not losses:
+        return ""
+    gap = f"{fmean(loss - ddp[seed] for seed, loss in losses.items()):+.3f}"
+    return gap if len(losses) == len(ddp) else f"{gap} ({len(losses)})"
+
+
 def print_table(runs: list[dict[str, Any]]) -> None:
-    """Print DDP's mean test loss in Markdown, and how much higher that of each other method is."""
+    """Print DDP's mean test loss in Markdown, and how much higher that of each other method is.
+
+    A method with fewer seeds than DDP is compared on those seeds, and their number is in brackets.
+    """
     others = [method for method in METHODS if method != DDP]
-    print("| job | DDP |", " | ".join(others), "|")
-    print("|---" * (2 + len(others)) + "|")
+    print("| job | seeds | DDP |", " | ".join(others), "|")
+    print("|---" * (3 + len(others)) + "|")
     for name in (name for name in ROWS if any(run["row"] == name for run in runs)):
-        losses = {
-            method: [run["loss"] for run in runs if (run["row"], run["method"]) == (name, method)]
-            for method in METHODS
-        }
-        ddp = fmean(losses[DDP])
-        gaps = [f"{fmean(losses[each]) - ddp:+.3f}" if losses[each] else "" for each in others]
-        print(f"| {name} | {ddp:.3f} |", " | ".join(gaps), "|")
+        losses: dict[str, dict[int, float]] = {method: {} for method in METHODS}
+        for run in runs:
+            if run["row"] == name:
+                losses[run["method"]][run["seed"]] = run["loss"]
+        ddp = losses[DDP]
+        gaps = [gap_cell(losses[method], ddp) for method in others]
+        print(f"| {name} | {len(ddp)} | {fmean(ddp.values()):.3f} |", " | ".join(gaps), "|")
 
 
 def main(
@@ -123,7 +145,7 @@ def main(
             folder.mkdir()
             if name == "minilm":
                 recipe_jobs.prepare_fine_tuning(books, folder, model)
-            else:
+            elif name != "digits":
                 JOBS[name].prepare(cifar if name == "resnet" else books, folder)
             return str(folder)
 

@@ -11,6 +11,7 @@ from torch.nn.functional import cross_entropy
 
 import decentral
 from benchmarks.networks.whole_job_programs import jobs
+from decentral.tasks.digits import digits
 
 MINILM = "sentence-transformers/all-MiniLM-L6-v2"
 NOVELS, CHARACTERS, TOKENS, TEST_PASSAGES = 8, 150_000, 24, 2000
@@ -32,6 +33,9 @@ TRANSFORMER = Job("transformer", 600, 32, ADAMW | {"param_groups": EMBEDDING})
 RESNET = Job("resnet", 300, 128, {"name": "adamw", "lr": 0.008, "weight_decay": 0.05})
 RESNET_SGD = Job("resnet", 300, 128, jobs.JOBS["resnet"].optimizer | {"lr": 0.0667}, None)
 FINE_TUNING = Job("minilm", 150, 32, {"name": "adamw", "lr": 8e-4, "weight_decay": 0.01})
+DIGITS = Job(
+    "digits", 150, 32, {"name": "adamw", "lr": 0.02, "betas": [0.9, 0.95], "weight_decay": 0.05}
+)
 
 
 class Classifier(nn.Module):
@@ -69,6 +73,8 @@ def prepare_fine_tuning(books: Path, folder: Path, name: str) -> None:
 
 
 def task(workers: int, seed: int, model: str, folder: str) -> decentral.Task:
+    if model == "digits":
+        return digits(workers, seed, model={"name": "mlp", "hidden": [64, 64]})
     if model != "minilm":
         return jobs.task(workers, seed, model, folder, step_s=0.0)
     torch.manual_seed(seed)

@@ -2,7 +2,7 @@
 # methods have the settings that suit DDP, and take the same steps. No download is needed.
 #   decentral compare compare/ddp_recipe
 # Expect: 15 runs; a minute or two. The recipe removes about three quarters of the gap to DDP's
-# test loss, for both methods.
+# test loss for Gossip-PGA, and 70% for Local SGD.
 name: ddp-recipe
 workers: 16
 steps: 150
