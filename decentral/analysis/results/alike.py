@@ -16,7 +16,8 @@ def differences(runs: Sequence[Run]) -> list[str]:
     code = defaultdict(set)
     for run in runs:
         if run.finished:
-            data[run.sweep].add(run.point.old_task)
+            if run.point.loaded is not None:
+                data[run.point.loaded.partition(":")[0]].add(run.point.loaded)
             code[run.config.task.name].add(run.task_code)
     found = []
     if any(len(versions) > 1 for versions in data.values()):
@@ -37,7 +38,7 @@ def differences(runs: Sequence[Run]) -> list[str]:
     if len(sizes) > 1:
         found.append(
             f"were evaluated in batches of {' and '.join(map(str, sizes))} samples, with a loss"
-            " that depends on its batch or on random numbers"
+            " that depends on its batch"
         )
     return found
 

@@ -134,7 +134,8 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
     with muted():  # `_run_unfinished` gives the reasons
         waiting = {job.point.identity for job in _unfinished(_jobs(sweep.points, run_dirs))}
-    review = task_versions.review(sweep.points, run_dirs.keys() - waiting, directory)
+    starting = waiting & {point.identity for point in first_round}
+    review = task_versions.review(sweep.points, run_dirs.keys() - waiting, starting, directory)
     waiting |= {point.identity for point in review.outdated}
     unfinished = [point for point in first_round if point.identity in waiting]
     _check_one_machine(first_round, unfinished)
@@ -176,13 +177,13 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
         _run_unfinished(current, run_dirs, observer, tasks)
         if sweep.compare.finalists is not None:
             with muted():  # the final results repeat these warnings
-                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs, review.old_tasks)
+                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs, review.loaded)
             current = with_finalists(sweep, so_far, run_dirs)
             _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
         for job in outdated:
             if is_finished(run_dirs[job.point.identity]):
                 set_aside(job.directory)
-        comparison = _collect(current, run_dirs, review.old_tasks)
+        comparison = _collect(current, run_dirs, review.loaded)
         for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
             warn(warning)
         warnings = [*received.warnings, *result_warnings(comparison)]
@@ -258,11 +259,11 @@ def _can_resume(job: Job) -> bool:
 
 
 def _collect(
-    sweep: Sweep, run_dirs: Mapping[str, Path], old_tasks: Mapping[str, str] | None = None
+    sweep: Sweep, run_dirs: Mapping[str, Path], loaded: Mapping[str, str] | None = None
 ) -> Comparison:
     """Read the results of the sweep's points, and write points.json, table.csv and picked.yaml.
 
-    `old_tasks` has the `StoredPoint.old_task` of runs, by identity.
+    `loaded` has the `StoredPoint.loaded` of runs, by identity.
     """
     settings, directory = sweep.compare, sweep.directory
     runs = _read_runs(sweep.points, run_dirs)
@@ -280,7 +281,7 @@ def _collect(
             reference=point.reference,
             initial_loss=initial_loss(point) if point.length and point.identity in runs else None,
             data_hash=data_hashes.get(point.identity),
-            old_task=old_tasks.get(point.identity) if old_tasks else None,
+            loaded=loaded.get(point.identity) if loaded else None,
             evaluation_batch=batch_size_of(point.config) if sweep.has_unequal_batches else None,
         )
     write_points(directory, points)

@@ -24,8 +24,11 @@ def batch_size_of(config: Config) -> int:
     return config.record.batch_size or config.task.batch_size
 
 
-def batches_matter(configs: Sequence[Config]) -> bool:
-    """Return whether `configs` differ in their evaluation batches, and a loss depends on these."""
+def batches_matter(configs: Sequence[Config]) -> bool | None:
+    """Return whether `configs` differ in their evaluation batches, and a loss depends on these.
+
+    Return None if that is unknown, because a task cannot be built.
+    """
     if not _differ_in_batches(configs):
         return False
     largest = max(map(batch_size_of, configs))
@@ -33,17 +36,22 @@ def batches_matter(configs: Sequence[Config]) -> bool:
     for config in sorted(configs, key=batch_size_of):
         if ":" in config.task.name:
             smallest.setdefault(repr((config.task.name, config.task.options)), config)
+    result = False
     for config in smallest.values():
         size = batch_size_of(config)
         other = min(largest, 2 * size) if size < largest else max(1, size // 2)
-        # The data of a finished sweep may be gone. A new sweep reports errors in its own check.
-        with suppress(UserError, OSError), forked_generators(), muted():
-            if loss_depends_on_batch(with_evaluation(build(config, check=False)), size, other):
-                return True
-    return False
+        try:
+            with forked_generators(), muted():
+                if loss_depends_on_batch(with_evaluation(build(config, check=False)), size, other):
+                    return True
+        except (UserError, OSError):  # the data are gone; a new sweep's check reports any error
+            result = None
+    return result
 
 
-def shared_batch_size(configs: Sequence[Config], directory: Path, matters: bool) -> int | None:
+def shared_batch_size(
+    configs: Sequence[Config], directory: Path, matters: bool | None
+) -> int | None:
     """Return the `record.batch_size` for all `configs` of a sweep, or None to leave them unchanged.
 
     `matters` is the result of `batches_matter`. A sweep that has runs in `directory` keeps the
@@ -51,7 +59,7 @@ def shared_batch_size(configs: Sequence[Config], directory: Path, matters: bool)
     """
     if not _differ_in_batches(configs) or any(config.record.batch_size for config in configs):
         return None
-    if any(directory.glob("points/*")):
+    if matters is not False and any(directory.glob("points/*")):
         with suppress(UserError, KeyError, TypeError):
             return read(directory / "compare.yaml")["record"]["batch_size"]
         return None

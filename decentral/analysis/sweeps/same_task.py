@@ -57,9 +57,16 @@ def verify(task: DriverTask) -> list[str]:
     key = repr((task_key(config), expected.fingerprint, expected.trial and expected.trial.values))
     if key not in _findings:
         build_again = partial(build, config, check=False)
+        find = partial(find_lost_setting, build=build_again, is_worker=False)
+        quick = expected._replace(witnesses=0)
         with muted():
             experiment = build_in_turn(lock, build_again)
-        _findings[key] = find_lost_setting(expected, experiment, build_again, is_worker=False)
+            # A task that caches its data may draw other weights in its first call, and the driver
+            # has described a later one.
+            is_same = not find(quick, experiment) or not find(
+                quick, build_in_turn(lock, build_again)
+            )
+        _findings[key] = None if is_same else find(expected, experiment)
     if (finding := _findings[key]) is None:
         return []
     message = f"{SUBJECT} {finding.message}"

@@ -203,16 +203,15 @@ def read_sweep(
     _check_points(points, compare)
     notes = [*shared.messages()]
     is_unequal = evaluation_batch.batches_matter([point.config for point in points])
-    if size := evaluation_batch.shared_batch_size(
-        [p.config for p in points], directory, is_unequal
-    ):
+    size = evaluation_batch.shared_batch_size([p.config for p in points], directory, is_unequal)
+    if size is not None:
         raw = configs.override(raw, {evaluation_batch.KEY: size})
         points = _expand(raw, compare, shared, old_clipping)
         # A method that replaces the whole section `record` does not get the shared size.
         is_unequal = evaluation_batch.batches_matter([point.config for point in points])
         notes.append(
-            "the loss depends on its batch or on random numbers, so all runs are evaluated in"
-            f" batches of {size} samples ({evaluation_batch.KEY})"
+            f"the loss depends on its batch, so all runs are evaluated in batches of {size} samples"
+            f" ({evaluation_batch.KEY})"
         )
     if kept := [str(seed) for seed in compare.all_seeds if seed not in asked_seeds]:
         notes.append(f"{directory} also has runs with the seeds {', '.join(kept)}, which it keeps")
@@ -221,7 +220,7 @@ def read_sweep(
             f"this sweep began with the rule {clipping_rule.KEY}=true, and keeps it; to clip the"
             " mean gradient as DDP does, run the sweep in a new directory"
         )
-    return Sweep(name, raw, compare, points, directory, notes, keeps, is_unequal)
+    return Sweep(name, raw, compare, points, directory, notes, keeps, bool(is_unequal))
 
 
 def _with_stored_seeds(compare: CompareConfig, directory: Path) -> CompareConfig:

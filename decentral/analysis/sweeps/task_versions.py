@@ -5,6 +5,7 @@ a fingerprint of each task, and which runs were trained on it.
 """
 
 import hashlib
+import re
 import sys
 from collections import defaultdict
 from collections.abc import Collection, Sequence
@@ -63,14 +64,14 @@ class Review:
     Attributes:
         versions: The new content of tasks.json.
         outdated: The finished runs that must start again.
-        old_tasks: For each run that is kept although its task differs, a hash of its version.
+        loaded: The `StoredPoint.loaded` of each run that has a version, by identity.
         notes: Messages about the `outdated` runs.
         warnings: Messages about runs that could not be verified.
     """
 
     versions: list[Version] = field(default_factory=list)
     outdated: list[Point] = field(default_factory=list)
-    old_tasks: dict[str, str] = field(default_factory=dict)
+    loaded: dict[str, str] = field(default_factory=dict)
     notes: list[str] = field(default_factory=list)
     warnings: list[str] = field(default_factory=list)
 
@@ -80,12 +81,15 @@ class Review:
             write_atomically(directory / NAME, _VERSIONS.dump_json(self.versions))
 
 
-def review(points: Sequence[Point], finished: Collection[str], directory: Path) -> Review:
+def review(
+    points: Sequence[Point], finished: Collection[str], starting: Collection[str], directory: Path
+) -> Review:
     """Build each of the user's tasks, and compare it with what the finished runs have loaded.
 
     Args:
         points: The runs of the sweep in `directory`.
         finished: The identities of the runs that have a result, and whose code is unchanged.
+        starting: The identities of the runs that start in any case, unlike those of finalists.
         directory: The directory of the sweep. Nothing is written to it.
     """
     stored = []
@@ -101,14 +105,18 @@ def review(points: Sequence[Point], finished: Collection[str], directory: Path) 
         before = [v.model_copy(update={"runs": sorted(done.intersection(v.runs))}) for v in stored]
         before = [version for version in before if version.runs]
         try:
-            _review_task(members, done, before, result)
+            _review_task(members, done, starting, before, result)
         except (UserError, OSError):  # the data are gone; the sweep's check reports any other error
             result.versions += before
     return result
 
 
 def _review_task(
-    points: Sequence[Point], finished: set[str], before: Sequence[Version], result: Review
+    points: Sequence[Point],
+    finished: set[str],
+    starting: Collection[str],
+    before: Sequence[Version],
+    result: Review,
 ) -> None:
     """Add to `result` the `points` of one task, whose `finished` runs had the versions `before`."""
     config = points[0].config
@@ -116,8 +124,14 @@ def _review_task(
         config = config.model_copy(update={"seed": before[0].seed})
     name = config.task.name
     now = _version_of(config)
+
+    def has_changed() -> bool:
+        return any(differing(version.fingerprint, now.fingerprint) for version in before)
+
+    if not before or has_changed():  # runs never get the first call, which may fill a cache
+        now = _version_of(config)
     random = set()
-    if any(differing(version.fingerprint, now.fingerprint) for version in before):
+    if has_changed():
         random = differing(now.fingerprint, _version_of(config).fingerprint)
     if random:
         result.warnings.append(
@@ -125,12 +139,13 @@ def _review_task(
             f" finished runs had the same data; seed the task's random generators. {REMEDY}"
         )
     recorded = {identity for version in before for identity in version.runs}
-    if finished - recorded and len(finished) < len(points):
+    unverified = finished - recorded
+    if unverified and (recorded or any(point.identity in starting for point in points)):
         result.warnings.append(
             f"finished runs have no record of the data that {name} has loaded, so the sweep assumes"
             f" that these data are unchanged. {REMEDY}"
         )
-    kept = set()
+    kept = set(unverified)
     for version in before:
         data = differences(version.fingerprint | dict.fromkeys(random), now.fingerprint)
         code = own_code.changed(version.definitions, version.code, now.code)
@@ -141,8 +156,7 @@ def _review_task(
                 " sets, and seed its random generators."
                 f" {REMEDY}"
             )
-            digest = hashlib.sha256(repr(version.fingerprint).encode()).hexdigest()[:12]
-            result.old_tasks |= dict.fromkeys(version.runs, digest)
+            result.loaded |= dict.fromkeys(version.runs, _label(config, version))
             result.versions.append(version)
             kept.update(version.runs)
             now.repeats = version.repeats
@@ -155,7 +169,18 @@ def _review_task(
             if not code:
                 now.repeats = max(now.repeats, version.repeats + 1)
     now.runs = [point.identity for point in points if point.identity not in kept]
+    result.loaded |= dict.fromkeys(now.runs, _label(config, now))
     result.versions.append(now)
+
+
+def _label(config: Config, version: Version) -> str:
+    """Return the `StoredPoint.loaded` of the runs of a `version`."""
+    # Another processor may round the projections differently.
+    content = re.sub(
+        r"-?\d+\.\d+(e-?\d+)?", lambda n: f"{float(n[0]):.3g}", repr(version.fingerprint)
+    )
+    texts = repr((task_key(config), version.seed)), content
+    return ":".join(hashlib.sha256(text.encode()).hexdigest()[:12] for text in texts)
 
 
 def _version_of(config: Config) -> Version:

@@ -29,7 +29,7 @@ def config_warnings(sweep: Sweep) -> Iterator[str]:
         )
     if sweep.has_unequal_batches:
         yield (
-            "the loss depends on its batch or on random numbers, but the runs are evaluated in"
+            "the loss depends on its batch, but the runs are evaluated in"
             " batches of different sizes; to compare them, run the sweep in a new directory, with"
             " at most one value of record.batch_size"
         )

@@ -2,10 +2,12 @@
 
 import math
 import re
+import statistics
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 import torch
@@ -77,6 +79,7 @@ from decentral.utils.generators import seed_generators
 BATCH = 512
 MAX_TENSOR_BYTES = 2**25
 TINY_TENSOR_BYTES = 2**22
+RANDOM_TRIALS, MAX_STANDARD_ERRORS = 12, 4  # chance exceeds this in one of 500 tasks
 MIN_TRIAL_SAMPLES = 4  # the number of different samples for batch_trials.py
 COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
 # The names of well-known metrics that are not a mean over samples.
@@ -112,6 +115,8 @@ def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) ->
 def loss_depends_on_batch(experiment: Experiment, size: int, other: int) -> bool:
     """Return whether the initial loss differs between batches of `size` and of `other` samples.
 
+    If the loss is random, the difference must be systematic.
+
     Raises:
         UserError: If the task fails on such a batch.
     """
@@ -121,7 +126,18 @@ def loss_depends_on_batch(experiment: Experiment, size: int, other: int) -> bool
     plan = replace(experiment.evaluation, batch_size=size)
     subject = f"{experiment.config.task.name} fails on {other} samples of its evaluation"
     with trials.isolated(experiment.task), model.precision(), _blaming(subject):
-        return _depends_on_batch(experiment, plan, model, other)
+        if not _depends_on_batch(experiment, plan, model, other):
+            return False
+        count = max(size, other)
+        data, samples = _spread_samples(experiment, count)
+        samples = samples[torch.arange(count) % len(samples)]
+        loss = partial(_initial_loss, experiment, plan, model, data, samples)
+        seeds = range(0, 2 * RANDOM_TRIALS * count, 2 * count)
+        differences = [loss(size, seed) - loss(other, seed + count) for seed in seeds]
+        if not all(map(math.isfinite, differences)):
+            return True
+        error = statistics.stdev(differences) / math.sqrt(RANDOM_TRIALS)
+        return abs(statistics.mean(differences)) > MAX_STANDARD_ERRORS * error
 
 
 def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
@@ -250,13 +266,24 @@ def _depends_on_batch(
     """Return whether the loss changes with batches of `other` samples, as contrastive losses do."""
     count = max(plan.batch_size, other)
     data, samples = _spread_samples(experiment, count)
-    samples, x = samples[torch.arange(count) % len(samples)], model.gather(model.x)
-
-    def loss(size: int) -> float:
-        scoring = Scoring(experiment.task, replace(plan, batch_size=size), data, samples, False)
-        return scoring.of_model(model, x, model.b)["loss"]
-
+    samples = samples[torch.arange(count) % len(samples)]
+    loss = partial(_initial_loss, experiment, plan, model, data, samples)
     return not math.isclose(loss(plan.batch_size), loss(other), rel_tol=_rounding(model))
+
+
+def _initial_loss(
+    experiment: Experiment,
+    plan: EvaluationPlan,
+    model: FlatModel,
+    data: Data,
+    samples: Tensor,
+    size: int,
+    first_seed: int = 0,
+) -> float:
+    """Return the mean loss of `samples` in batches of `size`, whose seeds begin at `first_seed`."""
+    scoring = Scoring(experiment.task, replace(plan, batch_size=size), data, samples, False)
+    scoring.first_seed = first_seed
+    return scoring.of_model(model, model.gather(model.x), model.b)["loss"]
 
 
 def _rounding(model: FlatModel) -> float:

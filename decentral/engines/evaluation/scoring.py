@@ -101,6 +101,7 @@ class Scoring:
         with_metrics: bool = True,
         before_batch: BeforeBatch | None = None,
     ):
+        self.first_seed = 0  # of the random numbers of batch 0; each further batch has the next
         self._before_batch = before_batch
         self._task = with_cpu_metrics(task, plan.on_cpu) if plan.on_cpu else task
         self._plan = plan if with_metrics else replace(plan, entries={})
@@ -176,15 +177,15 @@ class Scoring:
                 indices = samples[..., number * size : (number + 1) * size]
                 at_once = max(1, capacity // indices.shape[-1])
                 count = None if self._plan.counts_rows else indices.shape[-1]
-                batch = ()
+                batch, seed = (), self.first_seed + number
                 for first in range(0, len(x), at_once):
                     rows = slice(first, first + at_once)
                     if self._before_batch is not None:
                         self._before_batch(self._data, indices)
                     if not (batch and is_shared):
-                        seed_generators(number, model.device)  # a collator may mask at random
+                        seed_generators(seed, model.device)  # a collator may mask at random
                         batch = model.cast(fetch(self._data, indices[... if is_shared else rows]))
-                    seed_generators(number, model.device)  # a loss may draw random numbers
+                    seed_generators(seed, model.device)  # a loss may draw random numbers
                     models = x[rows], buffers[rows]
                     values[place, ..., rows] = self._pass(
                         model, partial(evaluate, size=count), *models, batch, is_shared, skip_metric

@@ -18,7 +18,11 @@ from decentral.analysis.reports.answer import paragraph
 from decentral.analysis.results import alike
 from decentral.analysis.results.stored_sweep import StoredPoint
 from decentral.analysis.results.verdicts import Verdict
+from decentral.analysis.sweeps import same_task
 from decentral.analysis.sweeps.spec import read_sweep
+from decentral.config.reading import load
+from decentral.engines.experiment import build
+from decentral.utils.generators import forked_generators
 from tests.helpers.fake_runs import record, results_in, write_run
 
 pytestmark = pytest.mark.slow
@@ -63,6 +67,23 @@ def matching(model, batch):
 def pairs(workers, seed):
     x = torch.randn(96, 3)
     return decentral.Task(nn.Linear(3, 3), matching, (x[:64], x[:64]), (x[64:], x[64:]))
+
+
+def noisy(workers, seed, loss: str):
+    task = pairs(workers, seed)
+
+    def with_noise(model, batch):
+        x = batch[0] + 0.3 * torch.randn_like(batch[0])
+        return matching(model, (x, batch[1])) if loss == "matching" else model(x).square().mean()
+
+    return decentral.Task(task.model, with_noise, task.train, task.test)
+
+
+def cached(workers, seed):
+    """Draws its data, and so other weights, only in the first call."""
+    if not Path("cache.pt").exists():
+        torch.save(torch.randn(61, 3), "cache.pt")
+    return classes(torch.load("cache.pt"))
 
 
 def sweep(task, compare, **keys):
@@ -173,9 +194,37 @@ class TestLoadedTask:
     def test_runs_without_a_record_of_their_data_are_kept(self, runner):
         sweep(fixed, rates(0.1))
         Path("sweep/tasks.json").unlink()
+        sweep(fixed, rates(0.1))
+        assert not Path("sweep/warnings.yaml").exists()
         sweep(fixed, rates(0.1, 0.3))
         assert len(runner.jobs) == 2
         assert "no record of the data" in text_of("warnings.yaml")
+
+    def test_a_task_that_fills_a_cache_repeats_no_run(self, runner):
+        for _ in range(2):
+            sweep(cached, rates(0.1))
+        assert (len(runner.jobs), Path("sweep/warnings.yaml").exists()) == (1, False)
+
+    def test_a_process_whose_first_call_fills_a_cache_has_lost_no_setting(self, quick):
+        config = load(quick, {"task": {"name": f"{__name__}:cached"}})
+        with forked_generators():
+            torch.manual_seed(config.seed)
+            torch.save(torch.randn(61, 3), "cache.pt")
+        task = same_task.driver_task(build(config))
+        Path("cache.pt").unlink()
+        assert same_task.verify(task) == []
+
+    @pytest.mark.parametrize("seed", [0, 1])
+    def test_a_report_names_different_data_of_two_sweeps(self, seed):
+        write_rows(0)
+        sweep(from_file, rates(0.1))
+        Path("sweep").rename("first")
+        write_rows(seed)
+        sweep(from_file, rates(0.3))
+        runs = [
+            run for group in results_in(Path("first"), Path("sweep")).groups for run in group.runs
+        ]
+        assert bool(alike.differences(runs)) == bool(seed)
 
     def test_a_report_names_different_code_of_one_task(self, quick, tmp_path):
         for period in 2, 3:
@@ -200,6 +249,16 @@ class TestEvaluationBatch:
         self.sizes(fixed, 2, 16)
         assert [job.point.config.record.batch_size for job in runner.jobs] == [None] * 2
 
+    @pytest.mark.parametrize(("loss", "size"), [("mean", None), ("matching", 16)])
+    def test_a_random_loss_gets_one_size_only_if_it_depends_on_its_batch(self, loss, size, runner):
+        sweep(noisy, {"grid": {"task.batch_size": [4, 16]}}, **{"task.loss": loss})
+        assert [job.point.config.record.batch_size for job in runner.jobs] == [size] * 2
+
+    def test_a_batch_size_that_the_user_removes_does_not_return(self):
+        sweep(fixed, {"grid": {"task.batch_size": [2, 16]}}, **{"record.batch_size": 5})
+        with pytest.raises(UserError):
+            self.sizes(fixed, 2, 16)
+
     def test_a_sweep_that_began_without_one_size_keeps_its_runs_and_says_so(self, runner):
         self.sizes(pairs, 2)
         comparison = self.sizes(pairs, 2, 16)
@@ -211,8 +270,8 @@ class TestEvaluationBatch:
 
 def test_a_pickled_point_gets_the_fields_that_its_release_lacked():
     point = StoredPoint(method="a")
-    del point.__dict__["old_task"]
-    assert pickle.loads(pickle.dumps(point)).old_task is None
+    del point.__dict__["loaded"]
+    assert pickle.loads(pickle.dumps(point)).loaded is None
 
 
 def test_only_a_method_with_the_recipe_gets_a_shared_warmup(quick):
