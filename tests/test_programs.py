@@ -31,7 +31,9 @@ SGD = {"lr": 0.05, "momentum": 0.8}
 def config_of(name, **keys):
     if name == "gpt2":
         pytest.importorskip("transformers")
-    task = {"name": programs.task, "program": name, "batch_size": 4, **PROGRAMS[name].options}
+    task = {"name": programs.task, "program": name, **PROGRAMS[name].options}
+    if PROGRAMS[name].sampler is None:
+        task["batch_size"] = 4
     return {
         "workers": 3,
         "steps": STEPS,
@@ -103,7 +105,8 @@ def plain_loop(name, config, replaced_at=None):
     for step in range(STEPS):
         if step == replaced_at:
             replace(0)
-        for number, rows in enumerate(sampler.indices(step)):
+        for number, size in enumerate(sampler.sizes_at(step)):
+            rows = sampler.indices(step)[number, :size]
             own = workers[number]
             seed_generators(sampler.seed(step, number))
             optimizers[number].zero_grad()
@@ -170,11 +173,12 @@ def test_the_simulator_trains_a_program(name, tmp_path, monkeypatch, recwarn):
 @pytest.mark.nightly_except("momentum_teacher", "loss_module_reads_a_hook", "resnet")
 def test_a_run_and_a_resume_leave_the_users_objects_unchanged(name, tmp_path):
     config = config_of(name, checkpoint={"every": 4})
+    size = config["task"].get("batch_size")
     for steps in 4, STEPS:
         seed_generators(0)
         task = programs.task(3, 0, name, **PROGRAMS[name].options)
         before = Snapshot(model=task.model, loss=task.loss)
-        config |= {"task": {"name": task, "batch_size": 4}, "steps": steps}
+        config |= {"task": {"name": task, "batch_size": size}, "steps": steps}
         decentral.run(config, out=tmp_path, auto_resume=True)
         # A tensor of the loss is restored in place, which only advances its version.
         assert before.changes() == (["loss.step"] if name == "annealed_loss" else [])

@@ -248,7 +248,7 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
 
     if config.task.sampling == "full":
         for key, is_chosen in (
-            ("task.batch_size", "batch_size" in config.task.model_fields_set),
+            ("task.batch_size", config.task.has_batch_size),
             ("norm_test", norm_test is not None),
             ("gradient.accumulate", gradient.accumulate > 1),
             ("ray.processes_per_worker", config.ray.processes_per_worker > 1),
@@ -540,6 +540,11 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             yield f"diagnostics: {in_order}; use drift only"
         if config.ray.readers > 1:
             yield f"ray.readers: {in_order}; use 1"
+    if task.order is not None:
+        if config.task.sampling != "shuffle":
+            yield "task.sampling: the loader's sampler draws the samples; remove one of the two"
+        if config.weighting == "samples":
+            yield "weighting: all workers draw from the loader's sampler; use equal"
     if config.engine == "ray" and config.ray.uses_fsdp:
         for error in _fsdp_task_errors(task):
             yield f"{error}; {WITHOUT_FSDP}"

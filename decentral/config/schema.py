@@ -179,7 +179,8 @@ class TaskConfig(Component):
     name: Name
     """A built-in task, or your own function as `module:function`."""
     batch_size: PositiveInt = 32
-    """Samples in one batch of one worker. Leave it out with `sampling: full`."""
+    """Samples in one batch of one worker. If the task has a DataLoader, the default is its batch
+    size. Leave it out with `sampling: full`."""
     partition: Partition | None = None
     """How the training samples are split over the workers; by default evenly and at random."""
     sampling: Literal["shuffle", "replacement", "full"] = "shuffle"
@@ -188,6 +189,11 @@ class TaskConfig(Component):
     validation: Annotated[float, Field(gt=0, lt=1)] | None = None
     """The fraction of the training samples to hold out as a validation set."""
 
+    @property
+    def has_batch_size(self) -> bool:
+        """Whether the config sets `batch_size`, instead of leaving it to the default."""
+        return "batch_size" in self.model_fields_set
+
     @model_serializer(mode="wrap")
     def _omit_unused_batch_size(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
         """Serialize the section, omitting the default `batch_size` if `sampling` is "full".
@@ -195,7 +201,7 @@ class TaskConfig(Component):
         A config that sets both keys is rejected, so the saved config could otherwise not be run.
         """
         keys = serialize(self)
-        if self.sampling == "full" and "batch_size" not in self.model_fields_set:
+        if self.sampling == "full" and not self.has_batch_size:
             keys.pop("batch_size", None)
         return keys
 

@@ -35,6 +35,7 @@ from decentral.config.epochs import lacks_epoch, with_samples
 from decentral.config.scaling import rescale_of, scaled_for
 from decentral.config.schema import Config
 from decentral.engines.clock.options import clock_options
+from decentral.engines.data.batch_size import processes_of, with_batch_size
 from decentral.engines.data.evaluation_data import EvaluationData
 from decentral.engines.data.training_data import Split, TrainingData
 from decentral.engines.trial import EvaluationPlan, Trial
@@ -324,11 +325,17 @@ class Experiment:
         return self.algorithm.mixing(topology or self.topology, self.faults, members)
 
 
-def split_task(config: Config) -> tuple[Task, Split]:
-    """Build the task, and return it with the split of its training data."""
+def split_task(config: Config) -> tuple[Config, Task, Split]:
+    """Build the task. Return the config with its loader's batch size, the task and its split."""
     task = build_task(config.task, config.workers, config.seed)
     task = narrowed(task, accumulation_dtype(DTYPES[config.dtype]))
-    return task, Split(*split_data(task, config.task, config.workers, config.seed))
+    config = with_batch_size(config, task)
+    shards, validation = split_data(task, config.task, config.workers, config.seed)
+    samples = sum(map(len, shards))
+    if task.order is not None:
+        processes = processes_of(config) if task.loaders["train"].batch_size is None else 1
+        samples = task.order.first.batches * config.task.batch_size // processes
+    return config, task, Split(shards, validation, samples)
 
 
 def _task_to_train(task: Task, shard: Tensor, config: Config) -> Task:
@@ -385,12 +392,15 @@ def build(
     faults = Faults(config.faults, config.seed, config.workers)
     optimizers = factories(config.optimizer)
     initial_workers = config.workers if count_workers is None else count_workers(config)
-    # Building the task may take long, so it follows the checks, unless `epochs` needs its size.
+    # Building the task may take long, so it follows the checks, unless they need its size.
     task_and_split = None
-    if lacks_epoch(config):
-        _, split = task_and_split = split_task(config)
-        config = with_samples(config, split.samples, initial_workers)
-        config = with_fitted_schedule(config, initial_workers)
+    may_have_loader = ":" in config.task.name and not config.task.has_batch_size
+    if lacks_epoch(config) or (may_have_loader and processes_of(config) > 1):
+        config, task, split = split_task(config)
+        task_and_split = task, split
+        if lacks_epoch(config):
+            config = with_samples(config, split.samples, initial_workers)
+            config = with_fitted_schedule(config, initial_workers)
     scaled = scaled_for(config, initial_workers)
     if scaled.optimizer != config.optimizer:
         optimizers = factories(scaled.optimizer)
@@ -405,7 +415,10 @@ def build(
         if make_scheduler is not None and not has_own_schedule:
             check_learning_rates(make_scheduler, optimizers[0], config.steps, algorithm)
 
-    task, split = task_and_split or split_task(config)
+    if task_and_split is None:
+        config, task, split = split_task(config)
+    else:
+        task, split = task_and_split
     unread_data = task.data_snapshot()
     was_compiled = is_compiled(task.model)
     task = _task_to_train(task, split.shards[0], config)

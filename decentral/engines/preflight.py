@@ -17,6 +17,7 @@ from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.engines.checkpoints.best_model import criterion_of
 from decentral.engines.checks.memory_check import check_memory
 from decentral.engines.checks.unused_parameters import decay_warning, unused_names
+from decentral.engines.data.batch_size import processes_of
 from decentral.engines.evaluation.objective import Objective, split
 from decentral.engines.evaluation.probe import plan_evaluation
 from decentral.engines.evaluation.single_process import retry_in_group
@@ -183,7 +184,7 @@ def _unequal_batches(experiment: Experiment, model: FlatModel) -> str | None:
     """Return a warning if batches that are averaged differ widely in their numbers of targets."""
     config = experiment.config
     workers = config.workers if experiment.algorithm.rule.averages_gradients else 1
-    processes = config.ray.processes_per_worker if config.engine == "ray" else 1
+    processes = processes_of(config)
     if workers * processes * config.gradient.accumulate == 1:
         return None
     batches = COUNTED_BATCHES_IF_LARGE if experiment.is_large else COUNTED_BATCHES

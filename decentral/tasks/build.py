@@ -3,6 +3,7 @@
 import copy
 from collections.abc import Mapping, Set
 from contextlib import suppress
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
@@ -15,13 +16,14 @@ from decentral.compat import data
 from decentral.config.objects import ObjectName
 from decentral.config.options import bind, choose
 from decentral.config.schema import TaskConfig
-from decentral.config.user_code import call_named, import_function
+from decentral.config.user_code import call_named, error_with_frames, import_function
 from decentral.errors import UserError
 from decentral.tasks import PARTITIONS, TASKS
 from decentral.tasks.data import is_integer, labels, length, scalar_targets
 from decentral.tasks.partition import hold_out, hold_out_of_each
+from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.stream import Stream
-from decentral.tasks.task import Task
+from decentral.tasks.task import Task, with_order
 from decentral.utils.generators import forked_generators, seed_generators
 
 
@@ -78,7 +80,13 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
         task = copy.copy(task)  # the user's object names the run, so it must not change
         task.shards = _as_shards(task.shards, "shards")
         task.test_shards = _as_shards(task.test_shards, "test_shards")
-    return task
+    try:
+        return with_order(task, seed, chosen.batch_size if chosen.has_batch_size else None)
+    except UserError as error:
+        raise UserError(error.message, "task.name") from error
+    except Exception as error:
+        reason = error_with_frames(error)
+        raise UserError(f"the sampler of {name} fails: {reason}", "task.name") from error
 
 
 def _as_shards(shards: Any, name: str) -> list[Tensor] | None:
@@ -129,6 +137,8 @@ def split_data(
         if task.shards is not None:
             raise UserError(f"{chosen.name} has a stream, which takes no shards", "task.name")
         return [torch.empty(0, dtype=torch.int64)] * workers, None
+    if task.order is not None:
+        return _shards_of_order(task, task.order, chosen, workers), None
     if task.shards is not None:
         if partition is not None:
             message = f"{chosen.name} gives each worker its own data; remove task.partition"
@@ -164,6 +174,28 @@ def split_data(
     held_out, rest = hold_out(len(classes), fraction, seed)
     shards = split(classes[rest], workers, seed, **bound)
     return [rest[shard] for shard in shards], held_out
+
+
+def _shards_of_order(
+    task: Task, order: SamplerOrder, chosen: TaskConfig, workers: int
+) -> list[Tensor]:
+    """Divide the first epoch of a sampler into whole batches, for trials and evaluations."""
+    reason = f"the sampler of {chosen.name} gives one order for all workers"
+    remedy = "or use a loader with shuffle=True"
+    if task.shards is not None:
+        raise UserError(
+            f"{reason}, so the Task takes no shards; remove them, {remedy}", "task.name"
+        )
+    if chosen.partition is not None and chosen.partition.kind != "iid":
+        raise UserError(f"{reason}; remove task.partition, {remedy}", "task.partition")
+    if chosen.validation is not None:
+        message = f"{reason}; pass held-out samples as Task(..., validation=data), {remedy}"
+        raise UserError(message, "task.validation")
+    samples, bounds = order.first
+    count = order.first.batches
+    firsts = [worker * count // workers for worker in range(workers + 1)]
+    # With fewer batches than workers, shards overlap.
+    return [samples[bounds[a] : bounds[max(b, a + 1)]] for a, b in pairwise(firsts)]
 
 
 def _refuse_split(chosen: TaskConfig, reason: str) -> None:

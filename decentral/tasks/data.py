@@ -219,7 +219,7 @@ def as_dataset(data: Data, name: str) -> Dataset[Any]:
         if name != "train":
             hint = f"A stream cannot be the {name} set: read some of its samples into tensors"
         if hasattr(data, "collate_fn"):
-            hint = "Pass the loader's `dataset`, and its `collate_fn` as `collate`"
+            hint = "A loader must be a torch.utils.data.DataLoader"
         raise UserError(
             f"`{name}` needs a map-style Dataset (with __len__ and __getitem__);"
             f" got {type(data).__name__}. {hint}"

@@ -1,5 +1,6 @@
 """The `Task` class: a model, a loss and data, and how they are called on a batch."""
 
+import copy
 import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -10,6 +11,7 @@ from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor, nn
+from torch.utils.data import DataLoader, default_collate
 
 from decentral.errors import UserError
 from decentral.tasks.batches.collation import (
@@ -36,7 +38,9 @@ from decentral.tasks.data import (
     tensors_of,
     with_collator,
 )
+from decentral.tasks.loaders import Loader
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
+from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
 from decentral.tasks.target_counts import TargetCounts
@@ -107,12 +111,12 @@ class Task:
             loss is `output.loss`. torch's losses get `output.logits`, if there are any. If the loss
             is a module, its parameters are trained too. If it returns a dict, the run minimizes the
             entry `loss`, and evaluations record the other scalars as metrics.
-        train: the training data: a map-style Dataset of tuples or dicts, such as a
-            `datasets.Dataset`; a tuple of tensors whose first axis indexes the samples; or a
-            `Stream` for data that do not fit into memory. The target is the last element of a
-            tuple, or the entry `labels`, `label`, `targets`, `target` or `y` of a dict. A dict's
-            other numeric entries are keyword arguments of the model. Floats are cast to the run's
-            dtype.
+        train: the training data: a DataLoader, with its sampler, `collate_fn` and `batch_size`; a
+            map-style Dataset of tuples or dicts, such as a `datasets.Dataset`; a tuple of tensors
+            whose first axis indexes the samples; or a `Stream` for data that do not fit into
+            memory. The target is the last element of a tuple, or the entry `labels`, `label`,
+            `targets`, `target` or `y` of a dict. A dict's other numeric entries are keyword
+            arguments of the model. Floats are cast to the run's dtype.
         test: the test data, in the same form as `train`, except that it cannot be a `Stream`.
         shards: the samples of each worker, as indices into `train`, shape [m_i]. These may be
             tensors, arrays or lists, in a list or in a dict by worker. If None, the config's
@@ -176,6 +180,7 @@ class Task:
     check_data: bool | None = None  # not True: stored runs name a Task by what is not None
     test_collate: Collate | None = None
     validation: Data | None = None
+    _loaders: Mapping[str, Loader] | None = field(default=None, repr=False, kw_only=True)
     take_model: frozenset[str] = field(init=False, repr=False)
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
 
@@ -197,6 +202,7 @@ class Task:
                 )
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
+        loaders = self._unpack_loaders()
         self.train = as_dataset(self.train, "train")
         for name, data in self.held_out.items():
             setattr(self, name, as_dataset(data, name))
@@ -204,8 +210,14 @@ class Task:
         with forked_generators():
             self.train, sample = self._with_collator(self.train, self.collate)
             for name, data in self.held_out.items():
-                setattr(self, name, self._with_collator(data, self.test_collate or self.collate)[0])
+                collate = self.test_collate or self.collate
+                if name in loaders:
+                    collate = loaders[name].collate or (collate and default_collate)
+                setattr(self, name, self._with_collator(data, collate)[0])
         before.restore()
+        del self._loaders  # stored runs identify a Task without loaders by its other attributes
+        if loaders:
+            self._loaders = {n: replace(each, data=getattr(self, n)) for n, each in loaders.items()}
         keys = keys_of(self.train)
         for name, data in self.held_out.items():
             if not is_collated(data) and keys_of(data) != keys:
@@ -217,6 +229,43 @@ class Task:
         # With a collator, only the first batch of the evaluation shows whether there are classes.
         if (has_classes or self.collate or self.test_collate) and "loss" not in self.take_model:
             self.accuracy = top1 if self.accuracy is None else self.accuracy
+
+    def _unpack_loaders(self) -> dict[str, Loader]:
+        """Replace each DataLoader by its data set, take its `collate_fn`, and return the rest."""
+        given = {"train": self.train, **self.held_out}
+        # `dataclasses.replace` passes the loaders of the original, whose data may be replaced.
+        loaders = {
+            n: each for n, each in (self._loaders or {}).items() if each.data is given.get(n)
+        }
+        for name, data in given.items():
+            if not isinstance(data, DataLoader):
+                continue
+            loader = Loader.of(data, f"`{name}` of a Task")
+            if name != "train":
+                loader = loader.for_evaluation(name, beside=loaders.get("test"))
+            if name == "test" and self.test_shards is not None and loader.data is not data.dataset:
+                raise UserError("`test_shards` needs a `test` loader without a custom sampler")
+            loaders[name] = loader
+            setattr(self, name, loader.data)
+            if name == "train":
+                self.collate = _only_collate(self.collate, "collate", loader, name)
+            elif name == "test" or "test" not in given:
+                own = _only_collate(self.test_collate, "test_collate", loader, name)
+                loaders[name] = replace(loader, collate=own)
+                self.test_collate = None if own == self.collate else own or default_collate
+            if loader.warning is not None:
+                self.warnings = [*self.warnings, loader.warning]
+        return loaders
+
+    @property
+    def loaders(self) -> Mapping[str, Loader]:
+        """What the task has taken from DataLoaders, by the name of the argument."""
+        return self._loaders or {}
+
+    @property
+    def order(self) -> SamplerOrder | None:
+        """The batches of the training loader's sampler, once `build_task` has listed them."""
+        return self.loaders["train"].order if "train" in self.loaders else None
 
     def _with_collator(self, data: Any, collate: Collate | None) -> tuple[Data, Any]:
         """Return `data` with its collator, and its first sample unless there is a `collate`."""
@@ -586,6 +635,27 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
                 converted.setdefault(id(tensor), tensor.to(dtype))
         return tuple(converted.get(id(tensor), tensor) for tensor in tensors)
 
-    train = narrow(task.train)
-    assert train is not None, "a task has training data"
-    return replace(task, train=train, test=narrow(task.test), validation=narrow(task.validation))
+    data: dict[str, Any] = {n: narrow(getattr(task, n)) for n in ("train", "test", "validation")}
+    loaders = {name: replace(each, data=data[name]) for name, each in task.loaders.items()}
+    return replace(task, **data, _loaders=loaders)
+
+
+def _only_collate(
+    given: Collate | None, argument: str, loader: Loader, name: str
+) -> Collate | None:
+    """Return the Task's `argument`, `given`, or else the `collate_fn` of its loader `name`."""
+    if given is not None and loader.collate not in (None, given):
+        raise UserError(
+            f"the loader `{name}` has a collate_fn, and `{argument}` is another function; pass only"
+            " one of them"
+        )
+    return loader.collate if given is None else given
+
+
+def with_order(task: Task, seed: int, batch_size: int | None) -> Task:
+    """Return a copy of `task` with its `order`, if it has a sampler. See `Loader.for_run`."""
+    if "train" not in task.loaders:
+        return task
+    task = copy.copy(task)
+    task._loaders = {**task.loaders, "train": task.loaders["train"].for_run(seed, batch_size)}
+    return task

@@ -110,7 +110,8 @@ class ElasticPeers(Peers):
         self._launched = launched
         self._topology_of = topology_of
         self._rendezvous = launched.rendezvous
-        self._elastic = ElasticGroup(launched.rendezvous, self, same)
+        self._same = dict(same)
+        self._elastic = ElasticGroup(launched.rendezvous, self, self._same)
         self._has_started = False
         self._is_due = False  # whether a rendezvous comes before the next step
         self._others: Mapping[str, Stateful] = {}
@@ -118,12 +119,13 @@ class ElasticPeers(Peers):
         launched.peers = self
         launched.rendezvous.heartbeat.timeout = self._timeout
 
-    def start(self, others: Mapping[str, Stateful]) -> None:
+    def start(self, others: Mapping[str, Stateful], same: Mapping[str, Any]) -> None:
         """Join the other workers in this worker's first rendezvous.
 
         `others` holds objects such as schedulers, whose state new workers copy from an existing
-        worker.
+        worker. `same` holds further values that must be equal on all workers.
         """
+        self._same.update(same)
         self._others = others
         self._has_started = True
         self._elastic.rendezvous(may_join=True)

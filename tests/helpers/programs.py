@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 
 import decentral
 from decentral.training.model import gradient_buckets
-from tests.helpers import as_if_large
+from tests.helpers import as_if_large, samplers
 
 TEXT = "workers average with their neighbours, and sometimes with everybody. " * 2
 
@@ -37,6 +37,7 @@ class Program:
         tolerance: Relative; the default allows the rounding of float64.
         loss_refers_to_model: Whether the loss works only with the model that was built with it.
         state: Returns the tensors of a model and a loss that training changes but never averages.
+        sampler: The name of the sampler in samplers.py with which a DataLoader reads `train`.
     """
 
     build: Callable
@@ -45,6 +46,7 @@ class Program:
     tolerance: float = 1e-9
     loss_refers_to_model: bool = False
     state: Callable | None = None
+    sampler: str | None = None
 
 
 PROGRAMS: dict[str, Program] = {}
@@ -77,6 +79,9 @@ def task(
     arguments = arguments_of(program, **options)
     if nan >= 0:
         arguments["train"][nan][0].fill_(torch.nan)
+    if (sampler := PROGRAMS[program].sampler) is not None:
+        collate = arguments.pop("collate", None)
+        arguments["train"] = samplers.loader_of(sampler, arguments["train"], collate_fn=collate)
     return decentral.Task(**arguments)
 
 
@@ -764,6 +769,31 @@ class Recomputed(nn.Sequential):
 @program()
 def activation_checkpointing():
     return {"model": Recomputed(*mlp())}
+
+
+# Samplers.
+
+
+def sampled(name):
+    model, data, collate = samplers.arguments_of(name)
+    return {"model": model, "data": [*data, *[*data][:8]]} | (
+        {"collate": collate} if collate else {}
+    )
+
+
+@program(sampler="weighted")
+def weighted_sampling():
+    return sampled("weighted")
+
+
+@program(sampler="token buckets")
+def token_buckets():
+    return sampled("token buckets")
+
+
+@program(sampler="class groups")
+def batches_of_classes():
+    return sampled("class groups")
 
 
 # Patched models.

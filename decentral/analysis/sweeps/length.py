@@ -8,7 +8,8 @@ from decentral.config.schema import Config
 from decentral.engines.experiment import split_task
 from decentral.training.optim.lr_schedules import stretch_options
 
-_samples: dict[str, int] = {}  # by task, because a sweep has many runs of each
+# The batch size and the samples of each task, because a sweep has many runs of each.
+_samples: dict[str, tuple[int, int]] = {}
 forget_samples = _samples.clear
 
 
@@ -16,10 +17,14 @@ def counted_in_steps(config: Config) -> Config:
     """Return `config` with its epochs converted to steps. This may build the task."""
     if not lacks_epoch(config):
         return config
-    key = repr((config.task, config.workers, config.seed))
+    key = repr((config.task, config.task.has_batch_size, config.workers, config.seed))
     if key not in _samples:
-        _samples[key] = split_task(config)[1].samples
-    return with_samples(config, _samples[key])
+        built, _, split = split_task(config)
+        _samples[key] = built.task.batch_size, split.samples
+    batch_size, samples = _samples[key]
+    if batch_size != config.task.batch_size:  # that of a DataLoader
+        config = load(config, {"task.batch_size": batch_size})
+    return with_samples(config, samples)
 
 
 def with_steps(config: Config, steps: int) -> Config:

@@ -263,6 +263,8 @@ def _resumed_from(
     scale = _stored_scale(stored)
     before = _with_given_objects(directory, before, config)
     config = with_forms(config, _stored_forms(newest, config))
+    if not config.task.has_batch_size and (size := task_file.loader_batch_size(directory)):
+        config = load(config, {"task.batch_size": size})
     is_scaled_again = scale is None and has_scaled_lr(config)
     config = _with_stored_optimizer(before, config, scale, _initial_workers(newest, before))
     config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
@@ -505,7 +507,8 @@ def with_stored_keys(before: Config, config: Config, initial_workers: int) -> Co
     config = load(config, stored)
     if lacks_epoch(config):
         workers = config.workers if config.min_workers is None else initial_workers
-        config = with_samples(config, split_task(config)[1].samples, workers)
+        config, _, split = split_task(config)
+        config = with_samples(config, split.samples, workers)
     return config
 
 

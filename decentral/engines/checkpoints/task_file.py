@@ -5,9 +5,11 @@ A built-in task follows from its config and its files, which a resumed run compa
 
 import json
 from collections.abc import Collection
+from contextlib import suppress
 from pathlib import Path
 
 from decentral.engines.checkpoints import frozen_file
+from decentral.engines.data.batch_size import default_batch_size
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.records.run_directory import open_file
@@ -25,6 +27,7 @@ from decentral.tasks.compiled import with_plain_names
 from decentral.utils.messages import warn
 
 NAME = "task.json"
+LOADER_BATCH_SIZE = "loader_batch_size"
 
 
 def content(experiment: Experiment) -> bytes | None:
@@ -37,7 +40,18 @@ def content(experiment: Experiment) -> bytes | None:
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
     known["batch_size"] = config.task.batch_size
+    if (size := default_batch_size(config, experiment.task)) is not None:
+        known[LOADER_BATCH_SIZE] = size
     return json.dumps(known).encode()
+
+
+def loader_batch_size(directory: Path) -> int | None:
+    """Return the `default_batch_size` of the run in `directory`, without building its task."""
+    # `restore` reports a file that is missing or damaged.
+    damage = OSError, ValueError, RecursionError, KeyError, TypeError
+    with suppress(*damage), open_file(directory / NAME) as file:
+        return int(json.loads(file.read())[LOADER_BATCH_SIZE])
+    return None
 
 
 def unchecked(experiment: Experiment) -> str:

@@ -9,8 +9,11 @@ from torch import Tensor
 
 from decentral.engines.data.training_data import TrainingData
 from decentral.tasks import Data, Stream, length
+from decentral.tasks.data import collator_of, with_collator
 from decentral.tasks.images import Augmented
+from decentral.tasks.loaders import InBatches
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
+from decentral.tasks.sampling.sampler_order import Epoch
 
 _TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # separates this random stream from others
 
@@ -65,6 +68,30 @@ class EvaluationData:
             rng = np.random.default_rng([self._config.seed, _TRAIN_SAMPLES])
             samples = samples[rng.choice(len(samples), max_samples, replace=False)]
         return samples.sort().values
+
+    @cached_property
+    def train_batches(self) -> Data | None:
+        """The first batches of a batch sampler, which replace `train_samples`. Otherwise None."""
+        task = self._task
+        if task.order is None or task.loaders["train"].batch_size is not None:
+            return None
+        samples, bounds = task.order.first
+        bounds = bounds[: int(torch.searchsorted(bounds, len(self.train_samples))) + 1]
+        data = task.evaluated_train
+        batches = InBatches(with_collator(data, None), Epoch(samples[: bounds[-1]], bounds))
+        return with_collator(batches, collator_of(data))
+
+    @property
+    def batch_size(self) -> int | None:
+        """The batch size that the config or a loader chooses, if any.
+
+        The batches of a batch sampler are kept in any case.
+        """
+        config, loaders = self._config, self._task.loaders
+        sizes = [loaders[name].batch_size for name in self._task.held_out if name in loaders]
+        if sizes or self.train_batches is not None:
+            return config.record.batch_size or next(filter(None, sizes), config.task.batch_size)
+        return config.record.batch_size
 
     @property
     def worker_test_size(self) -> int:

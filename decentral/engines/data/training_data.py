@@ -9,6 +9,7 @@ import torch
 from torch import Tensor
 
 from decentral.config.schema import Config
+from decentral.engines.data.batch_size import processes_of
 from decentral.tasks import (
     Data,
     FullSampler,
@@ -21,7 +22,13 @@ from decentral.tasks import (
 )
 from decentral.tasks.build import split_data
 from decentral.tasks.data import as_labels
-from decentral.tasks.sampling.data_order import DataOrder, Queue, QueueSampler, SampleQueue
+from decentral.tasks.sampling.data_order import (
+    DataOrder,
+    OrderSampler,
+    Queue,
+    QueueSampler,
+    SampleQueue,
+)
 from decentral.tasks.sampling.earlier_queue import SortedQueue
 
 
@@ -31,15 +38,13 @@ class Split(NamedTuple):
     Attributes:
         shards: Each worker's samples while all workers are present.
         validation: The samples that are held out of the shards, or None.
+        samples: The number of samples in an epoch. A sampler's batches count as if they all had
+            `task.batch_size` samples.
     """
 
     shards: list[Tensor]
     validation: Tensor | None
-
-    @property
-    def samples(self) -> int:
-        """The number of samples in all shards."""
-        return sum(map(len, self.shards))
+    samples: int
 
 
 @dataclass(frozen=True)
@@ -143,6 +148,13 @@ class TrainingData:
         """
         options = self.config.task
         seed = self.config.seed
+        if (batches := self.task.order) is not None:
+            present = tuple(range(self.config.workers) if members is None else members)
+            if order is None or not order.has_changed:
+                order = DataOrder(present, len(present))
+            is_whole = self.task.loaders["train"].batch_size is None
+            processes = processes_of(self.config) if is_whole else None
+            return OrderSampler(batches, order, seed, workers, local_rank, processes)
         if order is not None and order.has_changed and self.shares_samples:
             queue = self._queue_of(order.split, order.first_change, order.has_sorted_queue)
             return QueueSampler(queue, order, options.batch_size, seed, workers, local_rank)

@@ -15,7 +15,7 @@ from decentral.errors import UserError
 from decentral.network.averaging.models import mean_model
 from decentral.network.checksums import is_equal
 from decentral.records.run_directory import TRAIN_LOSS
-from decentral.tasks import Task, fetch
+from decentral.tasks import Task, fetch, length
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.model.changed_tensors import changed_attributes, load_tensors
@@ -95,7 +95,9 @@ def scorings_of(
     samples = experiment.evaluation_data.train_samples
     if plan.drops_last:
         samples = samples[: len(samples) - len(samples) % plan.batch_size]
-    if len(samples):
+    if (batches := experiment.evaluation_data.train_batches) is not None:
+        scorings["train"] = scoring_of(batches, torch.arange(length(batches)), with_metrics=False)
+    elif len(samples):
         scorings["train"] = scoring_of(task.evaluated_train, samples, with_metrics=False)
     return scorings
 

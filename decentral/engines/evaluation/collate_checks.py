@@ -15,7 +15,8 @@ from decentral.errors import UserError
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.nests import nodes, tensors_in
 from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
-from decentral.training.model.object_paths import walk
+from decentral.tasks.loaders import batch_sizes
+from decentral.tasks.object_paths import walk
 from decentral.utils.generators import seed_generators
 
 TRIALS = 4  # an augmentation may apply to only some batches
@@ -51,7 +52,8 @@ def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> boo
     A `collate` for ready-made batches, for example, takes only the first of its items. So the
     whole batch must have as many numbers as its parts, or a tensor with as many rows or numbers.
     """
-    if len(samples) <= size or not (task.collate or task.test_collate):
+    has_collate = task.collate or task.test_collate
+    if len(samples) <= size or not has_collate or batch_sizes(data, samples) is not None:
         return True
 
     def tensors(indices: Tensor) -> list[Tensor]:
@@ -124,7 +126,7 @@ def held_out_sizes(experiment: Experiment) -> list[tuple[Data, Tensor, int]]:
         }
         samples = torch.arange(total)
         sets += [(task.test, samples, count) for count in counts]
-    return sets
+    return [each for each in sets if batch_sizes(*each[:2]) is None]  # those keep their batches
 
 
 def drops_last(experiment: Experiment, size: int) -> bool:

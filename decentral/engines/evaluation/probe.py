@@ -56,6 +56,7 @@ from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.collation import Batch, Collated, require_target, size_of, target_of
 from decentral.tasks.batches.nests import moved, tensors_in
 from decentral.tasks.data import is_collated, is_integer
+from decentral.tasks.loaders import batch_sizes
 from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
 from decentral.tasks.own_test import random_parts
 from decentral.tasks.target_counts import CROSS_ENTROPIES, TargetCounts, loss_factors
@@ -144,7 +145,11 @@ def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
     """Return up to `count` evenly spaced samples to evaluate: a set may be sorted by class."""
     task = experiment.task
     # Without a test set, this machine may have only the training data of the first worker.
-    data = next(iter(task.held_out.values()), task.evaluated_train)
+    data = next(iter(task.held_out.values()), None)
+    data = experiment.evaluation_data.train_batches if data is None else data
+    if data is not None and (sizes := batch_sizes(data, torch.arange(length(data)))) is not None:
+        return data, torch.arange(sizes[0])  # other samples may not form a valid batch
+    data = task.evaluated_train if data is None else data
     samples = torch.arange(length(data)) if task.held_out else experiment.data.shards[0]
     return data, samples[:: max(1, len(samples) // count)][:count]
 
@@ -152,7 +157,8 @@ def _spread_samples(experiment: Experiment, count: int) -> tuple[Data, Tensor]:
 def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     """Try the loss and each metric, and choose the batch size."""
     config, task = experiment.config, experiment.task
-    size = config.record.batch_size or config.task.batch_size
+    chosen = experiment.evaluation_data.batch_size
+    size = chosen or config.task.batch_size
     data, samples = _spread_samples(experiment, size)
     if not len(samples):  # a stream without a test set
         return EvaluationPlan(size)
@@ -201,7 +207,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     if is_collated(data) or task.loss not in CROSS_ENTROPIES:
         plan = with_batch_weights(plan, loss_of, experiment.is_large, _rounding(model))
     of_batches = []
-    if not (config.record.batch_size or experiment.is_large or is_in_batch):
+    if not (chosen or experiment.is_large or is_in_batch):
         larger = _batch_size(size, largest.nbytes // len(samples), data)
         try:
             with _blaming(f"{config.task.name} fails on {larger} samples of its evaluation"):
@@ -214,7 +220,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             if isinstance(error.__cause__, OSError):
                 raise
     plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
-    may_resize = not (config.record.batch_size or is_in_batch or of_batches)
+    may_resize = not (chosen or is_in_batch or of_batches)
     plan = with_last_batches(plan, loss_of, experiment, may_resize)
     model.module.train()
     messages = []
@@ -610,8 +616,8 @@ class _MetricTrial:
         data, samples = max(
             self._experiment.evaluation_data.held_out.values(), key=lambda each: len(each[1])
         )
-        config = self._experiment.config
-        count = math.ceil(len(samples) / (config.record.batch_size or config.task.batch_size))
+        chosen = self._experiment.evaluation_data.batch_size
+        count = math.ceil(len(samples) / (chosen or self._experiment.config.task.batch_size))
         predictions = []
         for number, part in enumerate(random_parts(len(samples), count), 1):
             batch = self._model.cast(fetch(data, samples[part]))

@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
+from itertools import accumulate
 from typing import Any, NamedTuple
 
 import torch
@@ -30,6 +31,7 @@ from decentral.engines.trial import EvaluationPlan
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import is_collated
+from decentral.tasks.loaders import batch_sizes
 from decentral.tasks.metrics import numbers_of
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import is_stateful, model_loss, scores_of
@@ -107,7 +109,11 @@ class Scoring:
         self._plan = plan if with_metrics else replace(plan, entries={})
         self._data = data
         self._samples = samples
-        self.batches = range(-(-samples.shape[-1] // plan.batch_size))
+        count = samples.shape[-1]
+        self._starts = [*range(0, count, plan.batch_size), count]  # of the batches
+        if samples.dim() == 1 and (sizes := batch_sizes(data, samples)) is not None:
+            self._starts = [0, *accumulate(sizes)]
+        self.batches = range(len(self._starts) - 1)
         metrics = plan.metrics if with_metrics else ()
         self.names = ["loss", *metrics]
         self._objects = [name for name in metrics if is_stateful(task.all_metrics[name])]
@@ -167,14 +173,14 @@ class Scoring:
             follows_count=self._plan.follows_count,
         )
         names, averaged = map(self._plan.expanded, (self.names, self._averaged))
-        size, is_shared = self._plan.batch_size, samples.dim() == 1
+        is_shared = samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
         values = x.new_empty(len(batches), 2, len(averaged), len(x), dtype=torch.float64)
         loss_state = Snapshot(loss=self._task.loss_for(model.module))
         model.module.eval()
         try:
             for place, number in enumerate(batches):
-                indices = samples[..., number * size : (number + 1) * size]
+                indices = samples[..., self._starts[number] : self._starts[number + 1]]
                 at_once = max(1, capacity // indices.shape[-1])
                 count = None if self._plan.counts_rows else indices.shape[-1]
                 batch, seed = (), self.first_seed + number

@@ -12,15 +12,16 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.engines.launcher.batches import samples_of_batches
+from decentral.engines.launcher.batches import Batches
 from decentral.engines.launcher.request import Request, to_config_value
 from decentral.errors import NodeError, UserError, first_line, is_connection_loss, is_device_fault
 from decentral.records.retention import check_room
 from decentral.records.storage import Storage, StorageError
+from decentral.tasks.checks.fingerprint import FIRST_EPOCH
 from decentral.utils.messages import warn_once
 from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
-from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Data, Source
+from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Source
 from decentral.wrapper.elastic import ElasticPeers, Launched
 from decentral.wrapper.saving import folder as checkpoint_folder
 from decentral.wrapper.saving.state import state_of
@@ -80,8 +81,9 @@ class Worker:
         different batches. A worker that replaces a failed one continues with that worker's batches.
 
         Args:
-            data: A DataLoader over all samples, or a function that maps a batch number to a batch.
-                Batch numbers are unique across processes and steps.
+            data: A DataLoader over all samples, which may have any sampler or batch sampler, or a
+                function that maps a batch number to a batch. Batch numbers are unique across
+                processes and steps.
             steps: The step at which training ends. The default is one pass over the DataLoader.
             same_batch: Whether all processes of a worker get the same batch, for tensor
                 parallelism.
@@ -99,7 +101,7 @@ class Worker:
         peers = self._launched.peers
         if peers is None:
             raise UserError("call decentral.wrap before the loop over worker.steps")
-        source = Data.of(data, "worker.steps")
+        source = Batches(data, self._request.config.seed)
         self._is_over = False
         sizes, index = self._launched.processes, self.process
         if same_batch:
@@ -107,9 +109,9 @@ class Worker:
         stride = sum(sizes)
         offset = sum(sizes[: self.number]) + index
         if steps is None:
-            if source.samples is None:
+            if source.per_epoch is None:
                 raise UserError("a function has no last batch; pass the number of steps", "steps")
-            steps = source.samples // source.batch_size // stride
+            steps = source.per_epoch // stride
         return self._announcing_end(
             self._steps(peers, source, steps, stride, offset, frozen, others)
         )
@@ -128,7 +130,7 @@ class Worker:
     def _steps(
         self,
         peers: ElasticPeers,
-        source: Data,
+        source: Batches,
         steps: int,
         stride: int,
         offset: int,
@@ -152,7 +154,7 @@ class Worker:
             return save_every is not None and peers.steps % save_every == 0
 
         self._check_folder()
-        peers.start(others)
+        peers.start(others, {} if source.order is None else {FIRST_EPOCH: source.order.checksum()})
         if not peers.is_new:  # this worker has joined a run in progress
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
@@ -166,8 +168,7 @@ class Worker:
         if self.process == 0:
             about = describe(peers) | {"sent": (self._sent_at_record, self._sent)}
             self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
-        samples = samples_of_batches(source, self._drawn + offset, stride, config.seed)
-        batches = source.batches(samples)
+        batches = source.read(self._drawn + offset, stride)
         gate = self._launched.rendezvous.heartbeat.gate
         idle = 0  # consecutive batches without an optimizer step
         while peers.steps < steps:

@@ -51,6 +51,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
         say(experiment.task.description)
     for warning in (*experiment.task.warnings, *optimizer_warnings(config.optimizer)):
         warn(warning)
+    _about_loader(experiment)
     if experiment.was_compiled and not config.ray.compile:
         say(
             "the model is compiled, but a run trains the plain model; to compile it on"
@@ -73,6 +74,8 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
         )
     if config.steps_per_epoch is not None:
         line = f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}"
+        if experiment.task.order is not None:
+            line += ", by the length of the sampler's first pass"
         samples = experiment.split.samples
         workers = experiment.initial_workers
         if config.steps_per_epoch != steps_for_samples(config, samples, workers):
@@ -88,6 +91,20 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
             )
     if experiment.make_scheduler is not None:
         preview(experiment.scaled_config, experiment.make_scheduler, experiment.make_optimizer)
+
+
+def _about_loader(experiment: Experiment) -> None:
+    """Point out what a run does differently from the task's DataLoader."""
+    config, loader = experiment.config, experiment.task.loaders.get("train")
+    if loader is None:
+        return
+    if loader.num_workers and not (config.engine == "ray" and config.ray.readers):
+        say(
+            "the loader's num_workers has no effect; on Ray, ray.readers sets the number of"
+            " processes that read ahead for each worker"
+        )
+    if loader.batch_size is None and config.diagnostics and config.diagnostics.of_the_model:
+        warn("diagnostics draw random batches of the sampler's samples, and not its own batches")
 
 
 def _about_method(experiment: Experiment, resumes: bool) -> None:

@@ -7,9 +7,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.engines.simulator.stacked_gradient import StackedGradient
+from decentral.tasks.object_paths import Path, follow
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.object_changes import ObjectChanges
-from decentral.training.model.object_paths import Path, follow
 from decentral.training.model.user_objects import functions_of
 
 

@@ -29,8 +29,9 @@ from decentral.engines.simulator.stacking_check import (
 )
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.errors import RunError
-from decentral.tasks import FullSampler, Sampler, Stream, Task, fetch, read
+from decentral.tasks import Sampler, Stream, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
+from decentral.tasks.object_paths import Path, follow
 from decentral.tasks.snapshot import Snapshot, mark_of
 from decentral.tasks.weights import nonzero
 from decentral.training.measurements import squared_norm
@@ -38,7 +39,6 @@ from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.model.object_paths import Path, follow
 from decentral.training.model.user_objects import following_stream, functions_of
 from decentral.training.segment import Batches
 from decentral.utils.generators import seed_torch
@@ -90,9 +90,6 @@ class StackedGradient:
         self._task = task
         self.sampler = sampler
         self._autocast = autocast
-        self._sizes: list[int] | None = None  # the batch size of each worker, if they differ
-        if isinstance(sampler, FullSampler) and len(set(sampler.sizes)) > 1:
-            self._sizes = sampler.sizes
         self.batches = Batches(accumulate)
         self.measures = False
         self.variance: Tensor | None = None
@@ -140,7 +137,7 @@ class StackedGradient:
             )
             self._use_modules(Obstacle(reason, has_state=True))
         if model.takes_vmap is None:
-            first = tuple(tensor[:2] for tensor in self._samples(self._batch(0)))
+            first = tuple(tensor[:2] for tensor in self._samples(self._first_batch()))
             model.takes_vmap = True
             if obstacle := find_obstacle(model, self._stacked, first, chunk):
                 self._use_modules(obstacle)
@@ -378,14 +375,18 @@ class StackedGradient:
         self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None = None
     ) -> Tensor:
         """Run the forward and backward pass of one micro-batch, and return each worker's loss."""
-        if self._sizes is None and not self._is_collated:
+        sampler = self.sampler
+        is_even = not sampler.is_uneven
+        if sampler.is_uneven and isinstance(micro, int):
+            is_even = len({*sampler.sizes_at(micro)}) == 1
+        if is_even and not self._is_collated:
             return self._pass_of_one_size(micro, mode, rows)
         # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
         rows = range(len(self.parameters)) if rows is None else rows
         micros = [micro] * len(rows) if isinstance(micro, int) else micro
         by_size: dict[int, list[int]] = {}
         for place, row in enumerate(rows):
-            key = place if self._is_collated or self._sizes is None else self._sizes[row]
+            key = place if self._is_collated else sampler.sizes_at(micros[place])[row]
             by_size.setdefault(key, []).append(place)
         losses: dict[int, Tensor] = {}
         for places in by_size.values():
@@ -458,7 +459,7 @@ class StackedGradient:
     ) -> Tensor:
         """Compute `batch` on the module that all workers share, and return the losses."""
         first = micro if isinstance(micro, int) else max(micro)
-        row = 0 if self._sizes is None or rows is None else rows[0]  # a seed for each batch size
+        row = rows[0] if rows is not None and self.sampler.is_uneven else 0  # for each batch size
         seed_torch(self.sampler.seed(first, row), self._model.device)
         if self._graphs is None or rows is not None:
             return self._passes(batch, mode, rows)
@@ -568,14 +569,21 @@ class StackedGradient:
             return torch.stack([by_micro[m][row] for m, row in zip(micro, rows, strict=True)])
 
         sampler = self.sampler
-        indices = drawn(sampler.indices)
-        if self._sizes is not None and rows is not None:
-            indices = indices[:, : self._sizes[rows[0]]].contiguous()
+        size = None  # of the batches of `rows`, which is the same for all of them
+        if sampler.is_uneven and rows is not None and not isinstance(micro, int):
+            size = sampler.sizes_at(micro[0])[rows[0]]
+        indices = drawn(lambda number: sampler.indices(number)[:, :size])
         if self._passes_read:
             return (indices,)
         seeds = functools.partial(drawn, sampler.sample_seeds)
         with nullcontext() if in_memory(self._task.train) else self._reading():
             return self._model.cast(read(self._task.train, indices, seeds))
+
+    def _first_batch(self) -> tuple[Tensor, ...]:
+        """Load the first micro-batch. Padding could make the batch of a user's sampler invalid."""
+        if self._task.order is not None and len({*self.sampler.sizes_at(0)}) > 1:
+            return self._batch([0, 0], [0, 0])
+        return self._batch(0)
 
     def _samples(self, batch: Tensors) -> Tensors:
         """Fetch the training samples if `batch` holds only indices; otherwise return `batch`."""

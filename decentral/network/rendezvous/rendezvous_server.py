@@ -379,6 +379,6 @@ def require_same(first: int, expected: dict[str, Any], worker: int, same: dict[s
     """
     for name in differing(expected, same):
         raise WorkerError(
-            f"all workers must call wrap with the same method, topology and model, but {name} is"
+            f"all workers must have the same method, topology, model and sampler, but {name} is"
             f" {expected.get(name)!r} on worker {first} and {same.get(name)!r} on worker {worker}"
         )

@@ -46,6 +46,7 @@ MORE = ", in more samples"
 IN_BATCHES = " in batches"
 ROUNDING = 1e-4  # relative to the norm
 PIXEL_ROUNDING = 0.02  # decoding or resizing an image elsewhere changes some pixels by one level
+FIRST_EPOCH = "the first epoch of the sampler"
 LAYOUT = "the list of the model's tensors"
 INITIAL = "the initial value of "
 FROZEN = "the frozen parameter "
@@ -82,6 +83,10 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
             entries[f"{name} is a stream"] = None
         else:
             entries |= dict(_data_entries(data, name, batch_size if is_collated(data) else 1))
+    if "train" in task.loaders:
+        entries["the batch size of the loader"] = task.loaders["train"].batch_size or "varies"
+    if task.order is not None:
+        entries[FIRST_EPOCH] = task.order.checksum()
     if task.shards is not None:
         entries["the list of shards"] = _summary(torch.cat([*task.shards]), MAX_DATA_VALUES)
     return entries

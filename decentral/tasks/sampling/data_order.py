@@ -3,6 +3,7 @@
 Each worker reads its own shard until the first change. With the default split, all workers then
 take their batches in turn from one `SampleQueue`: the unread samples of the current epoch, followed
 by whole epochs. So each epoch remains one pass over the data, however often the workers change.
+The batches of a user's sampler are dealt out in this way from the start.
 """
 
 from collections.abc import Sequence
@@ -11,7 +12,8 @@ from typing import Any, NamedTuple, Protocol
 import torch
 from torch import Tensor
 
-from decentral.tasks.sampling.sampler import Sampler, shard_in_epoch
+from decentral.tasks.sampling.sampler import MAX_CACHED_BLOCKS, Sampler, shard_in_epoch
+from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.utils.counter_random import hash64, permuted
 
 QUEUE = int.from_bytes(b"queue", "little")  # separates this from other uses of the seed
@@ -203,3 +205,57 @@ class QueueSampler(Sampler):
         within_batch = self._local_part(torch.arange(self.batch_size))
         positions = batches[..., None] * self.batch_size + within_batch
         return self._queue.at(positions.flatten()).view_as(positions)
+
+
+class OrderSampler(Sampler):
+    """A sampler that deals the batches of a user's sampler to the members of `order` in turn.
+
+    Args:
+        batches: The batches of all epochs.
+        order: The changes of the workers so far.
+        whole_batches: The number of processes of a worker if each takes whole batches. With None,
+            they share the worker's batch. The other arguments are those of `Sampler`.
+    """
+
+    is_uneven = True
+
+    def __init__(
+        self,
+        batches: SamplerOrder,
+        order: DataOrder,
+        seed: int,
+        workers: Sequence[int],
+        local_rank: tuple[int, int] = (0, 1),
+        whole_batches: int | None = None,
+    ):
+        self._set_seeds(seed, workers, local_rank)
+        self._batches = batches
+        self._order = order
+        self._whole_batches = whole_batches
+        row_of = {worker: row for row, worker in enumerate(order.members)}
+        self._rows = torch.tensor([row_of[worker] for worker in workers])
+        self._drawn: dict[int, tuple[Tensor, list[int]]] = {}  # cached, by step
+
+    def indices(self, step: int) -> Tensor:
+        return self._at(step)[0]
+
+    def sizes_at(self, step: int) -> list[int]:
+        return self._at(step)[1]
+
+    def _at(self, step: int) -> tuple[Tensor, list[int]]:
+        """Return the `indices` and the `sizes_at` of `step`."""
+        assert step >= self._order.since, "earlier batches were read by other members"
+        if step not in self._drawn:
+            if len(self._drawn) == MAX_CACHED_BLOCKS:
+                del self._drawn[next(iter(self._drawn))]
+            rank, processes = self._local_rank
+            positions = self._order.drawn_before(step) + self._rows
+            if self._whole_batches is not None:
+                positions, rank, processes = positions * self._whole_batches + rank, 0, 1
+            indices, sizes = self._batches.batches(positions)
+            if processes > 1:  # a short batch repeats samples, so that all processes get as many
+                sizes = -(-sizes // processes)
+                places = torch.arange(rank, int(sizes.max()) * processes, processes)
+                indices = indices[:, places % indices.shape[1]]
+            self._drawn[step] = indices, sizes.tolist()
+        return self._drawn[step]

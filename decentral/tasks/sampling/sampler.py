@@ -57,6 +57,8 @@ class Sampler:
         UserError: if a worker has no samples.
     """
 
+    is_uneven = False  # whether batches may differ in size; see `sizes_at`
+
     def __init__(
         self,
         shards: Sequence[Tensor] | Mapping[int, Tensor],
@@ -111,6 +113,10 @@ class Sampler:
             self._blocks[number] = self._draw(number * self._at_once)
         return self._blocks[number][offset]
 
+    def sizes_at(self, step: int) -> list[int]:
+        """Return the size of each worker's batch. The rest of its row of `indices` is padding."""
+        return [self.indices(step).shape[1]] * len(self.workers)
+
     def _draw(self, step: int) -> Tensor:
         """Draw the indices for a block of steps that starts at `step`, [steps, workers, batch]."""
         drawn = torch.empty(self._at_once, len(self.workers), self.batch_size, dtype=torch.int64)
@@ -143,23 +149,23 @@ class StreamSampler(Sampler):
 
 
 class FullSampler(Sampler):
-    """A sampler whose batch is a worker's entire shard, in every step.
-
-    `sizes` holds the number of samples of each worker. If they differ, the rows of `indices` are
-    padded to the largest size, and only the first `sizes[row]` entries of a row are its batch.
-    """
+    """A sampler whose batch is a worker's entire shard, in every step."""
 
     def __init__(
         self, shards: Sequence[Tensor] | Mapping[int, Tensor], seed: int, workers: Sequence[int]
     ):
         self._set_seeds(seed, workers, (0, 1))
         _rows_by_size(shards, workers)  # raises an error for an empty shard
-        self.sizes = [len(shards[worker]) for worker in workers]
+        self._sizes = [len(shards[worker]) for worker in workers]
+        self.is_uneven = len({*self._sizes}) > 1
         self._indices = pad_sequence([shards[worker] for worker in workers], batch_first=True)
 
     def indices(self, step: int) -> Tensor:
         """Return each worker's whole shard at any `step`, zero-padded to [workers, max size]."""
         return self._indices
+
+    def sizes_at(self, step: int) -> list[int]:
+        return self._sizes
 
 
 def _rows_by_size(

@@ -9,8 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from torch import Tensor, nn
 
-from decentral.tasks.snapshot import MAX_BYTES, MAX_ITEMS, PLAIN, Snapshot, is_same
-from decentral.training.model.object_paths import (
+from decentral.tasks.object_paths import (
     ABSENT,
     Path,
     Step,
@@ -18,6 +17,7 @@ from decentral.training.model.object_paths import (
     parts_of,
     uncompiled,
 )
+from decentral.tasks.snapshot import MAX_BYTES, MAX_ITEMS, PLAIN, Snapshot, is_same
 
 COLLECTIONS = (list, deque, set)
 MAX_SETTINGS = 16  # a longer collection of objects holds data

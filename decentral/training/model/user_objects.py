@@ -17,12 +17,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from decentral.tasks.object_paths import ABSENT, Path, Step, assign, follow, name_of
 from decentral.tasks.snapshot import MODULE_DICTS, PLAIN, Snapshot, is_same
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Metric, Task, own_functions
 from decentral.training.model.closures import names_used_by
 from decentral.training.model.object_changes import COLLECTIONS, Change, ObjectChanges
-from decentral.training.model.object_paths import ABSENT, Path, Step, assign, follow, name_of
 from decentral.utils.messages import say_once, warn_once
 
 MODEL = "<model>"  # the name of a root, which is not that of a metric

@@ -5,9 +5,10 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
-from torch.utils.data import DataLoader, IterableDataset, RandomSampler, SequentialSampler
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler
 
 from decentral.errors import UserError
+from decentral.tasks.loaders import check_plain_iteration, plain_pass
 from decentral.utils.counter_random import hash64
 
 Source = DataLoader[Any] | Callable[[int], Any]
@@ -22,19 +23,6 @@ def epoch_order(samples: int, seed: int | None, epoch: int) -> Tensor:
     return torch.randperm(samples, generator=generator)
 
 
-def check_plain_iteration(loader: DataLoader[Any], caller: str) -> None:
-    """Raise UserError if `loader` overrides `__iter__`, which a rebuilt DataLoader would bypass.
-
-    `caller` names the API that rebuilds the loader, for the error message.
-    """
-    package = type(loader).__iter__.__module__.partition(".")[0]
-    if package not in ("torch", "torchdata", "accelerate"):
-        raise UserError(
-            f"{caller} builds its own DataLoader, which would bypass"
-            f" {type(loader).__name__}.__iter__; use a plain DataLoader with a collate_fn"
-        )
-
-
 def _inspect_sampler(sampler: Any, caller: str) -> tuple[int, bool]:
     """Return the number of samples that `sampler` yields per epoch, and whether it shuffles.
 
@@ -42,13 +30,10 @@ def _inspect_sampler(sampler: Any, caller: str) -> tuple[int, bool]:
         UserError: Unless it is a SequentialSampler, or a RandomSampler that yields each sample
             once. The message names the API `caller`.
     """
-    iterate = getattr(type(sampler), "__iter__", None)
+    if (found := plain_pass(sampler)) is not None:
+        return found
     got = type(sampler).__name__
-    if iterate is SequentialSampler.__iter__:
-        return len(sampler.data_source), False
-    if iterate is RandomSampler.__iter__:
-        if not sampler.replacement and sampler.num_samples == len(sampler.data_source):
-            return sampler.num_samples, True
+    if getattr(type(sampler), "__iter__", None) is RandomSampler.__iter__:
         got += " with replacement" if sampler.replacement else " with num_samples"
     raise UserError(
         f"{caller} draws each sample once per epoch, so the DataLoader needs a dataset with"
@@ -104,8 +89,13 @@ class Data(NamedTuple):
             raise UserError(f"the data has {samples} samples, less than a batch")
         return cls(source, samples, source.batch_size, shuffles)
 
-    def batches(self, samples: Iterable[list[int]]) -> Iterator[Any]:
-        """Return an iterator with one batch for each list of indices in `samples`."""
+    def batches(
+        self, samples: Iterable[list[int]], generator: torch.Generator | None = None
+    ) -> Iterator[Any]:
+        """Return an iterator with one batch for each list of indices in `samples`.
+
+        `generator` seeds the loader's processes, in place of torch's global generator.
+        """
         source = self.source
         if not isinstance(source, DataLoader):
             return (source(number) for (number,) in samples)
@@ -121,5 +111,6 @@ class Data(NamedTuple):
                 multiprocessing_context=source.multiprocessing_context,
                 prefetch_factor=source.prefetch_factor,
                 persistent_workers=source.persistent_workers,
+                generator=generator,
             )
         )

@@ -14,7 +14,8 @@ from torch.utils.data import (
 )
 
 from decentral.errors import UserError
-from decentral.wrapper.core.loaders import Data, check_plain_iteration
+from decentral.tasks.loaders import check_plain_iteration
+from decentral.wrapper.core.loaders import Data
 from decentral.wrapper.site.job import samples_of_batches
 from decentral.wrapper.site.schedule import Follower
 from decentral.wrapper.site.site import SiteStrategy

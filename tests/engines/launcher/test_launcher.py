@@ -22,18 +22,18 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.utils.data import DataLoader, IterableDataset, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset, TensorDataset
 
 import decentral
 from decentral.analysis.results import runs
 from decentral.cli import main
-from decentral.engines.launcher.batches import samples_of_batches
+from decentral.engines.launcher.batches import Batches
 from decentral.errors import UserError, WorkerError
 from decentral.training.ddp_recipe import CONVERTED_FOR
 from decentral.wrapper import checkpoint
-from decentral.wrapper.core.loaders import Data
 from decentral.wrapper.elastic import Launched
 from decentral.wrapper.peers.pace import StepTimer
+from tests.helpers.samplers import SAMPLERS, SAMPLES, loader_of, plain_batches
 
 PERIOD = 4
 
@@ -544,15 +544,51 @@ def test_wrong_arguments_are_refused_before_anything_starts(arguments, told, mon
 
 def test_batches_are_dealt_out_in_passes():
     numbers = torch.arange(50)
-    data = Data.of(DataLoader(TensorDataset(numbers), batch_size=4, shuffle=True), "steps")
-    parts = [data.batches(samples_of_batches(data, first, 3, seed=1)) for first in range(3)]
+    data = Batches(DataLoader(TensorDataset(numbers), batch_size=4, shuffle=True), seed=1)
+    parts = [data.read(first, 3) for first in range(3)]
     steps = [[next(part)[0].tolist() for part in parts] for _ in range(8)]
     passes = [batch for step in steps for batch in step]
     first, second = np.array(passes).reshape(2, 48).tolist()
     assert len({*first}) == len({*second}) == 48  # the last two samples make no batch
     assert first != second
-    again = data.batches(samples_of_batches(data, 7, 3, seed=1))  # a worker that joins at step 2
+    again = data.read(7, 3)  # a worker that joins at step 2
     assert next(again)[0].tolist() == passes[7]
+
+
+@pytest.mark.parametrize("name", SAMPLERS)
+def test_the_batches_of_a_sampler_are_dealt_out_in_turn(name):
+    loader = loader_of(name, TensorDataset(torch.arange(SAMPLES)), collate_fn=None)
+    expected = plain_batches(name, seed=5, count=30)
+    for first in 0, 2, 13:
+        batches = Batches(loader, seed=5).read(first, 3)
+        assert [next(batches)[0].tolist() for _ in range(5)] == expected[first::3][:5]
+
+
+def test_a_distributed_sampler_only_shuffles():
+    data = TensorDataset(torch.arange(50))
+    loaders = DataLoader(data, 4, True), DataLoader(data, 4, sampler=DistributedSampler(data, 2, 1))
+    plain, distributed = (next(Batches(each, seed=1).read(20, 3))[0] for each in loaders)
+    assert plain.equal(distributed)
+
+
+class Growing(TensorDataset):
+    epoch = 0
+
+    def __getitem__(self, index):
+        return index, self.epoch
+
+
+@pytest.mark.slow
+def test_the_processes_of_a_loader_see_a_change_of_its_data_set():
+    inner = Growing(torch.arange(40))
+    loader = DataLoader(Subset(inner, range(40)), 2, num_workers=1)
+    batches = Batches(loader, seed=0).read(1, 2)
+    states = torch.get_rng_state()
+    for step in range(9):
+        inner.epoch = step // 3
+        indices, epochs = next(batches)
+        assert (indices[0], epochs[0]) == (2 + 4 * step, step // 3)
+    assert torch.get_rng_state().equal(states)
 
 
 class Endless(IterableDataset):
@@ -571,7 +607,7 @@ class Endless(IterableDataset):
 )
 def test_data_that_cannot_be_dealt_out_is_refused(source, told):
     with pytest.raises(UserError, match=told):
-        Data.of(source, "worker.steps")
+        Batches(source, seed=0)
 
 
 OWN = """

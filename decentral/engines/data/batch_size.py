@@ -1,0 +1,53 @@
+"""Gives a config the batch size of its task's DataLoader."""
+
+from decentral.config.scaling import has_scaled_lr
+from decentral.config.schema import Config
+from decentral.errors import UserError
+from decentral.tasks import Task
+
+
+def processes_of(config: Config) -> int:
+    """Return the number of processes of one worker."""
+    return config.ray.processes_per_worker if config.engine == "ray" else 1
+
+
+def default_batch_size(config: Config, task: Task) -> int | None:
+    """Return the `task.batch_size` that the task's loader implies, or None without a loader.
+
+    With a batch sampler, that is the mean size of the batches that a worker takes in one pass.
+    """
+    if (loader := task.loaders.get("train")) is None or config.task.sampling == "full":
+        return None
+    if loader.order is None or loader.batch_size is not None:
+        return loader.batch_size
+    first = loader.order.first
+    return round(len(first.samples) / first.batches) * processes_of(config)
+
+
+def with_batch_size(config: Config, task: Task) -> Config:
+    """Return `config` with the `default_batch_size`, unless it sets its own.
+
+    Raises:
+        UserError: If the loader cannot make batches of the config's size, or `scale_lr` has
+            assumed another size.
+    """
+    size = default_batch_size(config, task)
+    if size is None:
+        return config
+    loader = task.loaders["train"]
+    is_fixed = loader.batch_size is None or loader.has_ready_batches
+    if config.task.has_batch_size and is_fixed and config.task.batch_size != size:
+        source = "data set" if loader.has_ready_batches else "batch_sampler"
+        raise UserError(
+            f"the loader's {source} makes the batches, so their size cannot be set; got"
+            f" {config.task.batch_size}. Remove this key, and change the {source} instead",
+            "task.batch_size",
+        )
+    if config.task.has_batch_size:
+        return config
+    if has_scaled_lr(config) and config.task.batch_size != size:
+        raise UserError(
+            f"needs the batch size before the loader is built; set task.batch_size={size}",
+            "scale_lr",
+        )
+    return config.model_copy(update={"task": config.task.model_copy(update={"batch_size": size})})

@@ -1,0 +1,167 @@
+"""Takes a DataLoader apart into its data, its collator and the order of its batches."""
+
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import (
+    DataLoader,
+    DistributedSampler,
+    IterableDataset,
+    RandomSampler,
+    SequentialSampler,
+    Subset,
+    default_collate,
+)
+
+from decentral.errors import UserError
+from decentral.tasks.batches.collation import Collate, Collated
+from decentral.tasks.sampling.sampler_order import Epoch, SamplerOrder
+
+
+@dataclass(frozen=True)
+class Loader:
+    """What a run uses of a DataLoader.
+
+    Attributes:
+        data: The data set.
+        collate: The loader's `collate_fn`, or None if that is torch's default.
+        batch_size: The number of samples in a batch, or None with a batch sampler.
+        sampler: The sampler or batch sampler, or None if the loader only shuffles all samples.
+        drop_last: Whether the last batch of a sampler's epoch is dropped if it is short.
+        num_workers: The number of the loader's processes.
+        has_ready_batches: Whether each item of the data set is a batch.
+        warning: A doubt about held-out data, if any.
+        order: The batches of `sampler` in one run. See `for_run`.
+    """
+
+    data: Any
+    collate: Collate | None
+    batch_size: int | None
+    sampler: Any
+    drop_last: bool
+    num_workers: int
+    has_ready_batches: bool = False
+    warning: str | None = None
+    order: SamplerOrder | None = None
+
+    @classmethod
+    def of(cls, loader: DataLoader[Any], caller: str) -> "Loader":
+        """Take `loader` apart. Errors name the argument or the function `caller`."""
+        dataset = loader.dataset
+        if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
+            raise UserError(
+                f"{caller} needs a DataLoader whose data set has indices and a length; got"
+                f" {type(dataset).__name__}. Training samples that are read in order are a"
+                " decentral.Stream, whose function returns the samples of one worker"
+            )
+        check_plain_iteration(loader, caller)
+        collate = None if loader.collate_fn is default_collate else loader.collate_fn
+        size, sampler = loader.batch_size, loader.sampler
+        has_ready_batches = loader.batch_sampler is None
+        if has_ready_batches:
+            size, collate = 1, partial(_only_item, loader.collate_fn)
+        elif size is None:
+            sampler = loader.batch_sampler
+        if size is not None and _shuffles_all(sampler, dataset):
+            sampler = None
+        drop_last, workers = loader.drop_last, loader.num_workers
+        return cls(dataset, collate, size, sampler, drop_last, workers, has_ready_batches)
+
+    def for_run(self, seed: int, batch_size: int | None = None) -> "Loader":
+        """Return the loader with its `order`. `batch_size` replaces its own, if it has one."""
+        if self.sampler is None:
+            return self
+        size = self.batch_size and (batch_size or self.batch_size)
+        data = self.data.dataset if isinstance(self.data, Collated) else self.data
+        return replace(self, order=SamplerOrder(self.sampler, data, seed, size, self.drop_last))
+
+    def for_evaluation(self, name: str, beside: "Loader | None" = None) -> "Loader":
+        """Return the loader of the held-out set `name`, with each of its samples once in `data`.
+
+        Evaluations have one batch size. If the loader `beside` has another, `data` has the batches.
+        """
+        has_own_batches = self.batch_size is None or (
+            beside is not None and beside.batch_size not in (None, self.batch_size)
+        )
+        is_whole = self.sampler is None or plain_pass(self.sampler) == (len(self.data), False)
+        if is_whole and not has_own_batches:
+            return replace(self, sampler=None)
+        sampler = range(len(self.data)) if is_whole else self.sampler
+        order = SamplerOrder(sampler, self.data, 0, self.batch_size, drop_last=None)
+        samples, firsts = np.unique(order.first.samples.numpy(), return_index=True)
+        warning = None
+        if not np.array_equal(samples, order.epoch(1).samples.unique()):
+            warning = (
+                f"the sampler of `{name}` draws other samples in each pass, so evaluations use the"
+                f" {len(samples)} samples of one pass; remove it to evaluate all {len(self.data)}"
+            )
+        kept = torch.from_numpy(np.sort(firsts))  # the positions that repeat no earlier sample
+        bounds = torch.searchsorted(kept, order.first.bounds).unique_consecutive()
+        epoch = Epoch(order.first.samples[kept], bounds)
+        data = self.data
+        if has_own_batches:
+            data = InBatches(data, epoch)
+        elif not epoch.samples.equal(torch.arange(len(data))):
+            data = Subset(data, epoch.samples.tolist())
+        return replace(self, data=data, sampler=None, warning=warning)
+
+
+class InBatches(Subset[Any]):
+    """The samples of an `epoch` in their order, which evaluations read in its batches."""
+
+    def __init__(self, dataset: Any, epoch: Epoch):
+        super().__init__(dataset, epoch.samples.tolist())
+        self.bounds = epoch.bounds
+
+
+def batch_sizes(data: Any, samples: Tensor) -> list[int] | None:
+    """Return how ascending `samples` divide into the batches of `data`, or None if it has none."""
+    data = data.dataset if isinstance(data, Collated) else data
+    if not isinstance(data, InBatches):
+        return None
+    numbers = torch.searchsorted(data.bounds, samples.contiguous(), right=True)
+    return numbers.unique_consecutive(return_counts=True)[1].tolist()
+
+
+def check_plain_iteration(loader: DataLoader[Any], caller: str) -> None:
+    """Raise UserError if `loader` overrides `__iter__`, which the API `caller` would bypass."""
+    package = type(loader).__iter__.__module__.partition(".")[0]
+    if package not in ("torch", "torchdata", "accelerate"):
+        raise UserError(
+            f"{caller} builds its own DataLoader, which would bypass"
+            f" {type(loader).__name__}.__iter__; use a plain DataLoader with a collate_fn"
+        )
+
+
+def plain_pass(sampler: Any) -> tuple[int, bool] | None:
+    """Return the length of a sampler that yields each index once, and whether it shuffles.
+
+    Return None unless it is a SequentialSampler or a RandomSampler without further options.
+    """
+    iterate = getattr(type(sampler), "__iter__", None)
+    if iterate is SequentialSampler.__iter__:
+        return len(sampler.data_source), False
+    is_random = iterate is RandomSampler.__iter__ and not sampler.replacement
+    if is_random and sampler.num_samples == len(sampler.data_source):
+        return sampler.num_samples, True
+    return None
+
+
+def _shuffles_all(sampler: Any, dataset: Any) -> bool:
+    """Return whether `sampler` only shuffles `dataset`, possibly for several processes."""
+    if getattr(type(sampler), "__iter__", None) is DistributedSampler.__iter__:
+        return sampler.shuffle and len(sampler.dataset) == len(dataset)
+    return plain_pass(sampler) == (len(dataset), True)
+
+
+def _only_item(convert: Collate, items: list[Any]) -> Any:
+    """Return the batch of a DataLoader with `batch_size=None`, whose items are batches."""
+    if len(items) != 1:
+        raise UserError(
+            f"the items of the loader are batches, so a batch takes 1; got {len(items)}"
+        )
+    return convert(items[0])

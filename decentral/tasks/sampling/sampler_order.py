@@ -1,0 +1,246 @@
+"""Lists a user's sampler epoch by epoch, which gives one endless sequence of batches.
+
+The sequence depends only on the sampler and the seed. So every process can list it, and take any
+batch by its position without reading a sample. `run` and `launch` deal out these positions.
+"""
+
+import copy
+import random
+import reprlib
+import zlib
+from array import array
+from bisect import bisect_right
+from collections.abc import Iterable
+from contextlib import suppress
+from itertools import islice
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.utils.data import Dataset, DistributedSampler
+
+from decentral.errors import UserError, first_line
+from decentral.tasks.object_paths import walk
+from decentral.tasks.snapshot import RANDOM_STATES
+from decentral.utils.counter_random import hash64
+from decentral.utils.generators import forked_generators, seed_generators
+from decentral.utils.messages import warn_once
+
+_EPOCHS = int.from_bytes(b"sampler", "little")  # separates this from other uses of the seed
+# A sampler is taken to be endless if an epoch exceeds both limits, or else the third.
+MAX_PASSES, MIN_LIMIT, MAX_SAMPLES = 20, 2**21, 2**31
+MAX_CACHED_SAMPLES = 2**22  # of earlier epochs; asynchronous workers may be far apart
+
+
+class Epoch(NamedTuple):
+    """One pass of a sampler. Batch k is `samples[bounds[k] : bounds[k + 1]]`."""
+
+    samples: Tensor
+    bounds: Tensor
+
+    @property
+    def batches(self) -> int:
+        return len(self.bounds) - 1
+
+
+class SamplerOrder:
+    """The batches of all epochs of `sampler`, which stays unchanged.
+
+    Args:
+        sampler: Yields indices into `dataset`, or lists of them if `batch_size` is None.
+        dataset: The data set, of which only the length is used.
+        seed: The seed of the run.
+        batch_size: The number of indices in a batch. The last batch of an epoch may be shorter.
+        drop_last: Whether to drop such a batch. None keeps it in a batch sampler too, if that has
+            an attribute `drop_last`.
+    """
+
+    def __init__(
+        self,
+        sampler: Iterable[Any],
+        dataset: Any,
+        seed: int,
+        batch_size: int | None,
+        drop_last: bool | None,
+    ):
+        self._original, self._dataset = sampler, dataset
+        self._seed = seed
+        self._batch_size, self._drop_last = batch_size, drop_last
+        self._starts = [0]  # the position of the first batch of each epoch that is known
+        self._cached: dict[int, Epoch] = {}
+        self._restart()
+        self.first = self.epoch(0)
+
+    def checksum(self) -> str:
+        """Return a hash of the first epoch, which does not depend on a chosen batch size."""
+        value = zlib.crc32(self.first.samples.numpy().data)
+        if self._batch_size is None:
+            value = zlib.crc32(self.first.bounds.numpy().data, value)
+        return f"{value:08x}"
+
+    def epoch(self, number: int) -> Epoch:
+        """Return an epoch. Earlier ones are listed first, since a sampler may have a state."""
+        if number not in self._cached and number < self._next:
+            self._restart()
+        while number not in self._cached:
+            self._list_next()
+        return self._cached[number]
+
+    def batches(self, positions: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the batches at ascending `positions` [k], and their sizes, int64 [k].
+
+        The batches are int64 [k, largest size]. Shorter ones are filled by repeating their samples.
+        """
+        while self._starts[-1] <= int(positions[-1]):
+            self.epoch(len(self._starts) - 1)
+        found = []
+        while len(positions):
+            number = bisect_right(self._starts, int(positions[0])) - 1
+            count = int(torch.searchsorted(positions, self._starts[number + 1]))
+            epoch, own = self.epoch(number), positions[:count] - self._starts[number]
+            found.append((epoch.samples, epoch.bounds[own], epoch.bounds[own + 1]))
+            positions = positions[count:]
+        sizes = torch.cat([stops - starts for _, starts, stops in found])
+        places = torch.arange(int(sizes.max()))
+        rows = [
+            samples[starts[:, None] + places % (stops - starts)[:, None]]
+            for samples, starts, stops in found
+        ]
+        return torch.cat(rows), sizes
+
+    def _restart(self) -> None:
+        """Begin at epoch 0, with a new copy of the sampler that shares its data sets."""
+        self._next = 0
+        data = [part for part in self._parts_of(self._original) if isinstance(part, Dataset)]
+        try:
+            memo = {id(each): each for each in (self._dataset, *data)}
+            self._sampler = copy.deepcopy(self._original, memo)
+        except Exception as error:  # `__reduce_ex__` may raise anything
+            raise UserError(
+                f"each process needs a copy of the sampler, but {self._name} cannot be copied:"
+                f" {first_line(error)}. Open files and create iterators in its __iter__"
+            ) from error
+        for part in self._parts_of(self._sampler):
+            _undo_sharding(part)
+            if self._drop_last is None and getattr(part, "__dict__", {}).get("drop_last") is True:
+                part.drop_last = False
+
+    def _parts_of(self, sampler: Any) -> list[Any]:
+        return [*walk([sampler], {id(self._dataset)}, lambda part: not isinstance(part, Dataset))]
+
+    @property
+    def _name(self) -> str:
+        return type(self._original).__name__
+
+    def _list_next(self) -> None:
+        """List the next epoch, and drop old ones from the cache."""
+        number = self._next
+        parts = [part for part in self._parts_of(self._sampler) if not isinstance(part, Dataset)]
+        with forked_generators():
+            seed_generators(int(hash64(_EPOCHS, self._seed, number)) % 2**63)
+            # Inner samplers come first, so that an outer one has the last word.
+            for part in reversed(parts):
+                if callable(getattr(type(part), "set_epoch", None)):
+                    part.set_epoch(number)
+            for part in parts:
+                if isinstance(part, RANDOM_STATES):
+                    _seed(part, random.getrandbits(32))
+            epoch = self._listed()
+        self._next += 1
+        if self._next == len(self._starts):
+            self._starts.append(self._starts[-1] + epoch.batches)
+        self._cached[number] = epoch
+        while len(self._cached) > max(2, MAX_CACHED_SAMPLES // len(epoch.samples)):
+            del self._cached[next(iter(self._cached))]
+
+    def _listed(self) -> Epoch:
+        """Iterate over the sampler once. Raise UserError if its indices are not usable."""
+        limit = self._limit()
+        indices, bounds = array("q"), [0]
+        if self._batch_size is not None:
+            self._extend(indices, islice(self._sampler, limit + 1))
+        else:
+            for batch in self._sampler:
+                self._extend(indices, batch.tolist() if hasattr(batch, "tolist") else batch)
+                if len(indices) > limit:
+                    break
+                if len(indices) > bounds[-1]:
+                    bounds.append(len(indices))
+        if len(indices) > limit:
+            raise self._endless_error()
+        if self._batch_size is not None:
+            stop = (
+                len(indices) - len(indices) % self._batch_size if self._drop_last else len(indices)
+            )
+            bounds = np.append(np.arange(0, stop, self._batch_size), stop)
+        epoch = Epoch(torch.from_numpy(np.array(indices)), torch.as_tensor(bounds))
+        if not epoch.batches:
+            raise UserError(
+                f"{self._name} must give a batch in each epoch, but epoch {self._next} has none;"
+                " check its length, the batch size and drop_last"
+            )
+        if epoch.samples.min() < 0 or epoch.samples.max() >= len(self._dataset):
+            raise UserError(
+                f"the loader's data set has {len(self._dataset)} samples, but {self._name} yields"
+                f" indices from {epoch.samples.min()} to {epoch.samples.max()}; build the sampler"
+                " over that data set"
+            )
+        return epoch
+
+    def _extend(self, indices: "array[int]", new: Any) -> None:
+        """Append the `new` indices. An error of the sampler's own code passes unchanged."""
+        values: Any = [*new] if isinstance(new, Iterable) else new
+        try:
+            indices.extend(values)
+        except TypeError:
+            what = "lists of integers" if self._batch_size is None else "integers"
+            raise UserError(
+                f"{self._name} must yield {what}; got {reprlib.repr(values)}. Pass a sampler of"
+                " lists as batch_sampler, and let the data set look up other keys by a number"
+            ) from None
+
+    def _limit(self) -> int:
+        """Return the number of samples beyond which an epoch is taken to be endless."""
+        declared = 0
+        # The length of a sampler may be missing, or only an estimate.
+        with suppress(TypeError, NotImplementedError, AttributeError):
+            try:
+                declared = len(self._sampler)  # pyright: ignore
+            except OverflowError:
+                declared = MAX_SAMPLES + 1
+        if declared > MAX_SAMPLES:
+            raise self._endless_error()
+        size = len(self._dataset)
+        return min(MAX_SAMPLES, max(MIN_LIMIT, MAX_PASSES * size, MAX_PASSES * declared))
+
+    def _endless_error(self) -> UserError:
+        return UserError(
+            f"a sampler is listed for each epoch, but {self._name} seems to be endless. Let it end"
+            " after one epoch, since a run repeats it; or read the samples in a decentral.Stream"
+        )
+
+
+def _undo_sharding(part: Any) -> None:
+    """Let a DistributedSampler yield all samples. Warn of any other sampler that takes a share."""
+    if getattr(type(part), "__iter__", None) is DistributedSampler.__iter__:
+        part.num_replicas, part.rank = 1, 0
+        part.num_samples = part.total_size = len(part.dataset)
+        return
+    for name in "num_replicas", "num_processes", "world_size":
+        count = getattr(part, "__dict__", {}).get(name)
+        if isinstance(count, int) and count > 1 and isinstance(part, Iterable):
+            warn_once(
+                f"a sampler must describe all the data, but {type(part).__name__} has"
+                f" {name}={count}, so the run may train on one share only. Build it for one process"
+            )
+
+
+def _seed(generator: Any, seed: int) -> None:
+    """Seed one of the `RANDOM_STATES`."""
+    if isinstance(generator, torch.Generator):
+        generator.manual_seed(seed)
+    elif isinstance(generator, np.random.Generator):
+        generator.bit_generator.state = type(generator.bit_generator)(seed).state
+    else:
+        generator.seed(seed)
