@@ -40,7 +40,6 @@ ALLOWED = {
     "network/transport.py": "starts messages together, as NCCL needs",
     "records/loggers/tensorboard.py": "hyperparameters in the run's own file",
     "tasks/batches/nests.py": "the documented `_make` of named tuples",
-    "tasks/sampling/sampler.py": "hides a DataLoader's worker from the data",
     "utils/states.py": "pytree",
     "cli/tools/profile/hooks.py": "the parameters of the older FSDP",
     "training/model/flat_model.py": "copies many tensors or shards; non-persistent buffers",

@@ -18,7 +18,7 @@ def assert_readers_change_nothing(task, readers=2, tolerance=1e-9, **keys):
         "workers": 2,
         "steps": 8,
         "dtype": "float64",
-        "task": task | {"batch_size": 4},
+        "task": {"batch_size": 4} | task,
         "optimizer": {"name": "sgd", "lr": 0.05, "momentum": 0.8},
         "algorithm": {"name": "local_sgd", "period": 3},
         "network": {"compute_ms": 1},
@@ -39,6 +39,8 @@ def test_readers_train_a_program(name):
     if name == "gpt2":
         pytest.importorskip("transformers")
     task = {"name": programs.task, "program": name, **PROGRAMS[name].options}
+    if PROGRAMS[name].sampler is not None:
+        task["batch_size"] = None
     assert_readers_change_nothing(task, tolerance=PROGRAMS[name].tolerance)
 
 

@@ -14,7 +14,8 @@ from decentral.tasks.logistic import logistic
 from decentral.tasks.models import MODELS, build_model, seeded
 from decentral.tasks.partition import PARTITIONS, by_class, dirichlet, hold_out, iid, label_counts
 from decentral.tasks.quadratic import quadratic
-from decentral.tasks.sampling.sampler import FullSampler, Reader, Sampler, StreamSampler, read
+from decentral.tasks.sampling.reader import Reader
+from decentral.tasks.sampling.sampler import FullSampler, Sampler, StreamSampler, read
 from decentral.tasks.stream import Stream
 from decentral.tasks.table import table
 from decentral.tasks.task import Task, narrowed

@@ -59,7 +59,7 @@ class Stream(Dataset[Any]):
 
     def __getstate__(self) -> dict[str, Any]:
         """Drop the open iterators, so that an unpickled stream reads from the start."""
-        return self.__dict__ | {"_open": {}}
+        return self.__dict__ | {"_open": {}, "_first": dict(self._first)}
 
     def __getitem__(self, index: int) -> Sequence[Any]:
         return self.samples([index])[0]
@@ -99,7 +99,8 @@ class Stream(Dataset[Any]):
             raise UserError(
                 f"the stream of worker {worker} began with another sample when it was read again."
                 " Its function must return the same samples whenever it gets the same worker and"
-                " epoch, so open the files inside the function"
+                " epoch. So open files inside the function, and draw from the global random"
+                " generators, or from one that the function seeds with the worker and the epoch"
             )
 
 

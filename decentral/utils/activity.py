@@ -4,15 +4,22 @@ Training, evaluations, the replay of a stream and checkpoints all do so. A worke
 does not hang, however long its work takes.
 """
 
-_count = 0
+from ctypes import c_int64
+
+_count = c_int64()
 
 
 def note_activity() -> None:
     """Count one batch, one sample of a stream, or one written block."""
-    global _count
-    _count += 1
+    _count.value += 1
 
 
 def activity() -> int:
     """Return the count so far."""
-    return _count
+    return _count.value
+
+
+def share_activity(count: c_int64) -> None:
+    """Count in `count` from now on, which is in memory that another process can read."""
+    global _count
+    _count = count

@@ -120,6 +120,7 @@ class WorkerParts:
             compiled=config.ray.compile,
             readers=config.ray.readers if readers is None else readers,
             before_fork=self.experiment.unread_data.restore,
+            max_wait_s=config.ray.timeout_s / 5,  # the worker needs time to read in their place
             releases_early=bool(config.ray.send_early),
             # Small buckets pay only on the network. Within a machine, they only add messages.
             bucket_bytes=None if self.sending_plan().may_send_early else MAX_BUCKET_BYTES,

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from decentral.errors import UserError
-from decentral.tasks.batches.nests import is_flat, is_numeric, nodes, pinned, stack, stack_nests
+from decentral.tasks.batches.nests import is_flat, is_numeric, nodes, stack, stack_nests
 from decentral.utils.generators import generator_states, set_generator_states
 from decentral.utils.messages import warn_once
 
@@ -35,10 +35,6 @@ class Nested:
 
     value: Any
     size: int
-
-    def pin_memory(self) -> "Nested":
-        """Return the batch in pinned memory. A DataLoader calls this."""
-        return pinned(self)
 
 
 class Collator:

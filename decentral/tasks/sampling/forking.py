@@ -1,4 +1,4 @@
-"""Separates a forked reader process from its worker. `Reader` in sampler.py forks them.
+"""Separates a forked reader process from its worker. `Reader` in reader.py forks them.
 
 A fork has all the worker's code and settings, wherever they were made, so it reads the same
 batches. It also shares the worker's connections and file positions, which it must not use.
@@ -49,7 +49,7 @@ def separate_from(worker: int, files: list[OpenFile]) -> None:
     see open connections, and several readers would mix their requests on one connection.
     """
     gc.freeze()  # destructors of the worker's garbage may wait for its threads, or call CUDA
-    # A DataLoader's process notices the death of its parent only between two batches.
+    # A reader notices the death of its worker only between two batches.
     threading.Thread(target=_exit_after, args=(worker,), daemon=True).start()
     files = [file for file in files if _is_open(file)]
     closed, other_end = socket.socketpair()
@@ -91,7 +91,7 @@ def _reopen(descriptor: int, position: int) -> None:
 class Pickled:
     """Unpickles as `value` in the process that has forked this one.
 
-    The constructor pickles, so it raises any error. A queue would only print it, and drop `value`.
+    The constructor pickles, so that its errors are not taken for those of the connection.
     """
 
     def __init__(self, value: Any):

@@ -1,42 +1,29 @@
-"""Samples and reads the workers' batches.
+"""Samples and reads the workers' batches. reader.py can do so in other processes.
 
 A batch depends only on (seed, worker, step), and on the changes of the workers (data_order.py).
 This holds even if a Dataset draws random numbers: the generators of torch, NumPy and Python are
 seeded before each worker's samples are read.
 """
 
-import copy
-import gc
-import itertools
-import os
-import sys
-import traceback
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
-from typing import Any, Literal
+from collections.abc import Callable, Mapping, Sequence
+from typing import Literal
 
 import torch
 from torch import Tensor
 from torch.nn.utils.rnn import pad_sequence
-from torch.utils.data import DataLoader, Dataset
-from torch.utils.data._utils import worker as loader_worker
 
-from decentral.errors import UserError, set_existing
+from decentral.errors import UserError
 from decentral.tasks.batches.collation import Batch
-from decentral.tasks.batches.nests import pinned, stack
+from decentral.tasks.batches.nests import stack
 from decentral.tasks.data import Data, fetch, in_memory, is_collated
-from decentral.tasks.sampling.forking import OpenFile, Pickled, open_files, separate_from
-from decentral.tasks.stream import MAX_SAMPLES, Stream
+from decentral.tasks.stream import MAX_SAMPLES
 from decentral.utils.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
 from decentral.utils.generators import seed_generators
-from decentral.utils.messages import warn_once
 
 # These keep draws independent of other uses of the same seed.
 _STREAM = int.from_bytes(b"batches", "little")
 _DROPOUT = int.from_bytes(b"dropout", "little")
 _SAMPLES = int.from_bytes(b"samples", "little")
-PREFETCH_BATCHES = 2  # per reader process
-MAX_WAIT_S = 120.0  # for a batch; a fork waits for ever for a lock that another thread has held
 MAX_CACHED_BLOCKS = 4  # blocks of steps; asynchronous workers may be at very different steps
 
 
@@ -262,121 +249,3 @@ def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> Batch:
         seed_generators(seed)
         batches.append(fetch(data, worker_indices))
     return tuple(map(list if is_collated(data) else stack, zip(*batches, strict=True)))
-
-
-class Reader:
-    """A callable that maps a step to the batches of a sampler's workers, as `read` returns them.
-
-    The processes that prefetch are forks, so they have the same code and settings. Some data cannot
-    be read in a fork, for example with CUDA. This process then warns and reads them itself.
-
-    Args:
-        data: the data set.
-        sampler: provides the indices and seeds of each step.
-        processes: the number of processes that prefetch batches; 0 disables prefetching.
-        pin: whether to read into pinned host memory, from which a GPU copies while it computes.
-        before_fork: undoes earlier reads of `data`, so that each process opens its own files.
-    """
-
-    def __init__(
-        self,
-        data: Data,
-        sampler: Sampler,
-        processes: int = 0,
-        pin: bool = False,
-        before_fork: Callable[[], None] = lambda: None,
-    ):
-        if processes and sys.platform != "linux":  # the libraries of macOS do not survive a fork
-            warn_once("ray.readers requires Linux, so each worker reads its batches itself")
-            processes = 0
-        self._data = data
-        self._sampler = sampler
-        self._processes = processes
-        self._pin = pin
-        self._before_fork = before_fork
-        self._is_stream = isinstance(data, Stream)
-        self._prefetched: Iterator[Batch] | None = None
-        self._next = 0  # the step whose batch the prefetching iterator yields next
-
-    def __call__(self, step: int) -> Batch:
-        """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
-        if not self._processes or step < self._next:
-            return self._read_here(step)
-        try:
-            return self._take_prefetched(step)
-        except Exception as error:
-            reason = (str(error) or repr(error)).strip().splitlines()[-1]
-            traceback.clear_frames(error.__traceback__)  # they would keep the processes alive
-        self._processes = 0
-        self._prefetched = None
-        batch = self._read_here(step)  # raises the error again, unless the fork has caused it
-        warn_once(
-            "a process of ray.readers has failed, so its worker reads the batches itself (%s)."
-            " Readers are forked, and cannot use CUDA or the worker's threads and connections",
-            reason,
-        )
-        return batch
-
-    def _read_here(self, step: int) -> Batch:
-        batch = _read_step(self._data, self._sampler, step)
-        return pinned(batch) if self._pin else batch
-
-    def _take_prefetched(self, step: int) -> Batch:
-        if self._prefetched is None or (step > self._next and not self._is_stream):
-            self._prefetched = self._prefetch_from(step)
-        else:  # new processes would read a stream from its start
-            for _ in range(self._next, step):
-                next(self._prefetched)
-        self._next = step + 1
-        return next(self._prefetched)
-
-    def _prefetch_from(self, step: int) -> Iterator[Batch]:
-        """Fork processes that read the batches from `step` on, and return an iterator."""
-        self._before_fork()
-        # The copy of a stream has no open iterators, which may depend on this process.
-        data = copy.copy(self._data) if self._is_stream else self._data
-        steps: Any = itertools.count(step)
-        loader = DataLoader(
-            _PickledBatches(data, self._sampler),
-            batch_size=None,  # a step is a batch
-            sampler=steps,
-            num_workers=self._processes,
-            prefetch_factor=PREFETCH_BATCHES,
-            pin_memory=self._pin,
-            timeout=0 if self._is_stream else MAX_WAIT_S,  # the replay of a stream has no limit
-            multiprocessing_context="fork",
-            worker_init_fn=partial(_start_process, os.getpid(), open_files()),
-        )
-        collects = gc.isenabled()
-        gc.disable()  # in the new processes, until they have set the worker's garbage aside
-        try:
-            return iter(loader)
-        finally:
-            if collects:
-                gc.enable()
-
-
-def _read_step(data: Data, sampler: Sampler, step: int) -> Batch:
-    return read(data, sampler.indices(step), lambda: sampler.sample_seeds(step))
-
-
-def _start_process(worker: int, files: list[OpenFile], _index: int) -> None:
-    """Prepare a reader process that the process `worker` has forked, with `files` open."""
-    separate_from(worker, files)
-    gc.enable()
-    # Data that see a DataLoader may differ. Hugging Face's streams would shuffle differently.
-    set_existing(loader_worker, _worker_info=None)
-
-
-class _PickledBatches(Dataset[Any]):
-    """A Dataset for reader processes, whose item `step` arrives as the batch of that step."""
-
-    def __init__(self, data: Data, sampler: Sampler):
-        self._data = data
-        self._sampler = sampler
-
-    def __getitem__(self, step: int) -> Pickled:
-        try:
-            return Pickled(_read_step(self._data, self._sampler, step))
-        except Exception as error:  # a queue drops an error whose class cannot be pickled
-            raise RuntimeError(repr(error)) from None

@@ -2,6 +2,7 @@
 
 import contextlib
 import itertools
+import math
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -56,6 +57,7 @@ class ModuleGradient:
         compiled: Whether to compile the module with torch.compile.
         readers: The number of processes that prefetch batches.
         before_fork: Called before these processes start. See `Reader`.
+        max_wait_s: How long to wait for such a process if it makes no progress.
         releases_early: Whether gradient buckets may be used before the backward pass has ended.
         bucket_bytes: The size of a gradient bucket. By default it follows the model's size.
         clip_before_average: See `Reduction`.
@@ -78,6 +80,7 @@ class ModuleGradient:
         compiled: bool = False,
         readers: int = 0,
         before_fork: Callable[[], None] = lambda: None,
+        max_wait_s: float = math.inf,
         releases_early: bool = True,
         bucket_bytes: float | None = None,
         clip_before_average: bool = False,
@@ -89,6 +92,7 @@ class ModuleGradient:
         self._task = task
         self._readers = readers
         self._before_fork = before_fork
+        self._max_wait_s = max_wait_s
         self.sampler = sampler
         forward = None
         if compiled:
@@ -137,8 +141,9 @@ class ModuleGradient:
     def sampler(self, sampler: Sampler) -> None:
         """Replace the sampler, and create a new batch reader for it."""
         self._sampler = sampler
+        pin = self._model.device != "cpu"
         self._read = Reader(
-            self._task.train, sampler, self._readers, self._model.device != "cpu", self._before_fork
+            self._task.train, sampler, self._readers, pin, self._before_fork, self._max_wait_s
         )
 
     @property

@@ -1,7 +1,9 @@
 """Forked readers give the worker's batches, whatever the worker has open, locked or running."""
 
 import gc
+import itertools
 import logging
+import multiprocessing
 import os
 import signal
 import socket
@@ -11,6 +13,7 @@ import time
 from collections import namedtuple
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from types import SimpleNamespace
 
 import pytest
 import torch
@@ -20,13 +23,13 @@ from decentral import Stream
 from decentral.tasks import Reader, Sampler, StreamSampler
 from decentral.tasks.batches.collation import Collator
 from decentral.tasks.data import with_collator
-from decentral.tasks.sampling import sampler
+from decentral.tasks.sampling import reader as reader_module
 from decentral.utils.messages import muted, sent_to, warn
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 
-SETTINGS = {"scale": 1}
 HOUR_S = 3600
+SETTINGS = {"scale": 1, "max_wait_s": HOUR_S}
 
 
 class Computed(Dataset):
@@ -41,9 +44,9 @@ class Computed(Dataset):
 
 
 def reader(data, processes):
-    if isinstance(data, Stream):
-        return Reader(data, StreamSampler(3, 0, [0]), processes)
-    return Reader(data, Sampler([torch.arange(23)], 3, 0, "shuffle", [0]), processes)
+    sampler = Sampler([torch.arange(23)], 3, 0, "shuffle", [0])
+    sampler = StreamSampler(3, 0, [0]) if isinstance(data, Stream) else sampler
+    return Reader(data, sampler, processes, max_wait_s=SETTINGS["max_wait_s"])
 
 
 def batches(data, processes):
@@ -79,7 +82,7 @@ def test_each_reader_has_its_own_position_in_a_file_that_was_open(tmp_path):
         file.seek(7)
         first, second, third, *_ = batches(Computed(lambda index: file.read(1)[0]), 2)
         assert (first, second, third) == ([[7, 8, 9]], [[7, 8, 9]], [[10, 11, 12]])
-        assert file.tell() == 7
+        assert file.tell() == 10  # the worker has read only the first batch, to compare it
 
 
 def test_a_reader_starts_a_stream_again_and_leaves_the_workers_iterator_alone(tmp_path):
@@ -114,13 +117,14 @@ def test_a_reader_logs_and_warns_while_another_thread_of_the_worker_does(monkeyp
     handler = logging.StreamHandler(sys.stderr)
     monkeypatch.setattr(logging.getLogger("decentral"), "handlers", [handler])
     channel = threading.Lock()  # as that of a worker's connection to the driver
-    data = Computed(lambda index: warn("a sample") or os.getpid())
+    worker = os.getpid()
+    data = Computed(lambda index: (os.getpid() != worker and warn("a sample")) or index)
     with (
         sent_to(lambda line: channel.acquire()),
         held_by_another_thread(channel),
         held_by_another_thread(handler.lock),
     ):
-        assert os.getpid() not in reader(data, 1)(0)[0]
+        assert batches(data, 1) == batches(Computed(int), 0)
 
 
 def test_a_reader_computes_after_the_worker_has_used_several_threads():
@@ -143,19 +147,79 @@ def test_a_reader_does_not_collect_the_workers_garbage(tmp_path):
         garbage = Garbage()
         garbage.cycle = garbage
         del garbage
-        reader(Computed(lambda index: gc.collect()), 1)(0)
+        worker = os.getpid()
+        reader(Computed(lambda index: os.getpid() != worker and gc.collect() < 0), 1)(0)
         assert [*tmp_path.iterdir()] == []
     finally:
         gc.enable()
 
 
-@pytest.mark.nightly
-def test_the_worker_reads_data_whose_threads_a_fork_lacks(monkeypatch):
-    monkeypatch.setattr(sampler, "MAX_WAIT_S", 0.1)
+@pytest.mark.parametrize("is_stream", [False, True])
+def test_the_worker_reads_data_whose_threads_a_fork_lacks(is_stream, monkeypatch):
+    monkeypatch.setitem(SETTINGS, "max_wait_s", 0.1)
     with ThreadPoolExecutor(1) as pool:
         pool.submit(int).result()
-        (warning,) = warnings_of_equal_batches(Computed(lambda i: pool.submit(int, i).result()), 1)
-    assert "timed out" in warning
+        data = Computed(lambda i: pool.submit(int, i).result())
+        stream = Stream(lambda *_: (data[index] for index in range(23)))
+        (warning,) = warnings_of_equal_batches(stream if is_stream else data, 1)
+    assert "has read nothing" in warning
+
+
+def test_a_reader_that_advances_through_a_stream_is_not_given_up(monkeypatch):
+    worker = os.getpid()
+
+    def read(*_):
+        for index in range(999):
+            time.sleep(0 if os.getpid() == worker else 0.01)
+            yield (torch.tensor(index),)
+
+    # The replay takes more than 20 checks, each of which advances this clock by an hour.
+    clock = itertools.count(step=HOUR_S)
+    monkeypatch.setattr(reader_module, "time", SimpleNamespace(monotonic=lambda: next(clock)))
+    monkeypatch.setattr(reader_module, "PATIENCE", 0)
+    monkeypatch.setitem(SETTINGS, "max_wait_s", 20 * HOUR_S)
+    monkeypatch.setattr(reader_module, "POLL_S", 0.05)
+    with muted() as receiver:
+        assert reader(Stream(read), 1)(50)[0].tolist() == [[150, 151, 152]]
+    assert receiver.warnings == []
+
+
+def test_the_worker_reads_data_that_hide_the_errors_of_a_fork():
+    here, there = socket.socketpair()
+
+    def decoded(index):
+        with suppress(OSError):
+            return here.send(bytes([index])) and there.recv(1)[0]
+        return 0
+
+    with here, there:
+        (warning,) = warnings_of_equal_batches(Computed(decoded))
+    assert "first batch differs" in warning
+
+
+def test_data_that_never_repeat_keep_their_readers():
+    class Noisy(Computed):
+        def __getitem__(self, index):
+            return torch.tensor(int.from_bytes(os.urandom(7), "big")), torch.tensor(index)
+
+    read = reader(Noisy(None), 2)
+    with muted() as receiver:
+        for step in range(4):
+            read(step)
+    assert (receiver.warnings, len(multiprocessing.active_children()) >= 2) == ([], True)
+
+
+def test_the_worker_reads_for_a_reader_that_was_killed():
+    before = {*multiprocessing.active_children()}
+    read, expected = reader(Computed(int), 2), batches(Computed(int), 0)
+    with muted() as receiver:
+        read(0)
+        process, other = {*multiprocessing.active_children()} - before
+        process.kill()
+        process.join()
+        assert [read(step)[0].tolist() for step in range(1, 6)] == expected[1:]
+    assert "was killed" in receiver.warnings[0]
+    assert not other.is_alive()
 
 
 def test_the_worker_reads_data_that_a_fork_cannot_read():
@@ -192,7 +256,7 @@ def test_an_error_in_the_data_is_raised_as_without_readers():
 
 
 def test_without_linux_the_worker_reads_and_warns(monkeypatch):
-    monkeypatch.setattr(sampler.sys, "platform", "darwin")
+    monkeypatch.setattr(reader_module.sys, "platform", "darwin")
     (warning,) = warnings_of_equal_batches(Computed(lambda index: os.getpid()))
     assert "requires Linux" in warning
 
@@ -214,14 +278,15 @@ def is_running(process):
 
 def test_a_busy_reader_ends_when_its_worker_is_killed():
     def read(*_):
-        yield from [(torch.tensor(os.getpid()),)] * 3
+        yield from [(torch.tensor(0),)] * 3
         time.sleep(HOUR_S)
 
     receiving, sending = os.pipe()
     if (worker := os.fork()) == 0:
         try:
             ahead = reader(Stream(read), 1)
-            os.write(sending, str(ahead(0)[0].max().item()).encode())
+            ahead(0)
+            os.write(sending, str(ahead._prefetched._turns.__next__().process.pid).encode())
         finally:
             os.kill(os.getpid(), signal.SIGKILL)
     os.close(sending)
