@@ -106,7 +106,7 @@ def _settings_of(dataset: Any) -> list[tuple[dict[Any, Any], dict[Any, Any]]]:
 
     holders = filter(has_settings, walk([dataset], enters=has_settings))
     found = [obj if isinstance(obj, dict) else getattr(obj, "__dict__", {}) for obj in holders]
-    return [(each, dict(each)) for each in found if each]
+    return [(each, dict(each)) for each in found]
 
 
 def _is_unchanged(now: dict[Any, Any], before: dict[Any, Any]) -> bool:

@@ -166,6 +166,32 @@ def test_a_short_launched_run_of_diloco_warns_of_the_default_momentum(launch, tm
     assert "diloco has 2 rounds" in first[0]
 
 
+def with_dropout_and_augmentation(ignores_number, worker):
+    model = nn.Sequential(nn.Dropout(), nn.Linear(4, 10))
+    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), "local_sgd")
+    torch.manual_seed(worker.number)
+    own = torch.Generator().manual_seed(0)
+
+    def batch(number):
+        generator = own if ignores_number else torch.Generator().manual_seed(number)
+        x = torch.randn(16, 4, generator=generator) + 0.1 * torch.randn(16, 4)
+        return x, torch.randint(10, (16,), generator=generator)
+
+    for _, (x, y) in worker.steps(batch, 9):
+        optimizer.zero_grad()
+        nn.functional.cross_entropy(model(x), y).backward()
+        optimizer.step()
+
+
+@pytest.mark.parametrize("ignores_number", [True, pytest.param(False, marks=pytest.mark.nightly)])
+def test_augmentation_does_not_hide_that_workers_get_the_same_batches(
+    ignores_number, launch, tmp_path
+):
+    launch(partial(with_dropout_and_augmentation, ignores_number), 2, out=tmp_path / "run")
+    summary = json.loads((tmp_path / "run" / "summary.json").read_text())
+    assert sum("same batches" in each for each in summary.get("warnings", ())) == ignores_number
+
+
 def warnings_of(loop, worker):
     with mock.patch("decentral.wrapper.advice.warn_once") as warn:
         loop(worker)
@@ -571,7 +597,7 @@ def test_a_distributed_sampler_only_shuffles():
     assert plain.equal(distributed)
 
 
-class Growing(TensorDataset):
+class Growing(torch.utils.data.Dataset):
     epoch = 0
 
     def __getitem__(self, index):
@@ -580,7 +606,7 @@ class Growing(TensorDataset):
 
 @pytest.mark.slow
 def test_the_processes_of_a_loader_see_a_change_of_its_data_set():
-    inner = Growing(torch.arange(40))
+    inner = Growing()
     loader = DataLoader(Subset(inner, range(40)), 2, num_workers=1)
     batches = Batches(loader, seed=0).read(1, 2)
     states = torch.get_rng_state()
