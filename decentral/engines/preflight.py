@@ -16,6 +16,7 @@ from decentral.config.schema import Config
 from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.engines.checkpoints.best_model import criterion_of
 from decentral.engines.checks.memory_check import check_memory
+from decentral.engines.checks.sample_form import form_hint
 from decentral.engines.checks.unused_parameters import decay_warning, unused_names
 from decentral.engines.data.batch_size import processes_of
 from decentral.engines.evaluation.objective import Objective, split
@@ -27,7 +28,7 @@ from decentral.errors import UserError, first_line
 from decentral.network.checksums import digest
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Reader, Task
-from decentral.tasks.batches.collation import size_of
+from decentral.tasks.batches.collation import Batch, size_of
 from decentral.tasks.checks.mistakes import task_warnings
 from decentral.tasks.target_counts import TargetCounts
 from decentral.training.model import trials
@@ -103,9 +104,10 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     sparse = _sparse_digests(model)
     started = time.perf_counter()
     samples = 0
+    batch: Batch = ()
 
     def forward() -> torch.Tensor:
-        nonlocal samples
+        nonlocal samples, batch
         batch = tuple(part[0] for part in model.cast(Reader(experiment.task.train, sampler)(0)))
         samples = size_of(batch)
         with counts:
@@ -119,7 +121,9 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             module.store(())
     except Exception as error:
         reason = error_with_frames(error) + _signature_hint(experiment.task)
+        reason += form_hint(experiment.task, batch, error)
         raise UserError(f"{name} fails on its first batch: {reason}", "task.name") from error
+    batch = ()  # free its memory for the trial of the evaluation
     unused = unused_names(model, norms)
     originals = experiment.task.model.named_parameters()
     reached = [key for key, p in originals if p in outside or p.grad is not None]

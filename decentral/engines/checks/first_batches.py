@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from decentral.engines.checks.same_samples import Sample, count_same_readers, samples_of
 from decentral.engines.experiment import Experiment
 from decentral.network.checksums import digest
 from decentral.tasks import Reader, Stream
@@ -18,10 +19,14 @@ BATCHES = 2  # one batch could be equal by chance, or because all samples are eq
 
 
 class FirstBatches(NamedTuple):
-    """Hashes of the `indices` and of the `contents` of a worker's first batches."""
+    """Hashes of the `indices` and of the `contents` of a worker's first batches.
+
+    `samples` summarizes the batches in a way that random augmentation changes little.
+    """
 
     indices: str
     contents: str
+    samples: tuple[Sample, ...]
 
 
 def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstBatches]:
@@ -38,19 +43,25 @@ def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstB
             with suppress(Exception):  # training reports the error, with its step
                 sampler = experiment.data.sampler([worker])
                 read = Reader(data, sampler)
-                batches = [[*map(digest, tensors_in(read(step)))] for step in range(BATCHES)]
+                batches, samples = [], []
+                for step in range(BATCHES):
+                    batch = read(step)
+                    batches.append([*map(digest, tensors_in(batch))])
+                    samples += samples_of(experiment.task.unpacked([part[0] for part in batch]))
                 indices = sampler.indices(0).sort().values.tolist()
                 if batches[0] != batches[1]:
-                    found.append(FirstBatches(_hash(indices), _hash(batches)))
+                    found.append(FirstBatches(_hash(indices), _hash(batches), tuple(samples)))
     if isinstance(data, Stream):
         data.begin(config.seed)
     return found
 
 
 def warn_of_equal_batches(experiment: Experiment, batches: Sequence[FirstBatches]) -> None:
-    """Warn if most workers have read equal `batches` at different indices."""
+    """Warn if most workers have read the same samples in their `batches`, at different indices."""
     counts = Counter(each.contents for each in set(batches))
-    if 2 * sum(count for count in counts.values() if count > 1) <= len(batches):
+    equal = sum(count for count in counts.values() if count > 1)
+    alike = count_same_readers([*{each.indices: each.samples for each in batches}.values()])
+    if 2 * max(equal, alike) <= len(batches):
         return
     if isinstance(experiment.task.train, Stream):
         remedy = (
@@ -62,7 +73,11 @@ def warn_of_equal_batches(experiment: Experiment, batches: Sequence[FirstBatches
             "If the Dataset has a random generator of its own, each worker has a copy with the same"
             " seed. Draw from the global generators of torch, NumPy or Python instead"
         )
-    warn(f"workers read the same batches, so they learn no more than one worker. {remedy}")
+    if 2 * equal > len(batches):
+        effect = "so they learn no more than one worker"
+    else:
+        effect = "apart from random augmentation, so they learn little more than one worker"
+    warn(f"workers read the same batches, {effect}. {remedy}")
 
 
 def _hash(values: object) -> str:

@@ -15,6 +15,7 @@ from decentral.engines.cluster.processes.ray_cluster import connect
 from decentral.engines.cluster.processes.worker_group import WorkerGroup, needs_of
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
 from decentral.engines.cluster.shipping import Shipped
+from decentral.engines.launcher.equal_batches import EqualBatches
 from decentral.engines.launcher.process import train
 from decentral.engines.launcher.records import Records
 from decentral.engines.launcher.request import Request, naming_arguments
@@ -34,6 +35,7 @@ class Driver:
         self._request = request
         self._watcher = watcher
         self._records = Records(request, watcher)
+        self._equal_batches = EqualBatches(request.config.workers)
         self._results: dict[int, Any] = {}
         self._stopped_at: int | None = None
         self._timer = CheckpointTimer(request.config.checkpoint)
@@ -126,6 +128,8 @@ class Driver:
             self._records.begin(incarnation, **message)
         elif kind == "end":
             self._in_loop.discard(incarnation)
+        elif kind == "batches":
+            self._equal_batches.add(**message)
         elif kind == "paused":
             self._paused[incarnation] = message["seconds"]
         elif kind == "stopped":

@@ -7,12 +7,14 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from decentral.engines.launcher.batches import Batches
+from decentral.engines.launcher.equal_batches import describing
 from decentral.engines.launcher.request import Request, to_config_value
 from decentral.errors import NodeError, UserError, first_line, is_connection_loss, is_device_fault
 from decentral.records.retention import check_room
@@ -155,7 +157,8 @@ class Worker:
 
         self._check_folder()
         peers.start(others, {} if source.order is None else {FIRST_EPOCH: source.order.checksum()})
-        if not peers.is_new:  # this worker has joined a run in progress
+        is_late = not peers.is_new
+        if is_late:  # this worker has joined a run in progress
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
             load_peers(request.checkpoint, peers.module, peers, others)
@@ -169,6 +172,11 @@ class Worker:
             about = describe(peers) | {"sent": (self._sent_at_record, self._sent)}
             self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
         batches = source.read(self._drawn + offset, stride)
+        if self.process == 0 and self.workers > 1 and not is_late:
+            send = self._launched.channel.send
+            batches = describing(
+                batches, partial(send, kind="batches", worker=self.number, drawn=self._drawn)
+            )
         gate = self._launched.rendezvous.heartbeat.gate
         idle = 0  # consecutive batches without an optimizer step
         while peers.steps < steps:

@@ -20,7 +20,7 @@ from torch import Tensor
 from torch.utils.data import Dataset
 
 from decentral.errors import UserError
-from decentral.tasks.batches.nests import is_flat, is_numeric, nodes, stack, stack_nests
+from decentral.tasks.batches.nests import is_flat, is_numeric, is_object, nodes, stack, stack_nests
 from decentral.utils.generators import generator_states, set_generator_states
 from decentral.utils.messages import warn_once
 
@@ -213,6 +213,12 @@ def require_target(batch: Any) -> Any:
         raise UserError(
             f"a sample needs a target under one of the keys {', '.join(TARGET_KEYS)}; got"
             f" {[*batch]}. Rename it, or write the loss as a function loss(model, batch)"
+        )
+    if isinstance(batch, tuple) and len(batch) == 1 and is_object(batch[0]):
+        raise UserError(
+            "a sample must be a tuple (input, ..., target) or a dict; got a"
+            f" {type(batch[0]).__name__}. Give the Task a `collate` function that returns (input,"
+            " ..., target), or write the loss as a function loss(model, batch)"
         )
     got = f"a tuple of {len(batch)}" if isinstance(batch, tuple | list) else f"{batch!r:.80}"
     raise UserError(

@@ -49,6 +49,18 @@ def tensors_in(nest: Any) -> list[Tensor]:
     return [node for node in nodes(nest) if isinstance(node, Tensor)]
 
 
+def is_container(value: Any) -> bool:
+    """Return whether `value` is an inner node of a nest, and not a leaf."""
+    return _children(value) is not None
+
+
+def is_object(value: Any) -> bool:
+    """Return whether `value` is a leaf of an unknown kind, such as a graph or an image."""
+    if is_container(value) or is_numeric(value):
+        return False
+    return not isinstance(value, str | bytes | None)
+
+
 def _children(nest: Any) -> Mapping[Any, Any] | None:
     """Return the entries of a container by their keys, or None for a leaf."""
     if isinstance(nest, Tensor | PackedSequence):

@@ -168,7 +168,8 @@ def test_a_short_launched_run_of_diloco_warns_of_the_default_momentum(launch, tm
 
 def with_dropout_and_augmentation(ignores_number, worker):
     model = nn.Sequential(nn.Dropout(), nn.Linear(4, 10))
-    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), lr=0.1), "local_sgd")
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = decentral.wrap(model, inner, "local_sgd", period=3)
     torch.manual_seed(worker.number)
     own = torch.Generator().manual_seed(0)
 

@@ -1,0 +1,111 @@
+"""Workers that read the same samples cause a warning, also with augmentation. Others do not."""
+
+import pytest
+import torch
+from torch import nn
+
+import decentral
+from decentral.engines.launcher import equal_batches
+from decentral.engines.launcher.equal_batches import EqualBatches, describing
+
+pytestmark = pytest.mark.slow
+
+SIZE, SAMPLES = 16, 128
+POSITIONS = torch.arange(SAMPLES)
+
+
+def seeded(seed):
+    return torch.Generator().manual_seed(seed)
+
+
+def inputs(seed):
+    return torch.randn(SAMPLES, 6, generator=seeded(seed))
+
+
+def classes(seed, count=10):
+    return torch.randint(count, (SAMPLES,), generator=seeded(seed))
+
+
+def frames(worker):  # alternate frames of a video, so the workers' inputs are close
+    return inputs(0).cumsum(0) + 0.01 * inputs(worker + 1)
+
+
+def clusters(worker):  # own samples of well separated classes, shuffled with a common seed
+    return 10 * inputs(9)[classes(0)] + inputs(worker), classes(0)
+
+
+def groups(worker):
+    labels = classes(0)[: SAMPLES // 4].repeat_interleave(4)
+    return 10 * inputs(9)[labels] + inputs(worker), labels
+
+
+WRONG = {
+    "equal": lambda worker: (inputs(0), classes(0)),
+    "augmented": lambda worker: (inputs(0) + 0.1 * inputs(worker + 1), classes(0)),
+    "many classes": lambda worker: (inputs(0) + 0.1 * inputs(worker + 1), classes(1, 100)),
+}
+RIGHT = {
+    "different": lambda worker: (inputs(worker), classes(worker)),
+    "common shuffle": clusters,
+    "class groups": groups,
+    "constant": lambda worker: (frames(worker), POSITIONS * 0),
+    "sorted": lambda worker: (frames(worker), POSITIONS // 5 % 10),
+    "cyclic": lambda worker: (frames(worker), POSITIONS * 7 % 10),
+    "contrastive": lambda worker: (frames(worker), POSITIONS % SIZE),
+    "rare class": lambda worker: (frames(worker), (POSITIONS == 11).long()),
+}
+
+
+@pytest.mark.parametrize("name", WRONG | RIGHT)
+def test_a_run_warns_only_of_the_same_samples(name):
+    data = (WRONG | RIGHT)[name]
+    stream = decentral.Stream(lambda worker, epoch: zip(*data(worker), strict=True))
+    task = decentral.Task(nn.Linear(6, 100), nn.functional.cross_entropy, stream)
+    config = {
+        "workers": 3,
+        "steps": 1,
+        "optimizer": {"name": "sgd", "lr": 0.01},
+        "algorithm": {"name": "local_sgd", "period": 1},
+    }
+    summary = decentral.run(config, task={"name": task, "batch_size": SIZE}).summary
+    assert any("same batches" in each for each in summary.get("warnings", ())) == (name in WRONG)
+
+
+def launch_warns(batches_of, monkeypatch):
+    warnings = []
+    monkeypatch.setattr(equal_batches, "warn_once", warnings.append)
+    driver = EqualBatches(3)
+    for worker in range(3):
+        batches = batches_of(worker)
+        passed = describing(iter(batches), lambda w=worker, **sent: driver.add(w, 0, **sent))
+        assert [*map(id, passed)] == [*map(id, batches)]
+    return bool(warnings)
+
+
+@pytest.mark.parametrize("name", WRONG | RIGHT)
+def test_a_launch_warns_only_of_the_same_samples(name, monkeypatch):
+    def batches_of(worker):
+        x, y = (WRONG | RIGHT)[name](worker)
+        return [*zip(x.split(SIZE), y.split(SIZE), strict=True)]
+
+    assert launch_warns(batches_of, monkeypatch) == (name in WRONG)
+
+
+BATCHES = {
+    "one batch": lambda worker, step: inputs(0),
+    "indices into own data": lambda worker, step: classes(step),
+    "own texts": lambda worker, step: (f"text {worker}", inputs(step)),
+    "own objects": lambda worker, step: (object(), inputs(step)),
+    "masks and positions": lambda worker, step: {
+        "input_ids": classes(10 * step + worker)[None],
+        "attention_mask": classes(step, 2)[None],
+        "position_ids": POSITIONS[None] + step,
+    },
+    "same tokens": lambda worker, step: {"input_ids": classes(step)[None]},
+}
+
+
+@pytest.mark.parametrize("name", BATCHES)
+def test_without_labels_a_launch_warns_only_of_wholly_equal_batches(name, monkeypatch):
+    warns = launch_warns(lambda w: [BATCHES[name](w, step) for step in range(9)], monkeypatch)
+    assert warns == (name == "same tokens")

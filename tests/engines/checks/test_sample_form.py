@@ -1,0 +1,60 @@
+"""An error in the first batch describes the form of the samples, if that is its cause."""
+
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+
+import decentral
+
+pytestmark = pytest.mark.slow
+
+ROW = torch.ones(4)
+
+
+class Graph:
+    nodes, label = ROW, 1
+
+
+def of_graphs(model, batch):
+    return cross_entropy(model(batch.nodes), batch.label)
+
+
+def with_typo(model, batch):
+    return model.wieght
+
+
+def with_wrong_call(output, target):
+    return cross_entropy(output, target, smoothing=0.1)  # pyright: ignore[reportCallIssue]
+
+
+@pytest.mark.parametrize(
+    ("sample", "loss", "hint"),
+    [
+        ((ROW, 1, "a.png"), cross_entropy, "(a tensor [3, 4], a tensor [3]), and the target is a"),
+        ((ROW, 1, 7), cross_entropy, "The last element of a sample is the target"),
+        ((ROW, "cat"), cross_entropy, "the target is a list of 3 str"),
+        (Graph(), of_graphs, "3 Graph objects"),
+        (Graph(), cross_entropy, "got a Graph"),
+        ((Graph(), 1), cross_entropy, "a list of 3 Graph objects"),
+        (Graph(), with_typo, None),
+        ((ROW, 1, "a.png"), with_typo, None),
+        ((ROW, 1), with_wrong_call, None),
+        ((torch.ones(5), 1), cross_entropy, None),
+    ],
+)
+def test_an_error_names_collate_only_if_the_form_of_a_sample_causes_it(sample, loss, hint):
+    config = {
+        "workers": 2,
+        "steps": 1,
+        "optimizer": {"name": "sgd", "lr": 0.1},
+        "algorithm": {"name": "local_sgd", "period": 1},
+    }
+    model = nn.Linear(4, 4)
+    samples: Any = [sample] * 12
+    with pytest.raises(decentral.UserError) as error:
+        decentral.run(config, task={"name": decentral.Task(model, loss, samples), "batch_size": 3})
+    assert ("`collate`" in str(error.value)) == (hint is not None)
+    assert hint is None or hint in str(error.value)
