@@ -123,6 +123,8 @@ def loss_depends_on_batch(experiment: Experiment, size: int, other: int) -> bool
     """
     if not len(_spread_samples(experiment, size)[1]):  # a stream without a test set
         return False
+    if experiment.task.loaders.keys() - {"train"} and not experiment.config.record.batch_size:
+        return False  # the held-out loaders give all runs the same batches
     model = experiment.flat_model()
     plan = replace(experiment.evaluation, batch_size=size)
     subject = f"{experiment.config.task.name} fails on {other} samples of its evaluation"
