@@ -362,7 +362,7 @@ def public_names(names: Mapping[str, str]) -> str:
 def _argument_rows(function: Callable[..., Any]) -> str:
     """A row for each argument, with the first sentence of its description in the docstring."""
     texts = _entries(function, "Args")
-    names = inspect.signature(function).parameters
+    names = [name for name in inspect.signature(function).parameters if name[0] != "_"]
     return "\n".join(f"- `{name}`: {_summary(texts[name], is_brief=True)}" for name in names)
 
 
@@ -414,7 +414,7 @@ def _signature(function: Callable[..., Any]) -> str:
     parameters = [
         each.replace(annotation=each.empty)
         for each in inspect.signature(function).parameters.values()
-        if each.name != "self"
+        if each.name != "self" and each.name[0] != "_"
     ]
     text = str(inspect.Signature(parameters)).replace("<factory>", "...")
     return re.sub(r"<(?:built-in )?function (\w+)[^>]*>", r"\1", text)
