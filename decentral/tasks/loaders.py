@@ -90,7 +90,7 @@ class Loader:
         is_whole = self.sampler is None or plain_pass(self.sampler) == (len(self.data), False)
         if is_whole and not has_own_batches:
             return replace(self, sampler=None)
-        sampler = range(len(self.data)) if is_whole else self.sampler
+        sampler = range(len(self.data)) if is_whole or self.sampler is None else self.sampler
         order = SamplerOrder(sampler, self.data, 0, self.batch_size, drop_last=None)
         samples, firsts = np.unique(order.first.samples.numpy(), return_index=True)
         warning = None
