@@ -31,7 +31,7 @@ from decentral.config.faults import (
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.tasks import Stream, Task
-from decentral.tasks.task import WithLoss
+from decentral.tasks.task import WithLoss, order_of
 from decentral.topology import Topology
 from decentral.training.optim.lr_schedules import MakeScheduler, check_schedule
 from decentral.training.optim.optimizers import (
@@ -540,7 +540,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             yield f"diagnostics: {in_order}; use drift only"
         if config.ray.readers > 1:
             yield f"ray.readers: {in_order}; use 1"
-    if task.order is not None:
+    if order_of(task) is not None:
         if config.task.sampling != "shuffle":
             yield "task.sampling: the loader's sampler draws the samples; remove one of the two"
         if config.weighting == "samples":

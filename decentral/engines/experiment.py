@@ -52,7 +52,7 @@ from decentral.tasks.build import build_task, split_data
 from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_
 from decentral.tasks.snapshot import DataSnapshot
-from decentral.tasks.task import OWN_FUNCTIONS, model_and_loss
+from decentral.tasks.task import OWN_FUNCTIONS, loaders_of, model_and_loss, order_of
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
@@ -332,9 +332,9 @@ def split_task(config: Config) -> tuple[Config, Task, Split]:
     config = with_batch_size(config, task)
     shards, validation = split_data(task, config.task, config.workers, config.seed)
     samples = sum(map(len, shards))
-    if task.order is not None:
-        processes = processes_of(config) if task.loaders["train"].batch_size is None else 1
-        samples = task.order.first.batches * config.task.batch_size // processes
+    if (order := order_of(task)) is not None:
+        processes = processes_of(config) if loaders_of(task)["train"].batch_size is None else 1
+        samples = order.first.batches * config.task.batch_size // processes
     return config, task, Split(shards, validation, samples)
 
 

@@ -23,7 +23,7 @@ from decentral.tasks.data import is_integer, labels, length, scalar_targets
 from decentral.tasks.partition import hold_out, hold_out_of_each
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.stream import Stream
-from decentral.tasks.task import Task, with_order
+from decentral.tasks.task import Task, order_of, with_order
 from decentral.utils.generators import forked_generators, seed_generators
 
 
@@ -137,8 +137,8 @@ def split_data(
         if task.shards is not None:
             raise UserError(f"{chosen.name} has a stream, which takes no shards", "task.name")
         return [torch.empty(0, dtype=torch.int64)] * workers, None
-    if task.order is not None:
-        return _shards_of_order(task, task.order, chosen, workers), None
+    if (order := order_of(task)) is not None:
+        return _shards_of_order(task, order, chosen, workers), None
     if task.shards is not None:
         if partition is not None:
             message = f"{chosen.name} gives each worker its own data; remove task.partition"

@@ -212,10 +212,10 @@ class Task:
             for name, data in self.held_out.items():
                 collate = self.test_collate or self.collate
                 if name in loaders:
-                    collate = loaders[name].collate or (collate and default_collate)
+                    collate = loaders[name].collate or self._plain_collate(loaders)
                 setattr(self, name, self._with_collator(data, collate)[0])
         before.restore()
-        del self._loaders  # stored runs identify a Task without loaders by its other attributes
+        vars(self).pop("_loaders", None)  # stored runs identify a Task by its attributes
         if loaders:
             self._loaders = {n: replace(each, data=getattr(self, n)) for n, each in loaders.items()}
         keys = keys_of(self.train)
@@ -233,10 +233,17 @@ class Task:
     def _unpack_loaders(self) -> dict[str, Loader]:
         """Replace each DataLoader by its data set, take its `collate_fn`, and return the rest."""
         given = {"train": self.train, **self.held_out}
-        # `dataclasses.replace` passes the loaders of the original, whose data may be replaced.
-        loaders = {
-            n: each for n, each in (self._loaders or {}).items() if each.data is given.get(n)
-        }
+        loaders = {}
+        # The data may have been assigned since, or replaced by `dataclasses.replace`.
+        for name, earlier in loaders_of(self).items():
+            if earlier.data is given.get(name):
+                loaders[name] = earlier
+            elif isinstance(given.get(name), DataLoader):  # which brings its own collate_fn
+                argument = "collate" if name == "train" else "test_collate"
+                is_taken = getattr(self, argument) is (earlier.collate or default_collate)
+                if is_taken and (name != "validation" or "test" not in given):
+                    setattr(self, argument, None)
+        test_collate = self.test_collate
         for name, data in given.items():
             if not isinstance(data, DataLoader):
                 continue
@@ -252,20 +259,21 @@ class Task:
             elif name == "test" or "test" not in given:
                 own = _only_collate(self.test_collate, "test_collate", loader, name)
                 loaders[name] = replace(loader, collate=own)
-                self.test_collate = None if own == self.collate else own or default_collate
+                own = own or self._plain_collate(loaders)
+                self.test_collate = None if own == self.collate else own
+            else:
+                loaders[name] = replace(loader, collate=loader.collate or test_collate)
             if loader.warning is not None:
                 self.warnings = [*self.warnings, loader.warning]
         return loaders
 
-    @property
-    def loaders(self) -> Mapping[str, Loader]:
-        """What the task has taken from DataLoaders, by the name of the argument."""
-        return self._loaders or {}
+    def _plain_collate(self, loaders: Mapping[str, Loader]) -> Collate | None:
+        """Return the function for a held-out loader without a `collate_fn`.
 
-    @property
-    def order(self) -> SamplerOrder | None:
-        """The batches of the training loader's sampler, once `build_task` has listed them."""
-        return self.loaders["train"].order if "train" in self.loaders else None
+        That is the argument `collate`, but not the `collate_fn` of the training loader.
+        """
+        is_of_loader = "train" in loaders and self.collate is loaders["train"].collate
+        return default_collate if self.collate and is_of_loader else self.collate
 
     def _with_collator(self, data: Any, collate: Collate | None) -> tuple[Data, Any]:
         """Return `data` with its collator, and its first sample unless there is a `collate`."""
@@ -619,6 +627,16 @@ def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:
     return (target >= 0) & (target != ignore_index)
 
 
+def loaders_of(task: Task) -> Mapping[str, Loader]:
+    """Return what `task` has taken from DataLoaders, by the name of the argument."""
+    return task._loaders or {}
+
+
+def order_of(task: Task) -> SamplerOrder | None:
+    """Return the batches of the training loader's sampler, once `build_task` has listed them."""
+    return loaders_of(task)["train"].order if "train" in loaders_of(task) else None
+
+
 def narrowed(task: Task, dtype: torch.dtype) -> Task:
     """Return a copy of `task` with its in-memory floating-point data downcast to `dtype`.
 
@@ -636,7 +654,7 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
         return tuple(converted.get(id(tensor), tensor) for tensor in tensors)
 
     data: dict[str, Any] = {n: narrow(getattr(task, n)) for n in ("train", "test", "validation")}
-    loaders = {name: replace(each, data=data[name]) for name, each in task.loaders.items()}
+    loaders = {name: replace(each, data=data[name]) for name, each in loaders_of(task).items()}
     return replace(task, **data, _loaders=loaders)
 
 
@@ -654,8 +672,12 @@ def _only_collate(
 
 def with_order(task: Task, seed: int, batch_size: int | None) -> Task:
     """Return a copy of `task` with its `order`, if it has a sampler. See `Loader.for_run`."""
-    if "train" not in task.loaders:
+    data = {"train": task.train, **task.held_out}
+    has_loader = any(isinstance(each, DataLoader) for each in data.values())
+    if has_loader or any(each.data is not data.get(n) for n, each in loaders_of(task).items()):
+        task = replace(task)  # data have been assigned to it
+    if "train" not in (loaders := loaders_of(task)):
         return task
     task = copy.copy(task)
-    task._loaders = {**task.loaders, "train": task.loaders["train"].for_run(seed, batch_size)}
+    task._loaders = {**loaders, "train": loaders["train"].for_run(seed, batch_size)}
     return task

@@ -372,3 +372,59 @@ def test_a_linear_model_learns_the_balance_of_a_weighted_sampler():
     loader = DataLoader(TensorDataset(torch.zeros(200, 4), y), 16, sampler=sampler)
     model = run(decentral.Task(nn.Linear(4, 2), cross_entropy, loader), steps=200).model
     assert model.bias.softmax(0)[1].item() == pytest.approx(0.5, abs=0.1)
+
+
+def linear_task(*data, **arguments):
+    torch.manual_seed(0)
+    return decentral.Task(nn.Linear(3, 2), cross_entropy, *data, **arguments)
+
+
+def points(count=48):
+    x = torch.randn(count, 3, generator=torch.Generator().manual_seed(0))
+    return TensorDataset(x, (x.sum(1) > 0).long())
+
+
+def scaled(samples):
+    x, y = default_collate(samples)
+    return 3 * x, y
+
+
+def assert_same_runs(task, expected):
+    found, wanted = (
+        decentral.run(config_of(each, steps=None, epochs=1)) for each in (task, expected)
+    )
+    assert same_model(found, wanted)
+    assert found.summary["final"]["eval_loss"] == wanted.summary["final"]["eval_loss"]
+
+
+@pytest.mark.parametrize("is_assigned", [False, True])
+def test_new_data_bring_their_own_sampler_and_collate_fn(is_assigned):
+    subset = DataLoader(points(), 4, sampler=SubsetRandomSampler(range(24)))
+    small = DataLoader(points(12), 4)
+    for first, second in [
+        (points(), subset),
+        (DataLoader(points(), 4, collate_fn=scaled), subset),
+        (small, points(192)),
+    ]:
+        task = linear_task(first, DataLoader(points(), 8))
+        if is_assigned:
+            task.train = second
+        else:
+            task = replace(task, train=second)
+        assert_same_runs(task, linear_task(second, DataLoader(points(), 8)))
+
+
+def test_the_argument_collate_serves_loaders_without_their_own():
+    task = linear_task(
+        DataLoader(points(), 32, shuffle=True), DataLoader(points(), 48), collate=scaled
+    )
+    found = decentral.run(config_of(task))
+    expected = decentral.run(config_of(linear_task(points(), points(), collate=scaled)))
+    assert found.metrics.eval_loss.iloc[-1] == pytest.approx(expected.metrics.eval_loss.iloc[-1])
+
+
+def test_a_task_leaves_the_names_order_and_loaders_to_its_user():
+    task = linear_task(points(96))
+    task.order, task.loaders, task.test = 3, "mine", points()
+    task.__post_init__()
+    assert_same_runs(task, linear_task(points(96), points()))

@@ -4,6 +4,7 @@ from decentral.config.scaling import has_scaled_lr
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.tasks import Task
+from decentral.tasks.task import loaders_of
 
 
 def processes_of(config: Config) -> int:
@@ -16,7 +17,7 @@ def default_batch_size(config: Config, task: Task) -> int | None:
 
     With a batch sampler, that is the mean size of the batches that a worker takes in one pass.
     """
-    if (loader := task.loaders.get("train")) is None or config.task.sampling == "full":
+    if (loader := loaders_of(task).get("train")) is None or config.task.sampling == "full":
         return None
     if loader.order is None or loader.batch_size is not None:
         return loader.batch_size
@@ -34,7 +35,7 @@ def with_batch_size(config: Config, task: Task) -> Config:
     size = default_batch_size(config, task)
     if size is None:
         return config
-    loader = task.loaders["train"]
+    loader = loaders_of(task)["train"]
     is_fixed = loader.batch_size is None or loader.has_ready_batches
     if config.task.has_batch_size and is_fixed and config.task.batch_size != size:
         source = "data set" if loader.has_ready_batches else "batch_sampler"

@@ -14,6 +14,7 @@ from decentral.tasks.images import Augmented
 from decentral.tasks.loaders import InBatches
 from decentral.tasks.own_test import extra_samples, select_worker_test_samples
 from decentral.tasks.sampling.sampler_order import Epoch
+from decentral.tasks.task import loaders_of, order_of
 
 _TRAIN_SAMPLES = int.from_bytes(b"train", "little")  # separates this random stream from others
 
@@ -73,9 +74,9 @@ class EvaluationData:
     def train_batches(self) -> Data | None:
         """The first batches of a batch sampler, which replace `train_samples`. Otherwise None."""
         task = self._task
-        if task.order is None or task.loaders["train"].batch_size is not None:
+        if (order := order_of(task)) is None or loaders_of(task)["train"].batch_size is not None:
             return None
-        samples, bounds = task.order.first
+        samples, bounds = order.first
         bounds = bounds[: int(torch.searchsorted(bounds, len(self.train_samples))) + 1]
         data = task.evaluated_train
         batches = InBatches(with_collator(data, None), Epoch(samples[: bounds[-1]], bounds))
@@ -87,7 +88,7 @@ class EvaluationData:
 
         The batches of a batch sampler are kept in any case.
         """
-        config, loaders = self._config, self._task.loaders
+        config, loaders = self._config, loaders_of(self._task)
         sizes = [loaders[name].batch_size for name in self._task.held_out if name in loaders]
         if sizes or self.train_batches is not None:
             return config.record.batch_size or next(filter(None, sizes), config.task.batch_size)

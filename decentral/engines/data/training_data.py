@@ -30,6 +30,7 @@ from decentral.tasks.sampling.data_order import (
     SampleQueue,
 )
 from decentral.tasks.sampling.earlier_queue import SortedQueue
+from decentral.tasks.task import loaders_of, order_of
 
 
 class Split(NamedTuple):
@@ -148,11 +149,11 @@ class TrainingData:
         """
         options = self.config.task
         seed = self.config.seed
-        if (batches := self.task.order) is not None:
+        if (batches := order_of(self.task)) is not None:
             present = tuple(range(self.config.workers) if members is None else members)
             if order is None or not order.has_changed:
                 order = DataOrder(present, len(present))
-            is_whole = self.task.loaders["train"].batch_size is None
+            is_whole = loaders_of(self.task)["train"].batch_size is None
             processes = processes_of(self.config) if is_whole else None
             return OrderSampler(batches, order, seed, workers, local_rank, processes)
         if order is not None and order.has_changed and self.shares_samples:

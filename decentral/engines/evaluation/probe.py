@@ -64,6 +64,7 @@ from decentral.tasks.task import (
     NoAccuracy,
     WithLoss,
     is_stateful,
+    loaders_of,
     model_loss,
     own_functions,
     scores_of,
@@ -123,7 +124,7 @@ def loss_depends_on_batch(experiment: Experiment, size: int, other: int) -> bool
     """
     if not len(_spread_samples(experiment, size)[1]):  # a stream without a test set
         return False
-    if experiment.task.loaders.keys() - {"train"} and not experiment.config.record.batch_size:
+    if loaders_of(experiment.task).keys() - {"train"} and not experiment.config.record.batch_size:
         return False  # the held-out loaders give all runs the same batches
     model = experiment.flat_model()
     plan = replace(experiment.evaluation, batch_size=size)

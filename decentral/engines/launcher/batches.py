@@ -9,17 +9,15 @@ from itertools import count
 from typing import Any
 
 import torch
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader
 
+from decentral.engines.launcher.dataset_settings import DatasetSettings
 from decentral.tasks.loaders import Loader, plain_pass
-from decentral.tasks.object_paths import walk
 from decentral.tasks.sampling.sampler_order import SamplerOrder
-from decentral.tasks.snapshot import is_library_class, is_same
 from decentral.utils.counter_random import hash64
 from decentral.wrapper.core.loaders import Data, Source, epoch_order
 
 CALLER = "worker.steps"
-MAX_SETTINGS = 64  # a longer collection holds samples
 
 
 class Batches:
@@ -61,13 +59,13 @@ class Batches:
 
         These processes have their own copies of it, which `set_epoch` would not reach.
         """
-        settings = _settings_of(dataset)
+        settings = DatasetSettings(dataset)
         for number in count(first, stride):
-            if not all(_is_unchanged(*pair) for pair in settings):
+            if settings.have_changed():
                 # The processes are seeded from this generator, and not from the global one.
                 generator = torch.Generator().manual_seed(int(hash64(self._seed, number)) % 2**63)
-                batches = self._data.batches(self.samples(number, stride), generator)
-                settings = _settings_of(dataset)
+                with settings.for_new_processes():
+                    batches = self._data.batches(self.samples(number, stride), generator)
             yield next(batches)
 
     def samples(self, first: int, stride: int) -> Iterator[list[int]]:
@@ -94,20 +92,3 @@ def _has_own_sampler(loader: DataLoader[Any]) -> bool:
     if loader.batch_sampler is None or not hasattr(loader.dataset, "__len__"):
         return False
     return loader.batch_size is None or plain_pass(loader.sampler) is None
-
-
-def _settings_of(dataset: Any) -> list[tuple[dict[Any, Any], dict[Any, Any]]]:
-    """Return the attributes of `dataset`, of its inner data sets and transforms, with copies."""
-
-    def has_settings(obj: Any) -> bool:
-        if isinstance(obj, dict | list | tuple):
-            return len(obj) <= MAX_SETTINGS
-        return isinstance(obj, Dataset) or callable(obj) or not is_library_class(type(obj))
-
-    holders = filter(has_settings, walk([dataset], enters=has_settings))
-    found = [obj if isinstance(obj, dict) else getattr(obj, "__dict__", {}) for obj in holders]
-    return [(each, dict(each)) for each in found]
-
-
-def _is_unchanged(now: dict[Any, Any], before: dict[Any, Any]) -> bool:
-    return now.keys() == before.keys() and all(is_same(now[key], before[key]) for key in before)

@@ -14,7 +14,7 @@ from decentral.engines.checkpoints import task_file
 from decentral.engines.clock.options import unused_all_reduce
 from decentral.engines.evaluation.directions import announce_directions
 from decentral.engines.experiment import Experiment
-from decentral.tasks.task import model_and_loss
+from decentral.tasks.task import loaders_of, model_and_loss, order_of
 from decentral.training.ddp_recipe import unconverted_note
 from decentral.training.optim.optimizers import (
     adam_beta2,
@@ -74,7 +74,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
         )
     if config.steps_per_epoch is not None:
         line = f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}"
-        if experiment.task.order is not None:
+        if order_of(experiment.task) is not None:
             line += ", by the length of the sampler's first pass"
         samples = experiment.split.samples
         workers = experiment.initial_workers
@@ -95,7 +95,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
 
 def _about_loader(experiment: Experiment) -> None:
     """Point out what a run does differently from the task's DataLoader."""
-    config, loader = experiment.config, experiment.task.loaders.get("train")
+    config, loader = experiment.config, loaders_of(experiment.task).get("train")
     if loader is None:
         return
     if loader.num_workers and not (config.engine == "ray" and config.ray.readers):

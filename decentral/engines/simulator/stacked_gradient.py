@@ -33,6 +33,7 @@ from decentral.tasks import Sampler, Stream, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.object_paths import Path, follow
 from decentral.tasks.snapshot import Snapshot, mark_of
+from decentral.tasks.task import order_of
 from decentral.tasks.weights import nonzero
 from decentral.training.measurements import squared_norm
 from decentral.training.model.changed_tensors import untrained_tensors
@@ -581,7 +582,7 @@ class StackedGradient:
 
     def _first_batch(self) -> tuple[Tensor, ...]:
         """Load the first micro-batch. Padding could make the batch of a user's sampler invalid."""
-        if self._task.order is not None and len({*self.sampler.sizes_at(0)}) > 1:
+        if order_of(self._task) is not None and len({*self.sampler.sizes_at(0)}) > 1:
             return self._batch([0, 0], [0, 0])
         return self._batch(0)
 

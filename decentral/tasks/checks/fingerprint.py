@@ -29,7 +29,7 @@ from decentral.tasks.data import (
     tensors_of,
 )
 from decentral.tasks.stream import Stream
-from decentral.tasks.task import Task
+from decentral.tasks.task import Task, loaders_of, order_of
 from decentral.utils.generators import forked_generators, seed_generators
 from decentral.utils.units import first_few
 
@@ -83,10 +83,10 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
             entries[f"{name} is a stream"] = None
         else:
             entries |= dict(_data_entries(data, name, batch_size if is_collated(data) else 1))
-    if "train" in task.loaders:
-        entries["the batch size of the loader"] = task.loaders["train"].batch_size or "varies"
-    if task.order is not None:
-        entries[FIRST_EPOCH] = task.order.checksum()
+    if "train" in loaders_of(task):
+        entries["the batch size of the loader"] = loaders_of(task)["train"].batch_size or "varies"
+    if (order := order_of(task)) is not None:
+        entries[FIRST_EPOCH] = order.checksum()
     if task.shards is not None:
         entries["the list of shards"] = _summary(torch.cat([*task.shards]), MAX_DATA_VALUES)
     return entries

@@ -1,5 +1,6 @@
 """`decentral.launch`: loops of one's own on workers that are lost and replaced."""
 
+import argparse
 import contextlib
 import errno
 import json
@@ -596,6 +597,35 @@ def test_a_distributed_sampler_only_shuffles():
     loaders = DataLoader(data, 4, True), DataLoader(data, 4, sampler=DistributedSampler(data, 2, 1))
     plain, distributed = (next(Batches(each, seed=1).read(20, 3))[0] for each in loaders)
     assert plain.equal(distributed)
+
+
+class OpensLazily(torch.utils.data.Dataset):
+    file = None
+
+    def __init__(self, path):
+        self.path, self.options = path, argparse.Namespace(step=0, offset=0)
+
+    def __len__(self):
+        return 8
+
+    def __getitem__(self, index):
+        if self.file is None:
+            self.file, self.opener = open(self.path), os.getpid()  # noqa: SIM115
+        return self.opener, os.getpid(), self.options.offset
+
+
+def test_processes_restart_only_for_a_setting_and_open_their_own_files():
+    data = OpensLazily(__file__)
+    batches = Batches(DataLoader(data, 1, num_workers=1), seed=0).read(0, 1)
+    first = next(batches)
+    data[0]  # as a validation in the user's loop
+    data.options.step = 1
+    assert next(batches) == first
+    data.options.offset = 5
+    opener, process, offset = next(batches)
+    assert opener == process != first[1]
+    assert offset == 5
+    data.file.close()
 
 
 class Growing(torch.utils.data.Dataset):
