@@ -3,7 +3,7 @@
 import torch
 from torch import Tensor
 
-from decentral.network.comm import Comm
+from decentral.network.comm import Comm, blocks_at_once
 
 BLOCK_SIZE = 2**16  # checksums are comparable only if their block sizes are equal
 _INTEGERS = {1: torch.uint8, 2: torch.int16, 4: torch.int32}  # by item size
@@ -17,13 +17,30 @@ def checksum(v: Tensor, block_size: int = BLOCK_SIZE) -> Tensor:
     # Each position has its own factor. In a plain sum, differences of rounding often cancel.
     factors = torch.arange(1, 2 * size, 2, device=v.device) ** 3
     total = torch.zeros(v.shape[:-1], dtype=torch.int64, device=v.device)
+    values = v.view(_INTEGERS[v.itemsize])
+    if not v.is_cpu and (count := blocks_at_once(v.shape[-1] // size)) > 1:
+        values = _add_blocks_(total, values, factors, count)
     # New memory for each block would fragment the heap.
     buffer = total.new_empty(*total.shape, size)
-    for block in v.view(_INTEGERS[v.itemsize]).split(size, dim=-1):
+    for block in values.split(size, dim=-1) if values.shape[-1] else ():
         length = block.shape[-1]
         products = buffer[..., :length].copy_(block).mul_(factors[:length])
         total.mul_(31).add_(products.sum(dim=-1))
     return total
+
+
+def _add_blocks_(total: Tensor, values: Tensor, factors: Tensor, count: int) -> Tensor:
+    """Add the whole blocks of `values` to a `checksum`, `count` at a time, and return the rest."""
+    size = len(factors)
+    whole = values.shape[-1] // size * size
+    # 31^count, ..., 31, 1. The powers wrap around, as the sums do.
+    powers = torch.cat([total.new_full((count,), 31).cumprod(0).flip(0), total.new_ones(1)])
+    buffer = total.new_empty(*total.shape, count, size)
+    for blocks in values[..., :whole].unflatten(-1, (-1, size)).split(count, dim=-2):
+        number = blocks.shape[-2]
+        sums = buffer[..., :number, :].copy_(blocks).mul_(factors).sum(dim=-1)
+        total.mul_(powers[-number - 1]).add_(sums.mul_(powers[-number:]).sum(dim=-1))
+    return values[..., whole:]
 
 
 def digest(tensor: Tensor, every: int = 1) -> int:

@@ -21,6 +21,7 @@ from decentral.network.mixing import Mixing
 # Bytes of a large buffer to process at a time. On a CPU it is a quarter of a core's second-level
 # cache. On a GPU it is large, to keep kernel launches few.
 BLOCK_BYTES = {"cpu": 2**18, "cuda": 2**28}
+GPU_PARTS = 16  # see `blocks_at_once`
 
 
 class Averaging(Enum):
@@ -388,6 +389,14 @@ def consecutive_groups(n: int, groups: int | None) -> list[np.ndarray]:
 def all_reduce_bytes(size: int, n: int) -> int:
     """Return the total bytes that `n` workers send in a ring all-reduce of `size` bytes."""
     return 2 * (n - 1) * size
+
+
+def blocks_at_once(blocks: int) -> int:
+    """Return how many of a vector's `blocks`, which fit a CPU's cache, a GPU takes at a time.
+
+    A GPU needs few operations, but their temporary memory must stay a small share of a model.
+    """
+    return max(1, blocks // GPU_PARTS)
 
 
 def accumulation_dtype(dtype: torch.dtype) -> torch.dtype:

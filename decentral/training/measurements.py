@@ -10,7 +10,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.network.comm import BLOCK_BYTES, accumulation_dtype, is_finite
+from decentral.network.comm import BLOCK_BYTES, accumulation_dtype, blocks_at_once, is_finite
 from decentral.tasks.weights import nonzero
 from decentral.training.norms import norm
 from decentral.training.segment import Report, Segment
@@ -190,6 +190,9 @@ def sketch(x: Tensor, key: Tensor) -> Tensor:
     if not x.numel():
         return total.view(*x.shape[:-1], SKETCH_SIZE)
     table = _sign_table(x.dtype, x.device)
+    if not x.is_cpu:
+        _add_sketches_in_few_steps(total, models, key, table)
+        return total.view(*x.shape[:-1], SKETCH_SIZE)
     # The distances may be far smaller than x, so the sums need float64. A few workers at a time
     # share one buffer, which stays in the processor's cache.
     rows = min(SIGN_ROWS, math.ceil(x.shape[-1] / SKETCH_SIZE))
@@ -203,6 +206,27 @@ def sketch(x: Tensor, key: Tensor) -> Tensor:
             torch.mul(values, table[:size], out=signed.flatten(1)[:, :size])
             sums += row_signs @ signed
     return total.view(*x.shape[:-1], SKETCH_SIZE)
+
+
+def _add_sketches_in_few_steps(total: Tensor, models: Tensor, key: Tensor, table: Tensor) -> None:
+    """Add the sketches of `models`, [n, D], to `total`. Each operation covers several blocks."""
+    blocks = math.ceil(models.shape[-1] / len(table))
+    numbers = torch.arange(math.ceil(blocks / SIGN_BLOCKS), device=key.device)
+    rows = min(blocks, SIGN_BLOCKS) * SIGN_ROWS
+    all_signs = signs(hash64(key, numbers), rows, torch.float64).flatten()
+    at_once = blocks_at_once(blocks)
+    width = min(len(table), math.ceil(models.shape[-1] / SKETCH_SIZE) * SKETCH_SIZE)  # of a block
+    count = max(1, BLOCK_BYTES[models.device.type] // (at_once * width * total.itemsize))
+    buffer = total.new_empty(min(count, len(models)), at_once * width)
+    for number, part in enumerate(models.split(at_once * width, dim=-1)):
+        row_signs = all_signs[number * at_once * SIGN_ROWS :][: at_once * width // SKETCH_SIZE]
+        for sums, values in zip(total.split(count), part.split(count), strict=True):
+            signed = buffer[: len(values), : len(row_signs) * SKETCH_SIZE]
+            signed[:, : part.shape[-1]] = values
+            if part.shape[-1] < signed.shape[-1]:
+                signed[:, part.shape[-1] :].zero_()
+            signed.unflatten(1, (-1, width)).mul_(table[:width])
+            sums += row_signs @ signed.unflatten(1, (-1, SKETCH_SIZE))
 
 
 def _blocks_with_signs(models: Tensor, key: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
@@ -224,9 +248,12 @@ def squared_distance(x: Tensor, other: Tensor) -> Tensor:
     """Return ||x_i - other_i||^2 over the last axis, float64 [...]. `other` is broadcast to x."""
     dtype = accumulation_dtype(x.dtype)
     if x.dim() == 1:
-        pairs = zip(*(v.split(MAX_TEMPORARY_SIZE) for v in (x, other.expand_as(x))), strict=True)
+        size = MAX_TEMPORARY_SIZE * (
+            1 if x.is_cpu else blocks_at_once(len(x) // MAX_TEMPORARY_SIZE)
+        )
+        pairs = zip(*(v.split(size) for v in (x, other.expand_as(x))), strict=True)
         # With new memory for each block, the small results would fragment the heap.
-        buffer = x.new_empty(min(len(x), MAX_TEMPORARY_SIZE), dtype=dtype)
+        buffer = x.new_empty(min(len(x), size), dtype=dtype)
         differences = (buffer[: len(a)].copy_(a).sub_(b.to(dtype)) for a, b in pairs)
         return torch.stack([*map(_squared_length, differences)]).sum()
     # A few rows at a time, so that their differences stay in the processor's cache.

@@ -222,6 +222,8 @@ class SharedEvaluation:
         while True:
             worker = self._first_or_equal(())
             if results := self._call(ClusterWorker.diagnose, step, only=worker).get(worker):
+                if isinstance(results[0], EvaluationError):
+                    raise results[0]
                 return results[0] or {}
 
     def average_model(

@@ -342,13 +342,18 @@ class ClusterWorker:
                 raise
             return EvaluationError(user_traceback(error))
 
-    def diagnose(self, step: int) -> dict[str, float] | None:
+    def diagnose(self, step: int) -> dict[str, float] | EvaluationError | None:
         """Return the diagnostics of the averaged model, or None if another process does."""
         if not self._computes_results:
             return None
         assert self._diagnostics is not None, "called only if diagnostics are configured"
         mean = self._evaluation.averaged()
-        return self._diagnostics.measure(step, *mean, self._members, self._model)
+        try:
+            return self._diagnostics.measure(step, *mean, self._members, self._model)
+        except Exception as error:
+            if is_device_fault(error):
+                raise
+            return EvaluationError(user_traceback(error))
 
     def model_for_driver(self, known: Checksums | None) -> Piece | None:
         """Return a piece of the averaged model. See `WorkerEvaluation.next_piece`."""

@@ -25,9 +25,11 @@ from decentral.network.codecs.compilation import GET_COMPILER, has_compiler
 from decentral.network.peer import PeerComm
 from decentral.tasks import Sampler
 from decentral.tasks.sampling.data_order import DataOrder
+from decentral.tasks.task import own_functions
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.function_devices import move_function_
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.model.trials import restoring_module
@@ -49,9 +51,10 @@ def build_model(
     elif processes > 1:
         kind = ReplicatedModel
     model = kind(module, experiment.dtype, device, config.gradient.autocast)
-    loss = experiment.task.loss_for(module)
-    if isinstance(loss, torch.nn.Module):  # it may hold class weights
-        loss.to(device)
+    task = experiment.task
+    if device != "cpu":  # `model` has moved the functions that it holds
+        for name in task.on_device - own_functions(module).keys():
+            move_function_({"loss": task.loss, **task.all_metrics}[name], device)
     rule = experiment.algorithm.rule
     if processes > 1 and isinstance(rule, OuterSteps) and not config.ray.fragments_per_shard:
         sizes = torch.zeros(len(model.shard.shapes), processes, dtype=torch.int64)

@@ -129,9 +129,14 @@ class Evaluator:
             )
 
     def diagnose(self, step: int, record: Record) -> None:
-        """Add the diagnostics of the averaged model after `step` steps to `record`."""
-        with self.evaluating():
-            record.update(self._engine.diagnose(step))
+        """Add the diagnostics of the averaged model after `step` steps to `record`, or warn."""
+        try:
+            with self.evaluating():
+                record.update(self._engine.diagnose(step))
+        except WorkerError:
+            raise
+        except Exception as error:
+            warn(f"the diagnostics at step {step} have failed: {_reason_of(error)}")
 
 
 def _reason_of(error: Exception) -> str:

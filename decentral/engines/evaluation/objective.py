@@ -4,12 +4,13 @@ The loss excludes weight decay, and the model is in evaluation mode.
 """
 
 from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.engines.evaluation.single_process import single_process
@@ -42,8 +43,9 @@ class Objective:
     def gradient(self, x: Tensor) -> Tensor:
         """Return the gradient [D] of the loss on the fixed samples, at the flat parameters `x`."""
         total = torch.zeros_like(x)
-        for leaves, loss in self._losses(x):
-            self._add(total, torch.autograd.grad(loss, leaves, allow_unused=True))
+        with _without_cudnn_rnns(self.model.module):
+            for leaves, loss in self._losses(x):
+                self._add(total, torch.autograd.grad(loss, leaves, allow_unused=True))
         return total
 
     @single_process()
@@ -56,7 +58,7 @@ class Objective:
         total = torch.zeros_like(x)
         along = tuple(self.model.parameters.views(v).values())
         # Fused attention has no second derivative, but the plain form has.
-        with sdpa_kernel(SDPBackend.MATH):
+        with sdpa_kernel(SDPBackend.MATH), _without_cudnn_rnns(self.model.module):
             for leaves, loss in self._losses(x):
                 first = torch.autograd.grad(loss, leaves, create_graph=True, materialize_grads=True)
                 slope = torch.stack([(g * u).sum() for g, u in zip(first, along, strict=True)])
@@ -90,6 +92,19 @@ class Objective:
         for view, part in zip(self.model.parameters.views(total).values(), parts, strict=True):
             if part is not None:
                 view += part
+
+
+@contextmanager
+def _without_cudnn_rnns(module: nn.Module) -> Iterator[None]:
+    """Turn cuDNN off if `module` has an RNN, which it cannot differentiate in evaluation mode."""
+    cudnn: Any = torch.backends.cudnn
+    was_enabled = cudnn.enabled
+    has_rnn = any(isinstance(layer, nn.RNNBase) for layer in module.modules())
+    cudnn.enabled = was_enabled and not has_rnn
+    try:
+        yield
+    finally:
+        cudnn.enabled = was_enabled
 
 
 def fixed_sample(

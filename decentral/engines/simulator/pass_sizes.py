@@ -1,7 +1,9 @@
 """Chooses the number of workers in one forward and backward pass, for stacked_gradient.py."""
 
 import math
+import sys
 
+import torch
 from torch import nn
 
 from decentral.training.model.flat_model import FlatModel
@@ -13,6 +15,9 @@ from decentral.training.model.flat_model import FlatModel
 # same seed would differ. benchmarks/simulator/simulator_rate.py compares with half and twice the
 # workers.
 PASS_BYTES = {"cpu": 2**27, "cuda": 2**33}
+# A GPU's limit is lower if it has little free memory. The peak of a pass may be 2.7 times the saved
+# bytes, and the optimizer's state is allocated later.
+FREE_MEMORY_FACTOR = 4
 TENSOR_BYTES = {"cpu": 5 * 2**22, "cuda": 2**33}
 # A recorded pass has little overhead, so it can be smaller: it takes as many workers as fit into
 # RECORDED_BYTES (the processor's caches), but at least MIN_RECORDED.
@@ -42,7 +47,7 @@ def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
     """
     device = model.device
     limit = min(
-        PASS_BYTES[device] // max(1, model.pass_bytes),
+        min(PASS_BYTES[device], model.free_bytes // FREE_MEMORY_FACTOR) // max(1, model.pass_bytes),
         TENSOR_BYTES[device] // max(1, model.tensor_bytes),
     )
     if has_convolutions(model):
@@ -52,6 +57,19 @@ def workers_at_once(model: FlatModel, n: int, records: bool = False) -> int:
     if records:
         limit = min(limit, max(MIN_RECORDED, RECORDED_BYTES // max(1, model.pass_bytes)))
     return math.ceil(n / math.ceil(n / max(1, limit)))
+
+
+def free_bytes(device: str) -> int:
+    """Return the free memory of a GPU, including torch's cache, rounded down to a power of two.
+
+    The rounding gives most runs on one GPU the same passes, and so the same results.
+    """
+    if device == "cpu":
+        return sys.maxsize
+    free = (
+        torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
+    )
+    return 2 ** (max(1, free).bit_length() - 1)
 
 
 def has_convolutions(model: FlatModel) -> bool:

@@ -19,7 +19,12 @@ from decentral.engines.simulator.fast.recorded_pass import (
     global_hooks,
     runs_only_library_code,
 )
-from decentral.engines.simulator.pass_sizes import THREAD_BYTES, has_convolutions, workers_at_once
+from decentral.engines.simulator.pass_sizes import (
+    THREAD_BYTES,
+    free_bytes,
+    has_convolutions,
+    workers_at_once,
+)
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.engines.simulator.stacking_check import (
     Obstacle,
@@ -43,7 +48,7 @@ from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.user_objects import following_stream, functions_of
 from decentral.training.segment import Batches
 from decentral.utils.generators import seed_torch
-from decentral.utils.messages import say_once, warn
+from decentral.utils.messages import say, say_once, warn
 
 log = logging.getLogger(__name__)
 
@@ -138,6 +143,7 @@ class StackedGradient:
             )
             self._use_modules(Obstacle(reason, has_state=True))
         if model.takes_vmap is None:
+            model.free_bytes = free_bytes(model.device)
             first = tuple(tensor[:2] for tensor in self._samples(self._first_batch()))
             model.takes_vmap = True
             if obstacle := find_obstacle(model, self._stacked, first, chunk):
@@ -469,6 +475,8 @@ class StackedGradient:
     def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
         """Split `batch` into chunks of workers, compute each chunk, and return all losses."""
         count = batch[0].shape[0]
+        if self._model.device != "cpu":
+            return self._passes_on_gpu(batch, mode, rows)
         if count <= self.chunk and self._parallel is None:
             return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
         passes = []
@@ -480,10 +488,37 @@ class StackedGradient:
             return torch.cat(self._parallel(passes))
         return torch.cat([each(self._model) for each in passes])
 
+    def _passes_on_gpu(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None) -> Tensor:
+        """Do `_passes`, and halve the chunks for good whenever one does not fit into memory."""
+        losses = []
+        start = 0
+        while start < len(batch[0]):
+            taken = slice(start, start + self.chunk)
+            workers = start if rows is None else rows[taken]
+            try:
+                results = self._results(_rows(batch, taken), mode, workers, self._model)
+            except torch.cuda.OutOfMemoryError:
+                # A failed capture of a CUDA graph is repeated without the graph.
+                is_capturing = self._graphs is not None and torch.cuda.is_current_stream_capturing()
+                if self.chunk == 1 or is_capturing:
+                    raise
+                self.chunk //= 2
+                say(f"the GPU is out of memory, so passes now have {self.chunk} workers")
+                continue
+            losses.append(self._store_results(*results))
+            start = taken.stop
+        return losses[0] if len(losses) == 1 else torch.cat(losses)
+
     def _one_pass(
         self, batch: Tensors, mode: Mode, workers: int | Sequence[int], model: FlatModel
     ) -> Tensor:
-        """Run the forward and backward pass of one chunk of workers, and return their losses.
+        """Run the forward and backward pass of one chunk of workers, and return their losses."""
+        return self._store_results(*self._results(batch, mode, workers, model))
+
+    def _results(
+        self, batch: Tensors, mode: Mode, workers: int | Sequence[int], model: FlatModel
+    ) -> tuple[Tensors, slice | Sequence[int], Mode, bool]:
+        """Run the pass of one chunk, and return the arguments for `_store_results`.
 
         `workers` holds their indices, or the first index of a consecutive chunk. `model` is the
         current thread's copy.
@@ -499,7 +534,7 @@ class StackedGradient:
             results = fixed.call(compute, others)
         else:
             results = self._recorded(compute, fixed, others)
-        return self._store_results(results, where, mode, has_gradients=bool(fixed.places))
+        return results, where, mode, bool(fixed.places)
 
     def _store_results(
         self,

@@ -5,7 +5,7 @@ import math
 import warnings
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
 
@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 from torch.autograd.graph import saved_tensors_hooks
 from torch.func import vmap
+from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.tasks import Task
@@ -105,7 +106,9 @@ class StackedPass:
         `arguments` are the named parameters, the named buffers and the batch, stacked over workers.
         """
         vmapped = vmap(functools.partial(self._loss, model), randomness=self.randomness)
-        with StackedLayers(self.least_target):
+        # Under vmap, the fused attention kernels of CUDA omit what their backward pass needs.
+        kernel = nullcontext() if model.device == "cpu" else sdpa_kernel(SDPBackend.MATH)
+        with StackedLayers(self.least_target), kernel:
             return vmapped(*arguments)
 
     def _single(

@@ -9,7 +9,7 @@ import shutil
 import sys
 import threading
 import warnings
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import Any, Generic, ParamSpec, TypeVar
@@ -17,7 +17,7 @@ from typing import Any, Generic, ParamSpec, TypeVar
 import torch
 from torch import Tensor
 
-from decentral.utils.messages import receiver
+from decentral.utils.messages import receiver, warn_once
 
 NOTICE_S = 10.0  # loading code from torch's cache takes less time
 GET_COMPILER = "install one, as with `apt-get install g++`, or set CXX to its path"
@@ -81,8 +81,9 @@ def _compile(function: Callable[..., T]) -> Callable[..., T]:
     """Wrap `function` with `torch.compile`. Its first argument must be a tensor."""
     compiled = torch.compile(function, dynamic=True, options=_OPTIONS)
 
-    def call(*args: Any) -> T:
-        stance = "default" if _MAY_COMPILE.get() else "eager_on_recompile"
+    served: set[object] = set()  # the kinds of arguments that should find compiled code
+
+    def call_with(stance: str, args: Sequence[Any]) -> T:
         # Compiled code is valid only for the modes, and the bases of views, that it was made for.
         with (
             _STANCE_LOCK,
@@ -92,5 +93,36 @@ def _compile(function: Callable[..., T]) -> Callable[..., T]:
         ):
             return compiled(*(each.data if isinstance(each, Tensor) else each for each in args))
 
+    def call(*args: Any) -> T:
+        kind = _kind_of(args)
+        if _MAY_COMPILE.get():
+            result = call_with("default", args)
+            served.add(kind)
+            return result
+        if kind in served:
+            try:
+                return call_with("fail_on_recompile", args)
+            except RuntimeError as error:
+                if "fail_on_recompile" not in str(error):
+                    raise
+            served.clear()
+            warn_once(
+                "the codec runs without its compiled code, and so is slower. That code requires"
+                " torch's global settings at the time of compilation, such as the number of"
+                " threads; do not change them during training"
+            )
+        return call_with("eager_on_recompile", args)
+
     disabled: Any = torch.compiler.disable(call)  # the caller may be a compiled training step
     return disabled
+
+
+def _kind_of(args: Sequence[Any]) -> object:
+    """Return what compiled code is specific to: constants, types, and the axes of length 1."""
+    kinds = [
+        (each.dtype, each.device, each.is_contiguous(), *(size > 1 for size in each.shape))
+        if isinstance(each, Tensor)
+        else each
+        for each in args
+    ]
+    return args[0].shape[-1], *kinds

@@ -16,6 +16,7 @@ from torch import Tensor, nn
 from decentral.network.checksums import digest
 from decentral.network.comm import all_finite
 from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.flat_model import local
 from decentral.training.model.module_copies import is_expanded
 from decentral.training.model.user_objects import functions_of
@@ -121,8 +122,10 @@ def _with_current_names(
     names = {id(tensor): name for name, tensor in reversed(known.items())}
     renamed = {}
     for name, value in state.items():
-        if name in known or name not in through_loss:
+        if name in known:
             renamed[name] = value
+        elif name not in through_loss:  # only a simulator on a GPU may have copied the loss
+            renamed[name.removeprefix(f"model.{OWN_FUNCTIONS}.")] = value
         elif id(through_loss[name]) in names:
             renamed.setdefault(names[id(through_loss[name])], value)
     return renamed

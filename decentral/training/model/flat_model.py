@@ -3,6 +3,7 @@
 import copy
 import itertools
 import math
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, TypeAlias, TypeVar
@@ -15,7 +16,10 @@ from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import map_leaves, moved
 from decentral.tasks.task import model_and_loss
 from decentral.training.model.frozen_parameters import FrozenParameters
+from decentral.training.model.function_devices import move_function_
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
+from decentral.training.model.user_objects import functions_of
+from decentral.utils.dtypes import by_dtype
 from decentral.utils.states import copy_to_host
 
 T = TypeVar("T")
@@ -97,6 +101,9 @@ class FlatModel:
         self.base_dtype = base[0].dtype if base else None
         self.module = cast_module(module, dtype, base).to(device)
         self.module.train()  # an override may return None
+        if device != "cpu" and (functions := functions_of(module)) is not None:
+            for name in functions.keys() & functions.originals.on_device:
+                move_function_(functions[name], device, functions.originals.shared)
         self.caller = _Caller(self.module)
         self._slots = _slots(self.module)
         self.caches: set[str] = set()  # buffers whose values are in the module instead of `b`
@@ -107,6 +114,7 @@ class FlatModel:
         # Bytes that autograd saves for one stacked worker: in total, in the largest tensor, and per
         # sample. stacking_check.py measures them.
         self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
+        self.free_bytes = sys.maxsize  # of the device, once the simulator's workers exist
         trainable = trained_parts(module)
         floating = {name: b for name, b in dense_buffers(module).items() if b.is_floating_point()}
         self.parameters = self.shard = Layout(trainable)
@@ -315,8 +323,8 @@ def is_misaligned_pair(view: Tensor) -> bool:
 @torch.no_grad()
 def copy_tensors(tensors: Sequence[Tensor], into: Sequence[Tensor]) -> None:
     """Copy `tensors` to `into`, pairwise. For sharded tensors, copy the local shards."""
-    if into:
-        torch._foreach_copy_([_shard(t) for t in into], [_shard(t) for t in tensors])
+    for places, values in by_dtype([_shard(t) for t in into], [_shard(t) for t in tensors]):
+        torch._foreach_copy_(places, values)
 
 
 def copy_gradients(parameters: Sequence[Tensor], into: Sequence[Tensor]) -> None:

@@ -28,6 +28,7 @@ from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.shared_weights import SharedWeights
 from decentral.training.model.user_objects import following_stream
 from decentral.training.segment import Batches
+from decentral.utils.dtypes import by_dtype
 
 LARGE_BYTES = 2**19  # to zero a gradient of this size takes a CPU longer than to call a hook
 
@@ -464,5 +465,5 @@ def _move_gradient(view: Tensor, parameter: Tensor) -> None:
 @torch.no_grad()
 def _scale_(gradients: Sequence[Tensor | None], factor: Tensor) -> None:
     """Multiply the local shards of `gradients` by the scalar `factor`, in place."""
-    if shards := [local(gradient) for gradient in gradients if gradient is not None]:
+    for (shards,) in by_dtype([local(gradient) for gradient in gradients if gradient is not None]):
         torch._foreach_mul_(shards, factor)

@@ -9,6 +9,7 @@ from pydantic import Field
 from torch import Tensor
 
 from decentral.config.types import Fraction, NonNegative
+from decentral.utils.dtypes import by_dtype
 
 
 class Lamb(torch.optim.Optimizer):
@@ -51,19 +52,21 @@ class Lamb(torch.optim.Optimizer):
     def step(self) -> None:  # type: ignore[override]
         """Update every parameter that has a gradient. Closures are not supported."""
         for group in self.param_groups:
-            xs = [x for x in group["params"] if x.grad is not None]
-            if not xs:
-                continue
-            beta1, beta2 = group["betas"]
-            updates = self._adam_updates(xs, beta1, beta2, group["eps"])
-            if group["weight_decay"]:
-                torch._foreach_add_(updates, xs, alpha=group["weight_decay"])
-            if group["weight_decay"] or group["always_adapt"]:
-                norms = torch.stack(torch._foreach_norm([*xs, *updates])).view(2, -1)
-                ratios = torch.where((norms == 0).any(dim=0), 1.0, norms[0] / norms[1])
-                torch._foreach_addcmul_(xs, updates, ratios.unbind(), value=-group["lr"])
-            else:
-                torch._foreach_add_(xs, updates, alpha=-group["lr"])
+            for (xs,) in by_dtype([x for x in group["params"] if x.grad is not None]):
+                self._update(xs, group)
+
+    def _update(self, xs: list[Any], group: dict[str, Any]) -> None:
+        """Update the parameters `xs` of `group`, which have one dtype."""
+        beta1, beta2 = group["betas"]
+        updates = self._adam_updates(xs, beta1, beta2, group["eps"])
+        if group["weight_decay"]:
+            torch._foreach_add_(updates, xs, alpha=group["weight_decay"])
+        if group["weight_decay"] or group["always_adapt"]:
+            norms = torch.stack(torch._foreach_norm([*xs, *updates])).view(2, -1)
+            ratios = torch.where((norms == 0).any(dim=0), 1.0, norms[0] / norms[1])
+            torch._foreach_addcmul_(xs, updates, ratios.unbind(), value=-group["lr"])
+        else:
+            torch._foreach_add_(xs, updates, alpha=-group["lr"])
 
     def _adam_updates(
         self, xs: list[Any], beta1: float, beta2: float, eps: float

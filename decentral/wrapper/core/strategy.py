@@ -11,6 +11,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
+from decentral.utils.dtypes import by_dtype
 from decentral.wrapper.core.checks import (
     LoadedWeights,
     check_no_master_weights,
@@ -129,7 +130,8 @@ class Strategy(ABC):
         elif self._skip_on_overflow(scaling.found_inf):
             return
         elif scaling.scale is not None:
-            torch._foreach_div_(self.model.gradients(), scaling.scale)
+            for (gradients,) in by_dtype(self.model.gradients()):
+                torch._foreach_div_(gradients, scaling.scale)
         if self.is_new:
             self._begin_run()
             self._mark_started()

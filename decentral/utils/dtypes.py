@@ -1,0 +1,16 @@
+"""Groups tensors for torch's `_foreach_` operations."""
+
+from collections.abc import Sequence
+
+from torch import Tensor
+
+
+def by_dtype(*lists: Sequence[Tensor]) -> list[tuple[list[Tensor], ...]]:
+    """Split parallel `lists` of tensors into groups, in which each list has one dtype.
+
+    Before torch 2.11, `_foreach_copy_` on CUDA writes all tensors in the dtype of the first.
+    """
+    groups: dict[object, list[tuple[Tensor, ...]]] = {}
+    for tensors in zip(*lists, strict=True):
+        groups.setdefault(tuple(tensor.dtype for tensor in tensors), []).append(tensors)
+    return [tuple(map(list, zip(*group, strict=True))) for group in groups.values()]
