@@ -2,6 +2,7 @@
 // it. pretended_gpu.py compiles this file, and loads it before torch.
 
 #include <ATen/ATen.h>
+#include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/detail/CUDAHooksInterface.h>
 #include <ATen/ops/_reshape_alias_native.h>
@@ -16,6 +17,7 @@
 #include <atomic>
 #include <cstring>
 #include <functional>
+#include <string>
 #include <vector>
 
 namespace {
@@ -89,6 +91,18 @@ c10::IValue each(const c10::IValue& value, const std::function<Tensor(const Tens
   return all;
 }
 
+// Whether an operation accepts indices in host memory for a tensor on the GPU.
+bool takes_host_indices(const std::string& name) {
+  return name == "aten::index" || name == "aten::index_put" || name == "aten::index_put_" ||
+      name == "aten::_index_put_impl_";
+}
+
+// Whether the host needs the values on the GPU, for example for the size of the result.
+bool reads_values(const std::string& name) {
+  return name == "aten::nonzero" || name == "aten::equal" || name == "aten::masked_select" ||
+      name.find("unique") != std::string::npos;
+}
+
 void run_on_host(const c10::OperatorHandle& operation, torch::jit::Stack* stack) {
   const auto& schema = operation.schema();
   std::vector<std::pair<Tensor, Tensor>> given;  // tensors of the GPU, each after that of the host
@@ -102,13 +116,26 @@ void run_on_host(const c10::OperatorHandle& operation, torch::jit::Stack* stack)
     given.emplace_back(on_host(x), x);
     return given.back().first;
   };
-  for (auto i = stack->size() - schema.arguments().size(); i < stack->size(); ++i) {
+  const auto& name = schema.name();
+  bool needs_wait = reads_values(name);
+  auto replace_index = [&](const Tensor& x) -> Tensor {
+    if (!x.defined()) return x;
+    needs_wait |= !x.is_cuda() || x.scalar_type() == at::kBool;  // for a copy, or for `nonzero`
+    return x.is_cuda() ? replace(x) : x;
+  };
+  const auto first = stack->size() - schema.arguments().size();
+  for (auto i = first; i < stack->size(); ++i) {
     auto& value = (*stack)[i];
-    value = value.isDevice() ? c10::IValue(c10::Device(c10::kCPU)) : each(value, replace);
+    const auto* alias = schema.arguments()[i - first].alias_info();
+    if (alias && alias->isWrite() && value.isTensor() && value.toTensor().defined())
+      has_others |= !value.toTensor().is_cuda();  // a scalar on the host may only be read
+    if (value.isDevice()) value = c10::Device(c10::kCPU);
+    else if (value.isList() && takes_host_indices(name)) value = each(value, replace_index);
+    else value = each(value, replace);
   }
   TORCH_CHECK(
-      !has_others || given.empty() || schema.name().find("index") != std::string::npos,
-      "Expected all tensors to be on the same device in ", schema.name());
+      !has_others || given.empty(), "Expected all tensors to be on the same device in ", name);
+  waits += needs_wait;
   operation.redispatchBoxed(c10::DispatchKeySet(c10::DispatchKey::CPU), stack);
   for (auto& [ours, theirs] : given) {
     if (ours.sizes() == theirs.sizes()) continue;
@@ -168,7 +195,7 @@ const Tensor& resize_(
 }
 
 Tensor& copy_(Tensor& self, const Tensor& source, bool non_blocking) {
-  if (source.is_cuda() && !self.is_cuda() && !non_blocking) ++waits;
+  if (source.is_cuda() != self.is_cuda() && !non_blocking) ++waits;
   on_host(self).copy_(on_host(source));
   return self;
 }
@@ -191,6 +218,9 @@ struct CUDAHooks final : at::CUDAHooksInterface {
   c10::DeviceIndex current_device() const override { return 0; }
   c10::DeviceIndex getCurrentDevice() const override { return 0; }
   int getNumGPUs() const override { return 1; }
+  at::Generator getNewGenerator(c10::DeviceIndex) const override {
+    return at::detail::createCPUGenerator();
+  }
   at::Allocator* getPinnedMemoryAllocator() const override { return c10::GetAllocator(c10::kCPU); }
 };
 

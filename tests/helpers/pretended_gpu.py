@@ -1,7 +1,9 @@
 """Runs a function on processes whose GPU is pretended, on machines without one.
 
 Torch takes host memory for that of a GPU: see pretended_gpu.cpp. As on a GPU, tensors on different
-devices cannot be combined. `waits` counts how often the host waits for the GPU.
+devices cannot be combined. `waits` counts how often the host waits for the GPU, as it does
+for a blocking copy in either direction. The simulator runs without CUDA graphs, and mixes as on a
+CPU instead of with a sparse product.
 
 NCCL is pretended over gloo. Like NCCL it refuses tensors in host memory, takes the timeout of the
 group instead of an operation's, and lets the host wait only if there is a timeout. Also like NCCL:
@@ -35,7 +37,8 @@ import torch.distributed as dist
 from torch.distributed import distributed_c10d
 from torch.distributed.fsdp._fully_shard import _fsdp_param
 
-from decentral.network import copy_queue
+from decentral.engines.simulator import stacked_gradient
+from decentral.network import copy_queue, stacked
 from decentral.network.tcp import waiter
 from tests.helpers import processes
 
@@ -46,7 +49,10 @@ needs_compiler = pytest.mark.skipif(
     reason="needs a machine without a GPU" if torch.cuda.is_available() else "needs g++",
 )
 
+MEMORY_BYTES = 2**34  # what the GPU reports; it never refuses an allocation
+
 _PROCESSES: list[processes._Process] = []
+_deepcopy = torch.Tensor.__deepcopy__
 _own = threading.local()  # the stream of each thread
 _on_host = 0  # waits for streams and exchanges
 
@@ -83,6 +89,15 @@ def run_on_gpus(
         spawn = processes.multiprocessing.get_context("spawn")  # so that they load SOURCE first
         patch.setattr(processes, "new_context", lambda: spawn)
         return processes.run_on_ranks(n, _run, backend, function, arguments)
+
+
+def run_on_gpu(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Return `function(*arguments)` from one process, in which `sim.device=cuda` works.
+
+    Calls share the process until `end_processes`.
+    """
+    (result,) = run_on_gpus(1, _run_alone, function, arguments, backend="gloo")
+    return result
 
 
 def end_processes() -> None:
@@ -147,6 +162,14 @@ def _run(rank: int, backend: str, function: Callable[..., Any], arguments: Any) 
     return function(rank, *arguments)
 
 
+def _run_alone(rank: int, function: Callable[..., Any], arguments: Any) -> Any:
+    store = distributed_c10d._get_default_store()
+    dist.destroy_process_group()  # a notebook has none
+    result = function(*arguments)
+    dist.init_process_group("gloo", store=dist.PrefixStore("after", store), rank=0, world_size=1)
+    return result
+
+
 @functools.cache
 def pretend() -> None:
     """Let `torch.cuda` and `torch.distributed` find a GPU and NCCL in this process."""
@@ -157,9 +180,16 @@ def pretend() -> None:
         "current_device": lambda: 0,
         "set_device": lambda device: None,
         "get_device_capability": lambda device=None: (9, 0),
-        "get_device_properties": lambda device=None: SimpleNamespace(uuid=os.getpid()),
-        "get_rng_state": torch.get_rng_state,
-        "set_rng_state": lambda state: None,
+        "get_device_properties": lambda device=None: SimpleNamespace(
+            uuid=os.getpid(), total_memory=MEMORY_BYTES, major=9, minor=0
+        ),
+        "is_bf16_supported": lambda including_emulation=True: True,
+        "is_current_stream_capturing": lambda: False,
+        "get_rng_state": lambda device=None: torch.get_rng_state(),
+        "set_rng_state": lambda state, device=None: None,
+        "mem_get_info": lambda device=None: (MEMORY_BYTES - held_bytes(), MEMORY_BYTES),
+        "memory_allocated": lambda device=None: held_bytes(),
+        "memory_reserved": lambda device=None: held_bytes(),
         "max_memory_allocated": lambda device=None: held_bytes(),
         "reset_peak_memory_stats": lambda device=None: None,
         "synchronize": _wait,
@@ -173,6 +203,9 @@ def pretend() -> None:
     for name in ("alloc_storage", "free_storage"):  # FSDP resizes memory that torch knows as CUDA's
         setattr(_fsdp_param, name, lambda tensor: None)
     torch.UntypedStorage.cpu = _storage_on_host  # for `torch.save`
+    torch.Tensor.__deepcopy__ = _copy_on_gpu  # pyright: ignore
+    stacked_gradient.CudaGraphs = lambda module: None
+    stacked._sparse = lambda ends, columns, weights: None
     torch.cuda.nccl.version = lambda: (2, 27, 3)
     warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
     distributed_c10d._NCCL_AVAILABLE = True
@@ -192,6 +225,13 @@ def _storage_on_host(storage: torch.UntypedStorage) -> torch.UntypedStorage:
     copy = torch.UntypedStorage(storage.nbytes())
     ctypes.memmove(copy.data_ptr(), storage.data_ptr(), storage.nbytes())
     return copy
+
+
+def _copy_on_gpu(tensor: torch.Tensor, memo: dict[int, Any]) -> torch.Tensor:
+    """Replace `Tensor.__deepcopy__`, because a build for CPUs cannot create a storage on a GPU."""
+    if not tensor.is_cuda or not tensor.is_leaf:
+        return _deepcopy(tensor, memo)
+    return memo.setdefault(id(tensor), tensor.detach().clone().requires_grad_(tensor.requires_grad))
 
 
 def _aborted(group: dist.ProcessGroup) -> threading.Event:
