@@ -66,7 +66,10 @@ Tensor on_host(const Tensor& x) {
   if (!x.is_cuda()) return x;
   auto options = x.options().device(at::kCPU);
   if (!x.numel()) return at::empty(x.sizes(), options);  // an operation may let it grow
-  return at::from_blob(x.data_ptr(), x.sizes(), x.strides(), [x](void*) {}, options);
+  auto y = at::from_blob(x.data_ptr(), x.sizes(), x.strides(), [x](void*) {}, options);
+  y._set_conj(x.is_conj());
+  y._set_neg(x.is_neg());
+  return y;
 }
 
 // A tensor of the CPU as one of the GPU, without a copy.
@@ -205,6 +208,17 @@ at::Scalar item(const Tensor& self) {
   return on_host(self).item();
 }
 
+// Torch has this step of an LSTM only for GPUs. Autograd differentiates its parts.
+std::tuple<Tensor, Tensor, Tensor> lstm_cell(
+    const Tensor& input_gates, const Tensor& hidden_gates, const Tensor& cell,
+    const std::optional<Tensor>& input_bias, const std::optional<Tensor>& hidden_bias) {
+  auto sum = input_gates + hidden_gates;
+  if (input_bias && input_bias->defined()) sum = sum + *input_bias + *hidden_bias;
+  auto gates = sum.chunk(4, 1);
+  auto next = gates[1].sigmoid() * cell + gates[0].sigmoid() * gates[2].tanh();
+  return {gates[3].sigmoid() * next.tanh(), next, sum};
+}
+
 // What torch asks a device: this one has one stream, and all its work is done at once.
 
 struct CUDAHooks final : at::CUDAHooksInterface {
@@ -258,6 +272,14 @@ TORCH_LIBRARY_IMPL(aten, CUDA, m) {
   m.impl("_reshape_alias", &at::native::_reshape_alias);
   m.impl("unfold", &at::native::unfold);
   m.impl("set_.source_Storage_storage_offset", &at::native::set_storage_cpu_);
+  m.impl("_thnn_fused_lstm_cell", lstm_cell);
+  // These let their scalar result grow and shrink, which `on_host` does not allow.
+  for (auto name : {"mse_loss", "smooth_l1_loss"})
+    m.impl(name, torch::CppFunction::makeFromBoxedFunction<&run_on_host>());
+}
+
+TORCH_LIBRARY_IMPL(aten, AutogradCUDA, m) {
+  m.impl("_thnn_fused_lstm_cell", lstm_cell);
 }
 
 TORCH_LIBRARY_IMPL(c10d, CUDA, m) {

@@ -3,7 +3,7 @@
 Torch takes host memory for that of a GPU: see pretended_gpu.cpp. As on a GPU, tensors on different
 devices cannot be combined. `waits` counts how often the host waits for the GPU, as it does
 for a blocking copy in either direction. The simulator runs without CUDA graphs, and mixes as on a
-CPU instead of with a sparse product.
+CPU instead of with a sparse product. The GPU has no sparse tensors.
 
 NCCL is pretended over gloo. Like NCCL it refuses tensors in host memory, takes the timeout of the
 group instead of an operation's, and lets the host wait only if there is a timeout. Also like NCCL:
@@ -208,6 +208,7 @@ def pretend() -> None:
     stacked._sparse = lambda ends, columns, weights: None
     torch.cuda.nccl.version = lambda: (2, 27, 3)
     warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
+    warnings.filterwarnings("ignore", "PyTorch was compiled without cuDNN")
     distributed_c10d._NCCL_AVAILABLE = True
     dist.ProcessGroupNCCL = distributed_c10d.ProcessGroupNCCL = Nccl  # pyright: ignore
     dist.Logger.set_runtime_stats_and_log = lambda self: None  # DDP has no timer for this GPU
