@@ -372,7 +372,7 @@ class Transport:
         else:
             total = self._memory(size + 1, dtype, self.copies_from_gpu)
         self._fill(total[:size], x.reshape(-1))
-        total[size] = 1
+        total[size].fill_(1)  # an assignment would copy from the host, and wait for the GPU
         if not takes_part:
             total.zero_()
         elif not include_non_finite and total.is_cuda:  # without waiting for the GPU
