@@ -371,7 +371,7 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             f" ray.gpus_per_worker={config.ray.processes_per_worker} without ray.cpu_workers, or"
             " ray.backend=auto"
         )
-    if config.engine == "sim" and config.sim.device == "cuda" and not torch.cuda.is_available():
+    if config.simulates_on_gpu and not torch.cuda.is_available():
         yield "sim.device: this machine has no CUDA device; set sim.device=cpu"
     if config.pace == "by_speed":
         yield from pace_errors(algorithm)

@@ -644,6 +644,11 @@ class Config(Keys):
                 getattr(self, key).model_fields_set.update(options)
 
     @property
+    def simulates_on_gpu(self) -> bool:
+        """Whether the run uses the simulator, on a GPU."""
+        return self.engine == "sim" and self.sim.device != "cpu"
+
+    @property
     def has_gpu_actors(self) -> bool:
         """Whether the model trains on GPUs of a cluster, so that the driver should not run it."""
         return self.engine == "ray" and self.ray.gpus_per_worker > 0

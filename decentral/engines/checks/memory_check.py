@@ -30,7 +30,7 @@ def check_memory(experiment: Experiment) -> None:
         "task.batch_size": replicas * config.task.batch_size * (8 + sample),
     }
     total = allowed_memory()
-    if config.engine == "sim" and config.sim.device == "cuda":
+    if config.simulates_on_gpu:
         total = torch.cuda.get_device_properties(0).total_memory
 
     def describe(size: float) -> str:

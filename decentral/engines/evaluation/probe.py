@@ -653,6 +653,8 @@ class _MetricTrial:
                 raise
             value = self._task.score(name, *on_cpu((output, target)))
             self._on_cpu.append(name)
+        if self._experiment.config.simulates_on_gpu:  # its trial runs on the CPU
+            self._on_cpu.append(name)
         self._checked(name, value)
         try:
             is_loss = self._task.loss is model_loss

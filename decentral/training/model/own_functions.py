@@ -41,18 +41,13 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     memo: dict[int, Any] = {id(t): t for t in (*model.parameters(), *model.buffers())}
     copied = memo[id(task.model)] = copy_with_memo(model, memo)  # `task.model` may be compiled
     rebinder = Rebinder(memo)
-    is_on_gpu = config.engine == "sim" and config.sim.device != "cpu"
     functions = {}
     for name, function in {"loss": task.loss, **task.all_metrics}.items():
         parts = [] if is_stateful(function) else rebinder.parts_reached_by(function)
         has_weights = any(isinstance(part, nn.Module | nn.Parameter) for part in parts)
         # The simulator must not move the user's own object to its GPU.
-        needs_copy = is_on_gpu and name in task.on_device and has_tensors_to_move(function)
-        if (
-            has_weights
-            or needs_copy
-            or (parts and _pass_changes_parts(task, function, shard, config))
-        ):
+        moves = config.simulates_on_gpu and name in task.on_device and has_tensors_to_move(function)
+        if has_weights or moves or (parts and _pass_changes_parts(task, function, shard, config)):
             functions[name] = function
     if not functions:
         return task
@@ -60,10 +55,10 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     shared += uncopyable_parts(functions.values(), memo | {id(part): part for part in shared})
     large = large_parts(functions.values(), {*memo, *map(id, shared)})
     if large and not _may_train_loss(task):
-        shared += _constant_parts(task, UserObjects(task, functions, shared), large, shard, config)
+        shared += _constant_parts(task, UserObjects(model, functions, shared), large, shard, config)
     if isinstance(task.loss, nn.Module):  # it may hold a large teacher
         memo |= {id(p): p for p in task.loss.parameters() if not p.requires_grad}
-    _add_functions(copied, UserObjects(task, functions, shared), memo)
+    _add_functions(copied, UserObjects(model, functions, shared), memo)
     task = copy.copy(task)
     task.model = copied
     task.loss = task.loss_for(copied)

@@ -17,7 +17,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from decentral.tasks.compiled import original
 from decentral.tasks.object_paths import ABSENT, Path, Step, assign, follow, name_of
 from decentral.tasks.snapshot import MODULE_DICTS, PLAIN, Snapshot, is_same
 from decentral.tasks.stream import Stream
@@ -68,18 +67,15 @@ def following_stream(task: Task, module: nn.Module) -> AbstractContextManager[li
 
 
 class UserObjects:
-    """The user's model in `task`, and the `functions` that are copied with it.
+    """The user's `model`, and the `functions` that refer to it.
 
     Attributes:
-        on_device: See `Task.on_device`.
         shared: The parts of the functions that are never copied.
         copies: The copies that exist in this process.
     """
 
-    def __init__(self, task: Task, functions: Mapping[str, Metric], shared: Sequence[Any]):
-        model = original(task.model)
+    def __init__(self, model: nn.Module, functions: Mapping[str, Metric], shared: Sequence[Any]):
         self.functions = functions
-        self.on_device = task.on_device
         self.roots: dict[str, Any] = {MODEL: model, **functions}
         self.shared = shared
         self.copies: WeakValueDictionary[int, OwnFunctions] = WeakValueDictionary()

@@ -225,6 +225,35 @@ def test_full_batches_have_no_noise():
     assert row["gradient_square_full"] > 0.01
 
 
+def test_a_failed_diagnostic_only_warns(quick, monkeypatch):
+    def fail(*_):
+        raise RuntimeError("out of memory")
+
+    monkeypatch.setattr(Objective, "gradient", fail)
+    diary = Diary()
+    watched = decentral.run(quick, diagnostics={"every": 6, "gradient_norms": {}}, watcher=diary)
+    assert same_model(decentral.run(quick), watched)
+    assert any("the diagnostics at step 6 have failed" in line for line in diary.said)
+
+
+class Recurrent(nn.LSTM):
+    """As with cuDNN, its backward pass fails in evaluation mode."""
+
+    def forward(self, x):
+        output = super().forward(x)[0][:, -1]
+        if torch.backends.cudnn.enabled and not self.training and output.requires_grad:
+            output.register_hook(lambda _: 1 / 0)
+        return output
+
+
+def test_the_diagnostics_of_an_rnn_work_without_cudnn(quick):
+    data = torch.randn(64, 3, 2), torch.arange(64) % 2
+    task = Task(Recurrent(2, 2, batch_first=True), nn.functional.cross_entropy, data)
+    keys = {"task": {"batch_size": 4}, "steps": 6, "diagnostics": ALL}
+    assert decentral.run(quick | keys, task=task).metrics[sorted(COLUMNS)].iloc[-1].notna().all()
+    assert torch.backends.cudnn.enabled
+
+
 @pytest.mark.slow
 def test_diagnostics_change_nothing_but_their_columns(quick):
     """They change neither the model, nor the other figures, nor the state of torch's generators."""

@@ -66,3 +66,19 @@ def test_only_large_models_in_long_runs_compile():
     assert not quantized.compiles_codec(10**7, steps=10)
     assert not quantized.compiles_codec(10**4)
     assert not PRESETS["parallel_sgd"]().compiles_codec(10**7)
+
+
+def test_a_codec_that_loses_its_compiled_code_says_so(monkeypatch, caplog):
+    original, expected = torch.compile, results(2, 9, 64, True, False)
+    monkeypatch.setattr(torch, "compile", lambda f, **_: original(f, dynamic=True, backend="eager"))
+    assert compile_codec(2, "cpu")
+    results(2, 9, 64, True, False)
+    assert not caplog.text
+    threads = torch.get_num_threads()
+    torch.set_num_threads(threads + 1)
+    try:
+        found = results(2, 9, 64, True, False)
+    finally:
+        torch.set_num_threads(threads)
+    assert "the codec runs without its compiled code" in caplog.text
+    torch.testing.assert_close(found, expected, rtol=0, atol=0, equal_nan=True)
