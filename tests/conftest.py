@@ -208,6 +208,15 @@ def alone(shared_cluster):
     shared_cluster.down()
 
 
+@pytest.fixture(scope="module")
+def gpu_process():
+    """The tests of a module share the process of `run_on_gpu`, which ends after them."""
+    from tests.helpers.pretended_gpu import end_processes  # here, because its imports take time
+
+    yield
+    end_processes()
+
+
 @pytest.fixture
 def quick():
     """The config of a small run in float64 that uses every part. Tests override keys of it."""

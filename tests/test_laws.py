@@ -18,6 +18,7 @@ import decentral
 from decentral.algorithms.selection import choose_algorithm
 from decentral.config.reading import load, override
 from decentral.engines.experiment import build
+from tests.helpers.pretended_gpu import needs_compiler, run_on_gpu
 from tests.helpers.random_configs import draw, tiny
 from tests.helpers.runs import Diary, saved
 
@@ -26,6 +27,9 @@ SEEDS = DEFAULT_SEEDS
 if "LAWS_SEEDS" in os.environ:
     SEEDS = range(*map(int, os.environ["LAWS_SEEDS"].split(":")))
 CI_SEEDS = 4  # the number of seeds that are not nightly
+GPU_SEEDS = 20  # the number of seeds that also run on the pretended GPU
+# Evaluations in small batches would take minutes there.
+ON_GPU = {"sim.device": "cuda", "record.batch_size": None}
 # Methods with options that few random configs have.
 SENDING = "gossip_pga bits", "gossip_pga overlap", "gossip_pga bits overlap", "local_sgd overlap"
 RECIPES = "gossip_pga ddp_recipe", "gossip_aga ddp_recipe bits", "local_sgd ddp_recipe overlap"
@@ -216,6 +220,14 @@ def test_a_random_config_keeps_all_laws(seed, tmp_path):
 
 
 @pytest.mark.system
+@needs_compiler
+@pytest.mark.parametrize("seed", SEEDS[:GPU_SEEDS])
+@pytest.mark.nightly_except(str(SEEDS[0]))
+def test_a_random_config_keeps_all_laws_on_a_gpu(gpu_process, seed, tmp_path):
+    run_on_gpu(check_laws, override(config_of(seed), ON_GPU), seed, tmp_path)
+
+
+@pytest.mark.system
 @pytest.mark.timeout(600)  # if it runs alone, it has to draw all configs
 @pytest.mark.parametrize("count", [CI_SEEDS, len(DEFAULT_SEEDS)])
 @pytest.mark.nightly_except(str(CI_SEEDS))
@@ -260,6 +272,19 @@ WITHOUT_COMMON_STEPS = {
 @pytest.mark.parametrize("name", WITHOUT_COMMON_STEPS)
 def test_a_config_without_common_steps_keeps_all_laws(name, tmp_path):
     check_laws(PLAIN | WITHOUT_COMMON_STEPS[name], 0, tmp_path)
+
+
+ON_GPU_TOO = WITHOUT_COMMON_STEPS | {
+    "bfloat16": {"gradient": {"autocast": "bfloat16"}},
+    "float16": {"gradient": {"autocast": "float16"}},
+}
+
+
+@pytest.mark.nightly
+@needs_compiler
+@pytest.mark.parametrize("name", ON_GPU_TOO)
+def test_a_rarely_drawn_config_keeps_all_laws_on_a_gpu(gpu_process, name, tmp_path):
+    run_on_gpu(check_laws, override(PLAIN | ON_GPU_TOO[name], ON_GPU), 0, tmp_path)
 
 
 WARM_UP = {"name": "cosine", "warmup": 4}

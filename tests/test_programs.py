@@ -4,162 +4,30 @@ Each equals a plain loop of Local SGD, returns the model that it has evaluated, 
 automatic checkpoint and a resume, and causes no warning. Every check of a user's code must pass.
 """
 
-import inspect
 import os
 import warnings
 
 import pytest
 import torch
-from torch.utils.data import default_collate
 
 import decentral
 from decentral.config.reading import load
 from decentral.engines.experiment import build
-from decentral.records.checkpoint_timer import CheckpointTimer
 from decentral.tasks.snapshot import Snapshot
 from decentral.utils.generators import seed_generators
 from tests.helpers import as_if_large, programs
-from tests.helpers.programs import PROGRAMS
-from tests.helpers.runs import Diary, crash, rows_of, summary_of
+from tests.helpers.pretended_gpu import needs_compiler, run_on_gpu
+from tests.helpers.program_checks import (
+    STEPS,
+    assert_right_after_a_resume,
+    assert_same_model,
+    config_of,
+    plain_loop,
+)
+from tests.helpers.programs import ON_GPU, ON_RAY, PROGRAMS
+from tests.helpers.runs import rows_of, summary_of
 
 pytestmark = pytest.mark.slow
-
-STEPS, PERIOD = 8, 3
-SGD = {"lr": 0.05, "momentum": 0.8}
-
-
-def config_of(name, **keys):
-    if name == "gpt2":
-        pytest.importorskip("transformers")
-    task = {"name": programs.task, "program": name, **PROGRAMS[name].options}
-    if PROGRAMS[name].sampler is None:
-        task["batch_size"] = 4
-    return {
-        "workers": 3,
-        "steps": STEPS,
-        "dtype": "float64",
-        "task": task,
-        "optimizer": {"name": "sgd", **SGD},
-        "algorithm": {"name": "local_sgd", "period": PERIOD},
-        "record": {"every": 1, "evaluate_every": 4},
-    } | keys
-
-
-def arguments_of(name):
-    """Build a program anew, so that the plain loop needs no copy of a model."""
-    seed_generators(0)
-    arguments = programs.arguments_of(name, **PROGRAMS[name].options)
-    if arguments["model"] is programs.MODEL:
-        model = arguments["model"] = programs.mlp()
-        model.load_state_dict(programs.MODEL.state_dict())
-        model.register_forward_hook(lambda layer, inputs, output: output + layer[2].bias)
-    arguments["model"].double()
-    return arguments
-
-
-def loss_of(arguments, model, samples):
-    batch, loss = arguments.get("collate", default_collate)(samples), arguments["loss"]
-    if loss is None:
-        return model(**batch).loss
-    if "model" in inspect.signature(loss).parameters:
-        value = loss(model, batch)
-        return value["loss"] if isinstance(value, dict) else value
-    *inputs, target = batch.values() if isinstance(batch, dict) else batch
-    return loss(model(*inputs), target)
-
-
-def averaged_tensors(model):
-    state = model.state_dict()
-    buffers = [b for name, b in model.named_buffers() if b.is_floating_point() and name in state]
-    return [p for p in model.parameters() if p.requires_grad] + buffers
-
-
-def plain_loop(name, config, replaced_at=None):
-    """Return the loss of each step and the mean model, given the run's batches and seeds.
-
-    Worker 0 is replaced before the step `replaced_at`, and so is a worker that is not finite at an
-    average.
-    """
-    sampler = build(config).data.sampler([*range(config.workers)])
-    workers = [arguments_of(name) for _ in range(config.workers)]
-    models = [each["model"] for each in workers]
-    if (sample := config.task.options.get("nan", -1)) >= 0:
-        for each in workers:
-            each["train"][sample][0].fill_(torch.nan)
-    optimizers = [torch.optim.SGD(model.parameters(), **SGD) for model in models]
-
-    def weights_and_momenta(number):
-        weights = averaged_tensors(models[number])
-        return weights + [optimizers[number].state[p]["momentum_buffer"] for p in weights]
-
-    @torch.no_grad()
-    def replace(number):
-        others = [other for other in range(config.workers) if other != number]
-        for own, *theirs in zip(*map(weights_and_momenta, [number, *others]), strict=True):
-            own.copy_(torch.stack(theirs).mean(0))
-        states = (PROGRAMS[name].state(models[i], workers[i]["loss"]) for i in (number, others[0]))
-        for own, first in zip(*states, strict=True):
-            own.copy_(first)
-
-    losses = [0.0] * STEPS
-    for step in range(STEPS):
-        if step == replaced_at:
-            replace(0)
-        for number, size in enumerate(sampler.sizes_at(step)):
-            rows = sampler.indices(step)[number, :size]
-            own = workers[number]
-            seed_generators(sampler.seed(step, number))
-            optimizers[number].zero_grad()
-            loss = loss_of(own, own["model"], [own["train"][row] for row in rows])
-            loss.backward()
-            optimizers[number].step()
-            losses[step] += loss.item() / config.workers
-        if (step + 1) % PERIOD == 0 or step + 1 == STEPS:
-            for number, model in enumerate(models):
-                if any(tensor.isnan().any() for tensor in averaged_tensors(model)):
-                    replace(number)
-            for tensors in zip(*map(averaged_tensors, models), strict=True):
-                mean = torch.stack(tensors).mean(0).detach()
-                for tensor in tensors:
-                    tensor.detach().copy_(mean)
-    return losses, models[0]
-
-
-def assert_same_model(name, found, expected):
-    tolerance = PROGRAMS[name].tolerance
-    states = found.state_dict(), expected.state_dict()
-    torch.testing.assert_close(*states, rtol=tolerance, atol=tolerance)
-    if PROGRAMS[name].state is not None:
-        loss = arguments_of(name)["loss"]
-        torch.testing.assert_close(*(PROGRAMS[name].state(m, loss) for m in (found, expected)))
-
-
-def assert_right_after_a_resume(name, config, out, monkeypatch):
-    monkeypatch.setattr(CheckpointTimer, "is_due", True)
-    crash(config, out, 6)
-    assert [*out.glob("checkpoints/*/automatic")]
-    monkeypatch.setattr(CheckpointTimer, "is_due", False)
-    result = decentral.run(config, out=out, auto_resume=True, watcher=(diary := Diary()))
-    assert ("begin", STEPS, 0) not in diary.entries
-    assert result.summary.get("warnings", []) == []
-
-    tolerance = PROGRAMS[name].tolerance
-    losses, model = plain_loop(name, result.config)
-    assert [*result.metrics.loss] == pytest.approx(losses, rel=tolerance)
-    assert_same_model(name, result.model, model)
-
-    arguments = arguments_of(name)
-    if isinstance(arguments["loss"], torch.nn.Module):
-        arguments["loss"].eval()
-    draws = 100 if PROGRAMS[name].is_random else 1
-    model = result.model
-    if PROGRAMS[name].loss_refers_to_model:
-        model = arguments["model"]
-        model.load_state_dict(result.model.state_dict())
-    values = [loss_of(arguments, model.eval(), arguments["test"]) for _ in range(draws)]
-    spread, mean = torch.std_mean(torch.stack(values).detach(), correction=0)
-    expected = pytest.approx(mean.item(), rel=tolerance, abs=4 * spread.item())
-    assert result.summary["final"]["eval_loss"] == expected
 
 
 @pytest.mark.parametrize("name", PROGRAMS)
@@ -198,8 +66,48 @@ def test_the_simulator_trains_a_program_as_if_it_were_large(large, name, tmp_pat
     assert_right_after_a_resume(name, config_of(name), tmp_path, monkeypatch)
 
 
-# Workers with different vocabularies would average different letters, so a run refuses that.
-ON_RAY = sorted(PROGRAMS.keys() - {"vocabulary_from_set"})
+def train_on_gpu(name, out):
+    config = config_of(name, sim={"device": "cuda"})
+    with pytest.MonkeyPatch.context() as patch:
+        assert_right_after_a_resume(name, config, out, patch)
+
+
+@pytest.mark.system
+@needs_compiler
+@pytest.mark.parametrize("name", ON_GPU)
+@pytest.mark.nightly_except("gpt_with_lambda", "character_lstm", "resnet", "plain_options")
+def test_the_simulator_trains_a_program_on_a_gpu(gpu_process, name, tmp_path):
+    config_of(name)  # skips the test if a package is missing
+    run_on_gpu(train_on_gpu, name, tmp_path)
+
+
+def losses_with_autocast(name, device, dtype):
+    keys = {"dtype": "float32", "gradient": {"autocast": dtype}, "sim": {"device": device}}
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(torch.backends.mkldnn, "enabled", False)  # its LSTM needs a recent CPU
+        return [*decentral.run(config_of(name, **keys)).metrics.loss]
+
+
+# These combine the outputs with tensors of another dtype, which plain PyTorch refuses too.
+WITHOUT_AUTOCAST = {
+    "callable_trainer_with_a_compiled_layer",
+    "loss_updates_a_buffer_of_the_model",
+    "method_of_a_trainer",
+    "plain_options",
+    "vq_vae",
+}
+
+
+@pytest.mark.system
+@needs_compiler
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+@pytest.mark.parametrize("name", sorted({*ON_GPU} - WITHOUT_AUTOCAST))
+@pytest.mark.nightly_except("resnet-bfloat16", "gpt_with_lambda-float16")
+def test_autocast_on_a_gpu_gives_the_losses_of_the_cpu(gpu_process, name, dtype):
+    config_of(name)  # skips the test if a package is missing
+    on_cpu, on_gpu = (run_on_gpu(losses_with_autocast, name, d, dtype) for d in ("cpu", "cuda"))
+    # The devices cast different operations, and bfloat16 has 8 significant bits.
+    assert on_gpu == pytest.approx(on_cpu, rel=0.05)
 
 
 @pytest.mark.parametrize("name", ON_RAY)

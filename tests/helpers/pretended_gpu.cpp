@@ -219,6 +219,12 @@ std::tuple<Tensor, Tensor, Tensor> lstm_cell(
   return {gates[3].sigmoid() * next.tanh(), next, sum};
 }
 
+// A GPU converts float16 within its kernel, which the CPU's kernel refuses.
+template <Tensor (*kernel)(const Tensor&, int64_t, bool)>
+Tensor softmax(const Tensor& x, int64_t dim, std::optional<at::ScalarType> dtype) {
+  return kernel(x.to(dtype.value_or(x.scalar_type())), dim, false);
+}
+
 // What torch asks a device: this one has one stream, and all its work is done at once.
 
 struct CUDAHooks final : at::CUDAHooksInterface {
@@ -279,6 +285,8 @@ TORCH_LIBRARY_IMPL(aten, CUDA, m) {
 }
 
 TORCH_LIBRARY_IMPL(aten, AutogradCUDA, m) {
+  m.impl("softmax.int", softmax<at::_softmax>);
+  m.impl("log_softmax.int", softmax<at::_log_softmax>);
   m.impl("_thnn_fused_lstm_cell", lstm_cell);
 }
 

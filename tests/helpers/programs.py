@@ -229,7 +229,7 @@ class Denoiser(nn.Module):
         self.network = mlp(7, 4)
 
     def forward(self, x):
-        time, noise = torch.randint(10, (len(x), 1)), torch.randn_like(x)
+        time, noise = torch.randint(10, (len(x), 1), device=x.device), torch.randn_like(x)
         noisy = self.signal[time].sqrt() * x + (1 - self.signal[time]).sqrt() * noise
         inputs = torch.cat([noisy, (time * self.frequencies).sin()], 1)
         return F.mse_loss(self.network(inputs), noise)
@@ -458,8 +458,9 @@ class Trainer:
         if not self.model.training:
             return with_weight_penalty(output, target, self.model[0].weight)
         with self.lock:
-            self.center.lerp_(output.detach().mean(0), 0.1)
-        return with_weight_penalty(output - 5 * self.center, target, self.model[0].weight)
+            self.center.lerp_(output.detach().mean(0).cpu(), 0.1)
+        center = self.center.to(output.device)
+        return with_weight_penalty(output - 5 * center, target, self.model[0].weight)
 
     __call__ = loss
 
@@ -482,7 +483,7 @@ def tensor_of_both_the_model_and_the_loss():
     trainer = Trainer()
     trainer.model.center = trainer.center
     trainer.model.register_forward_hook(
-        lambda model, inputs, output: output + model.training * model.center
+        lambda model, inputs, output: output + model.training * model.center.to(output.device)
     )
     return {"model": trainer.model, "loss": trainer.loss}
 
@@ -732,8 +733,8 @@ class Centered(nn.Linear):
     def forward(self, x):
         output = super().forward(x)
         if self.training:
-            self.center = 0.5 * self.center + 0.5 * output.detach().mean(0)
-        return output - self.center
+            self.center = 0.5 * self.center.to(x.device) + 0.5 * output.detach().mean(0)
+        return output - self.center.to(x.device)
 
 
 @program(state=lambda model, loss: [model.center])
@@ -939,3 +940,8 @@ def recommender():
 def embedding_with_max_norm():
     model = nn.Sequential(nn.EmbeddingBag(9, 4, max_norm=0.8), mlp())
     return {"model": model, "data": [((3 * x).long() % 9, y) for x, y in points()]}
+
+
+# Workers with different vocabularies would average different letters, so a run refuses that.
+ON_RAY = sorted(PROGRAMS.keys() - {"vocabulary_from_set"})
+ON_GPU = sorted(PROGRAMS.keys() - {"recommender"})  # the pretended GPU has no sparse gradients
