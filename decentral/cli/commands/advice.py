@@ -141,7 +141,11 @@ def doctor(
         float, Option(min=1, help="Seconds to wait for a node, or for a check of --gpus.")
     ] = 60,
     gpus: Annotated[
-        bool, Option("--gpus", help="Instead, train on the GPUs, kill a worker, and time a step.")
+        bool,
+        Option(
+            "--gpus",
+            help="Instead, simulate and train on the GPUs, kill a worker, and time a step.",
+        ),
     ] = False,
     as_json: AsJson = False,
 ) -> None:

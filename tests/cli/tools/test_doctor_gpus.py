@@ -16,6 +16,7 @@ def test_the_command_passes_on_cpus_and_says_what_it_has_not_shown():
     command = sys.executable, "-m", "decentral", "doctor", "--gpus", "--timeout", "200"
     report = subprocess.check_output(command, text=True)
     assert report.count("| passed |") == 8
+    assert report.count("| not shown | needs a GPU |") == 2
     assert "not shown: anything on a GPU; NCCL" in report
 
 

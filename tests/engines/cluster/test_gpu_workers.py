@@ -1,6 +1,7 @@
 """Runs on a Ray cluster whose workers have the pretended GPU, and whose driver has none."""
 
 import os
+import re
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 import decentral
-from decentral.cli.tools.doctor import gpu_task
+from decentral.cli.tools.doctor import gpu_simulator, gpu_task
 from decentral.cli.tools.doctor.gpus import CONFIG as DOCTOR
 from decentral.cli.tools.doctor.gpus import GpuChecks
 from decentral.config.reading import load
@@ -19,6 +20,8 @@ from decentral.errors import UserError, WorkerError
 from decentral.network import transport
 from tests.helpers import bucketed_task, pretended_gpu
 from tests.helpers.bucketed_task import CONFIG, assert_same_weights
+from tests.helpers.program_checks import assert_right_after_a_resume, config_of
+from tests.helpers.programs import ON_GPU, ON_RAY
 
 pytestmark = [pytest.mark.system, pretended_gpu.needs_compiler]
 
@@ -88,6 +91,16 @@ def test_the_others_continue_if_a_second_worker_dies_while_nccl_starts(tmp_path,
     summary = decentral.run(load(ON_GPUS, changes)).summary
     assert summary["status"] == "done"
     assert sorted(worker for each in summary["failures"] for worker in each["lost"]) == [0, 1]
+
+
+@pytest.mark.parametrize("name", sorted({*ON_RAY} & {*ON_GPU}))
+@pytest.mark.nightly_except("loss_module_knows_the_model")
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # of torch.compile, in the plain loop
+def test_workers_on_gpus_train_a_program(name, tmp_path, monkeypatch):
+    settings = {"gpus_per_worker": 1, "send_early": True, "ahead_s": 0}
+    config = config_of(name, engine="ray", workers=2, ray=settings)
+    config["task"]["driver"] = os.getpid()
+    assert_right_after_a_resume(name, config, tmp_path, monkeypatch)
 
 
 class Hits:
@@ -317,7 +330,39 @@ def test_the_doctor_passes(monkeypatch):
     assert checks.describe()["workers"] == "4, over nccl"
     rows = [checks.run(name, 200) for name in checks.checks]
     print(*rows, sep="\n")
-    assert {row.status for row in rows} == {"passed"}
+    others = {row.check: row.details for row in rows if row.status != "passed"}
+    assert others == {"the simulator with CUDA graphs": "no model has used a CUDA graph"}
+
+
+def wrong_on_gpus(workers, seed, body: str):
+    """The CNN fails on a GPU, and the class weights are ignored there."""
+
+    def fail(module, inputs):
+        if inputs[0].is_cuda:
+            raise RuntimeError("no kernel at 10.1.2.3")
+
+    def loss(output, target):
+        weight = None if output.is_cuda else task.loss.weight
+        return nn.functional.cross_entropy(output, target, weight)
+
+    task = gpu_simulator.task(workers, seed, body)
+    if body == "CNN":
+        task.model.register_forward_pre_hook(fail)
+    return decentral.Task(task.model, loss, task.train, task.test)
+
+
+def compare_wrong_task(process, cuda_graph):
+    gpu_simulator.CONFIG["task"]["name"] = f"{__name__}:wrong_on_gpus"
+    return gpu_simulator.compare_with_cpu(process, cuda_graph)
+
+
+@pytest.mark.nightly
+def test_the_doctor_names_the_models_that_the_simulator_gets_wrong_on_a_gpu(monkeypatch):
+    monkeypatch.setattr("decentral.cli.tools.doctor.gpus.compare_with_cpu", compare_wrong_task)
+    row = GpuChecks(RayConfig()).run("the simulator on a GPU", 200)
+    print(row)
+    assert row.status == "failed"
+    assert re.search(r"CNN failed .*no kernel at \(hidden\).*weighted loss \de-01", row.details)
 
 
 def trusting_aborted_groups(workers, seed, kill_at: int):

@@ -9,13 +9,14 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, TypeVar
 
 import ray
 import torch
 from torch import Tensor, nn
 
 import decentral
+from decentral.cli.tools.doctor.gpu_simulator import TOLERANCE, compare_with_cpu
 from decentral.cli.tools.doctor.gpu_task import (
     COMPILE_DISABLED,
     TIMED_STEPS,
@@ -62,6 +63,7 @@ TWO_PROCESSES = {"ray.processes_per_worker": 2, "ray.fsdp": False}
 TWO_GPUS = TWO_PROCESSES | {"ray.gpus_per_worker": 2}
 ADDRESS = r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b"
 
+T = TypeVar("T")
 Status = Literal["passed", "failed", "not shown"]
 Outcome = tuple[Status, str]
 
@@ -89,6 +91,8 @@ class GpuChecks:
         self._config = load(CONFIG | keys | {"ray": share | chosen})
         self._pairs = min(sum(gpus // 2 for gpus in self._gpus), MAX_WORKERS // 2)
         self.checks: dict[str, Callable[[], Outcome]] = {
+            "the simulator on a GPU": partial(self._compare_simulator, cuda_graph=False),
+            "the simulator with CUDA graphs": partial(self._compare_simulator, cuda_graph=True),
             **{name: partial(self._compare, *option) for name, option in OPTIONS.items()},
             "a machine as a worker": self._compare_machines,
             "a killed worker, then a resume": partial(self._kill_and_resume, {}),
@@ -125,8 +129,10 @@ class GpuChecks:
             with deadline(timeout_s + (COMPILE_S if name == QUANTIZED_CHECK else 0)):
                 status, details = self.checks[name]()
         except Exception as error:
+            status, details = "failed", f"{type(error).__name__}: {error}"
+        if status == "failed":
             hosts = [n[f"NodeManager{key}"] for n in self._nodes for key in ("Address", "Hostname")]
-            status, details = "failed", redact(f"{type(error).__name__}: {error}", hosts)
+            details = redact(details, hosts)
         return Row(name, status, details, round(time.monotonic() - began))
 
     def _train(self, keys: dict[str, Any], **options: Any) -> "decentral.Result":
@@ -137,6 +143,21 @@ class GpuChecks:
         error = float((real - simulated).norm() / simulated.norm())
         details = f"differs from the simulator by {error:.0e}; {tolerance:.0e} is allowed"
         return "passed" if error <= tolerance else "failed", details
+
+    def _compare_simulator(self, cuda_graph: bool) -> Outcome:
+        """Simulate in a worker's process, because the driver may have no GPU."""
+        if not any(self._gpus):
+            return "not shown", "needs a GPU"
+        models = self._call_on_worker(1, compare_with_cpu, cuda_graph)
+        differences = ", ".join(f"{name} {each}" for name, each in models.items())
+        details = f"differences from the CPU: {differences}; {TOLERANCE:.0e} is allowed"
+        if not all(each.difference <= TOLERANCE for each in models.values()):
+            return "failed", details
+        if not cuda_graph:
+            return "passed", details
+        if with_graph := [name for name, each in models.items() if each.used_graph]:
+            return "passed", f"{details}; with a graph: {', '.join(with_graph)}"
+        return "not shown", "no model has used a CUDA graph"
 
     def _compare_machines(self) -> Outcome:
         if not any(self._gpus):
@@ -207,10 +228,15 @@ class GpuChecks:
         return "passed", f"{details}; the codec was compiled"
 
     def _ddp_step_seconds(self, fp16: bool) -> float:
+        size = TIMED_SIZE[any(self._gpus)]
+        return self._call_on_worker(self._config.workers, ddp_step_seconds, *size, fp16)
+
+    def _call_on_worker(self, processes: int, function: Callable[..., T], *arguments: Any) -> T:
+        """Call `function` in all `processes` of a new worker, and return the first one's result."""
         config = self._config
         needs = Needs(
             1,
-            [config.workers],
+            [processes],
             0,
             config.ray.gpus_per_worker,
             on_failure="stop",
@@ -219,7 +245,7 @@ class GpuChecks:
         )
         with muted(), closing(WorkerGroup(needs, 1, lambda _: None, stays=True)) as group:
             group.start(0)
-            (handle := group.workers[0]).call(ddp_step_seconds, *TIMED_SIZE[any(self._gpus)], fp16)
+            (handle := group.workers[0]).call(function, *arguments)
             while not handle.has_answered:
                 list(group.poll())
         return handle.answers[0]
