@@ -26,6 +26,7 @@ from decentral.cli.tools.doctor.gpu_task import (
 )
 from decentral.config.reading import load
 from decentral.config.schema import RayConfig
+from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.ray_processes import Needs
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.engines.loop.callbacks import Progress
@@ -148,7 +149,7 @@ class GpuChecks:
         """Simulate in a worker's process, because the driver may have no GPU."""
         if not any(self._gpus):
             return "not shown", "needs a GPU"
-        models = self._call_on_worker(1, compare_with_cpu, cuda_graph)
+        models = self._call_on_worker(1, partial(compare_with_cpu, cuda_graph=cuda_graph))
         differences = ", ".join(f"{name} {each}" for name, each in models.items())
         details = f"differences from the CPU: {differences}; {TOLERANCE:.0e} is allowed"
         if not all(each.difference <= TOLERANCE for each in models.values()):
@@ -228,10 +229,11 @@ class GpuChecks:
         return "passed", f"{details}; the codec was compiled"
 
     def _ddp_step_seconds(self, fp16: bool) -> float:
-        size = TIMED_SIZE[any(self._gpus)]
-        return self._call_on_worker(self._config.workers, ddp_step_seconds, *size, fp16)
+        width, batch_size = TIMED_SIZE[any(self._gpus)]
+        timed = partial(ddp_step_seconds, width=width, batch_size=batch_size, fp16=fp16)
+        return self._call_on_worker(self._config.workers, timed)
 
-    def _call_on_worker(self, processes: int, function: Callable[..., T], *arguments: Any) -> T:
+    def _call_on_worker(self, processes: int, function: Callable[[ProcessActor], T]) -> T:
         """Call `function` in all `processes` of a new worker, and return the first one's result."""
         config = self._config
         needs = Needs(
@@ -245,7 +247,7 @@ class GpuChecks:
         )
         with muted(), closing(WorkerGroup(needs, 1, lambda _: None, stays=True)) as group:
             group.start(0)
-            (handle := group.workers[0]).call(function, *arguments)
+            (handle := group.workers[0]).call(function)
             while not handle.has_answered:
                 list(group.poll())
         return handle.answers[0]
