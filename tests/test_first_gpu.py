@@ -80,7 +80,7 @@ def test_class_weights_follow_the_model_and_the_users_own_stay(form):
 
 
 def with_changed_class_weights(folder):
-    """As `with_class_weights`, with a callback that changes them, and a resume on the CPU."""
+    """As `with_class_weights`, with a callback that changes them, and a resume on each device."""
     results = []
     for name, sim in {"gpu": GPU, "cpu": CPU}.items():
         loss = nn.CrossEntropyLoss(torch.tensor([1.0, 5.0], dtype=torch.float64))
@@ -91,16 +91,37 @@ def with_changed_class_weights(folder):
         keys = {"out": folder / name, "callbacks": [change], "record": {"every": 2}}
         keys["checkpoint"] = {"every": 6}
         results += [weights(run(classifier(loss), sim, **keys))]
-        results += [weights(run(classifier(loss), CPU, steps=9, auto_resume=True, **keys))]
-    return results[:2], results[2:]
+        for steps, device in (12, sim), (18, CPU):
+            results += [
+                weights(run(classifier(loss), device, steps=steps, auto_resume=True, **keys))
+            ]
+    return results[:3], results[3:]
 
 
 def test_a_callback_and_a_resume_reach_class_weights_on_the_gpu(tmp_path):
     torch.testing.assert_close(*run_on_gpu(with_changed_class_weights, tmp_path))
 
 
+class OnCpu(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("counts", torch.tensor([1.0, 5.0], dtype=torch.float64))
+
+    def forward(self, output, target):
+        return F.cross_entropy(output, target, output.new_tensor(self.counts.numpy()))
+
+
+def with_loss_on_cpu(sim):
+    return weights(run(classifier(OnCpu()), sim))
+
+
+def test_a_loss_that_works_as_it_is_keeps_its_tensors_on_the_cpu():
+    torch.testing.assert_close(run_on_gpu(with_loss_on_cpu, GPU), with_loss_on_cpu(CPU))
+
+
 def with_numpy_metric(sim):
     def error(output, target):
+        output += torch.tensor([0.0, 0.1], device=output.device)  # a second call would show
         return (output.argmax(-1).numpy() != target.numpy()).mean()
 
     return run(classifier(metrics={"error": error}), sim).summary["final"]["eval_error"]

@@ -26,7 +26,7 @@ class EvaluationPlan:
         gathered: The metrics that are computed once, on the outputs of all batches.
         kept: Which leaves of the model's output are gathered.
         unmergeable: The metric objects that must see all batches in one process.
-        on_cpu: The metric functions that may fail on the GPU, such as scikit-learn's.
+        on_cpu: The metric functions that fail on the GPU, such as scikit-learn's.
         entries: For a loss or metric that returns a dict, the names of its recorded entries.
         alignment: How the loss pairs a sequence's scores with its targets, if that is known.
         head: Which of the loss's cross entropies gives the default accuracy, counted from the

@@ -318,15 +318,6 @@ class Task:
         return [*inspect.signature(self._signature).parameters] if is_dict else []
 
     @property
-    def on_device(self) -> frozenset[str]:
-        """The names of the functions that must run on the model's device.
-
-        Other metrics get their arguments on the CPU if they need that, and metric objects are
-        copied to the device for each evaluation.
-        """
-        return self.take_model | {"loss"}
-
-    @property
     def all_metrics(self) -> dict[str, Metric]:
         """The functions to evaluate besides the loss: `accuracy`, if defined, and `metrics`."""
         accuracy = {} if self.accuracy is None else {"accuracy": self.accuracy}

@@ -20,9 +20,10 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import first_line
 from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
-from decentral.tasks.task import Task
+from decentral.tasks.task import OWN_FUNCTIONS, Task
 from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
 from decentral.training.model.module_copies import copy_module, is_expanded
+from decentral.training.model.user_objects import functions_of
 from decentral.utils.files import atomic
 from decentral.utils.messages import say, warn
 from decentral.utils.states import load_safely, save_state
@@ -93,11 +94,15 @@ def _tensors(experiment: Experiment) -> dict[str, Tensor]:
     """Return the tensors that a restart may build differently, named as in a fingerprint."""
     model = experiment.task.model
     names = {id(p): FROZEN + name for name, p in model.named_parameters()}
+    # A function that is copied to the simulator's GPU resumes like the user's own on a CPU.
+    functions = functions_of(model) if experiment.config.simulates_on_gpu else None
+    moved = functions.originals.moved if functions is not None else ()
+    skipped = tuple(f"model.{OWN_FUNCTIONS}.{name}." for name in moved)
     tensors = {}
     for path, tensor in untrained_tensors(model).items():
         # Workers that call a task's function get only parameters and buffers from the driver.
         is_restorable = id(tensor) in names or _is_built_by_script(experiment)
-        if is_restorable and not is_expanded(tensor):
+        if is_restorable and not is_expanded(tensor) and not path.startswith(skipped):
             tensors[names.get(id(tensor), path)] = tensor.detach()
     return tensors
 

@@ -3,7 +3,6 @@
 import copy
 import math
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -69,11 +68,9 @@ def on_cpu(nest: Any) -> Any:
 
 
 def with_cpu_metrics(task: Task, names: Sequence[str]) -> Task:
-    """Return a task whose metric functions `names` run on the CPU if they fail on the GPU."""
+    """Return a task whose metric functions `names` get their arguments on the CPU."""
 
     def score(name: str, output: Any, target: Any) -> Any:
-        with suppress(Exception):
-            return task.score(name, output, target)
         result = task.score(name, *on_cpu((output, target)))
         return result if isinstance(result, Mapping) else float(result)
 

@@ -54,7 +54,7 @@ from decentral.network.checksums import digest
 from decentral.records.run_directory import EMA
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.collation import Batch, Collated, require_target, size_of, target_of
-from decentral.tasks.batches.nests import moved, tensors_in
+from decentral.tasks.batches.nests import map_leaves, moved, tensors_in
 from decentral.tasks.data import is_collated, is_integer
 from decentral.tasks.loaders import batch_sizes
 from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
@@ -318,6 +318,10 @@ def _batch_size(training: int, sample_bytes: int, data: Data) -> int:
     fits = max(1, min(BATCH, MAX_TENSOR_BYTES // sample_bytes), TINY_TENSOR_BYTES // sample_bytes)
     size = max(training, 2 ** int(math.log2(fits)))
     return min(size, COLLATED_BATCH if isinstance(data, Collated) else MAX_PASS_SIZE)
+
+
+def _on_gpu(leaf: Any) -> Any:
+    return leaf.detach().cuda() if isinstance(leaf, Tensor) else leaf
 
 
 @contextmanager
@@ -653,8 +657,11 @@ class _MetricTrial:
                 raise
             value = self._task.score(name, *on_cpu((output, target)))
             self._on_cpu.append(name)
-        if self._experiment.config.simulates_on_gpu:  # its trial runs on the CPU
-            self._on_cpu.append(name)
+        if self._experiment.config.simulates_on_gpu:  # its trial has a model on the CPU
+            try:
+                self._task.score(name, *map_leaves(_on_gpu, (output, target)))
+            except Exception:
+                self._on_cpu.append(name)
         self._checked(name, value)
         try:
             is_loss = self._task.loss is model_loss

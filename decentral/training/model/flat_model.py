@@ -102,8 +102,8 @@ class FlatModel:
         self.module = cast_module(module, dtype, base).to(device)
         self.module.train()  # an override may return None
         if device != "cpu" and (functions := functions_of(module)) is not None:
-            for function in functions.values():
-                move_function_(function, device, functions.originals.shared)
+            for name in functions.originals.moved:
+                move_function_(functions[name], device, functions.originals.shared)
         self.caller = _Caller(self.module)
         self._slots = _slots(self.module)
         self.caches: set[str] = set()  # buffers whose values are in the module instead of `b`

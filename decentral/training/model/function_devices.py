@@ -10,6 +10,18 @@ from torch.utils.data import Dataset
 
 from decentral.tasks.object_paths import walk
 from decentral.tasks.snapshot import is_library_class
+from decentral.tasks.task import Task
+
+
+def moves_on_worker(task: Task, name: str) -> bool:
+    """Return whether a real worker moves the loss or metric `name` to its GPU.
+
+    It moves modules, and torch's own functions. A metric of the output runs on the CPU instead.
+    """
+    function = {"loss": task.loss, **task.all_metrics}[name]
+    package = str(getattr(function.func, "__module__", "")) if isinstance(function, partial) else ""
+    is_movable = isinstance(function, nn.Module) or package.startswith("torch.")
+    return is_movable and (name == "loss" or name in task.take_model)
 
 
 def has_tensors_to_move(function: Any) -> bool:

@@ -6,7 +6,7 @@ shared_parts.py finds what the copies share, and user_objects.py passes the user
 """
 
 import copy
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -14,6 +14,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config.schema import Config
+from decentral.tasks import fetch
 from decentral.tasks.compiled import original
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import OWN_FUNCTIONS, Metric, Task, is_stateful
@@ -21,7 +22,7 @@ from decentral.training.model import trials
 from decentral.training.model.changed_tensors import MAX_BYTES
 from decentral.training.model.closures import Rebinder
 from decentral.training.model.flat_model import FlatModel
-from decentral.training.model.function_devices import has_tensors_to_move
+from decentral.training.model.function_devices import has_tensors_to_move, moves_on_worker
 from decentral.training.model.module_copies import copy_with_memo
 from decentral.training.model.shared_parts import (
     data_parts,
@@ -45,24 +46,69 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     for name, function in {"loss": task.loss, **task.all_metrics}.items():
         parts = [] if is_stateful(function) else rebinder.parts_reached_by(function)
         has_weights = any(isinstance(part, nn.Module | nn.Parameter) for part in parts)
-        # The simulator must not move the user's own object to its GPU.
-        moves = config.simulates_on_gpu and name in task.on_device and has_tensors_to_move(function)
-        if has_weights or moves or (parts and _pass_changes_parts(task, function, shard, config)):
+        if has_weights or (parts and _pass_changes_parts(task, function, shard, config)):
             functions[name] = function
+    moved = {name: f for name, f in functions.items() if moves_on_worker(task, name)}
+    if config.simulates_on_gpu:  # it must not move the user's own objects
+        moved = _failing_on_gpu(task, functions, memo, shard, config)
+        functions |= moved
     if not functions:
         return task
-    shared = data_parts(task, functions.values(), memo)
-    shared += uncopyable_parts(functions.values(), memo | {id(part): part for part in shared})
+    shared = _uncopied_parts(task, functions, memo)
     large = large_parts(functions.values(), {*memo, *map(id, shared)})
     if large and not _may_train_loss(task):
         shared += _constant_parts(task, UserObjects(model, functions, shared), large, shard, config)
     if isinstance(task.loss, nn.Module):  # it may hold a large teacher
         memo |= {id(p): p for p in task.loss.parameters() if not p.requires_grad}
-    _add_functions(copied, UserObjects(model, functions, shared), memo)
+    _add_functions(copied, UserObjects(model, functions, shared, [*moved]), memo)
     task = copy.copy(task)
     task.model = copied
     task.loss = task.loss_for(copied)
     return task
+
+
+def _uncopied_parts(task: Task, functions: Mapping[str, Metric], memo: dict[int, Any]) -> list[Any]:
+    """Return the parts of `functions` that are data, or that cannot be copied."""
+    shared = data_parts(task, functions.values(), memo)
+    return shared + uncopyable_parts(functions.values(), memo | {id(part): part for part in shared})
+
+
+def _failing_on_gpu(
+    task: Task, own: Mapping[str, Metric], memo: dict[int, Any], shard: Tensor, config: Config
+) -> dict[str, Metric]:
+    """Return the functions with tensors on the CPU that fail with a model on the GPU.
+
+    The others may need their tensors where they are. `own` has those that depend on the model.
+    """
+    functions = {
+        name: function
+        for name, function in {"loss": task.loss, **task.all_metrics}.items()
+        if (name == "loss" or name in task.take_model or name in own)
+        and has_tensors_to_move(function)
+    }
+    if not functions:
+        return {}
+    originals = UserObjects(original(task.model), own, _uncopied_parts(task, own, memo))
+    samples = torch.arange(config.task.batch_size)
+    samples = shard[samples % len(shard)] if len(shard) else samples
+    for name in [*functions]:
+        with trials.optional(task):
+            model = _trial_model(task, originals, config, config.sim.device)[0]
+            with model.precision():
+                task.compute(model.module, model.cast(fetch(task.train, samples)), [name])
+            del functions[name]
+    return functions
+
+
+def _trial_model(
+    task: Task, originals: UserObjects, config: Config, device: str = "cpu"
+) -> tuple[FlatModel, dict[int, Any]]:
+    """Return a copy of the task's model that holds its functions, and the memo of that copy."""
+    memo: dict[int, Any] = {}
+    module = memo[id(task.model)] = copy_with_memo(original(task.model), memo)
+    _add_functions(module, originals, memo)
+    dtype = getattr(torch, config.dtype)
+    return FlatModel(module, dtype, device, config.gradient.autocast, with_x=False), memo
 
 
 def _add_functions(model: nn.Module, originals: UserObjects, memo: dict[int, Any]) -> None:
@@ -94,11 +140,8 @@ def _constant_parts(
     only the parts that are too large to copy are returned.
     """
     with trials.optional(task):
-        memo: dict[int, Any] = {}
-        module = memo[id(task.model)] = copy_with_memo(original(task.model), memo)
-        _add_functions(module, originals, memo)
-        dtype = getattr(torch, config.dtype)
-        model = FlatModel(module, dtype, autocast=config.gradient.autocast, with_x=False)
+        model, memo = _trial_model(task, originals, config)
+        module = model.module
         # The statistics of a norm, unlike the user's counters, do not start anything later.
         norms = [layer for layer in module.modules() if hasattr(layer, "running_mean")]
         statistics = [buffer for layer in norms for buffer in layer.buffers()]

@@ -71,11 +71,19 @@ class UserObjects:
 
     Attributes:
         shared: The parts of the functions that are never copied.
+        moved: The names of the functions whose copies move to the GPU with the model.
         copies: The copies that exist in this process.
     """
 
-    def __init__(self, model: nn.Module, functions: Mapping[str, Metric], shared: Sequence[Any]):
+    def __init__(
+        self,
+        model: nn.Module,
+        functions: Mapping[str, Metric],
+        shared: Sequence[Any],
+        moved: Sequence[str] = (),
+    ):
         self.functions = functions
+        self.moved = moved
         self.roots: dict[str, Any] = {MODEL: model, **functions}
         self.shared = shared
         self.copies: WeakValueDictionary[int, OwnFunctions] = WeakValueDictionary()
