@@ -195,7 +195,10 @@ class ElasticPeers(Peers):
             raise UserError(ONE_WRAP)
         result, is_of_all = self._elastic.together(purpose, exchange)
         if not is_of_all:
-            warn("Without the others at step %d, the mean is this model alone.", self.steps)
+            warn(
+                "Could not average with the other workers at step %d; using this worker's model.",
+                self.steps,
+            )
         return result
 
     def shared(self, text: str) -> str:

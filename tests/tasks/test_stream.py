@@ -143,7 +143,7 @@ def task_of(read):
 
 def test_a_function_that_gives_other_samples_the_second_time_is_refused():
     once = iter([(torch.ones(1) * n, torch.ones(1)) for n in range(9)])
-    with pytest.raises(decentral.UserError, match=r"began with another sample .* open the files"):
+    with pytest.raises(decentral.UserError, match=r"began with another sample .* So open files"):
         fetch(task_of(lambda worker, epoch: once).train, torch.tensor([0]))
 
 

@@ -70,7 +70,7 @@ def test_a_run_whose_workers_all_diverge_stays_so():
     assert not problem.parameters.isfinite().any()
 
 
-def test_averages_are_those_of_what_is_finite():
+def test_averages_skip_non_finite_values():
     """By hand: a path of three workers with the weights 2/3 1/3 0, 1/3 1/3 1/3, 0 1/3 2/3."""
     nan, inf = math.nan, math.inf
     x = torch.tensor([[1.0, 2, nan], [4, nan, nan], [inf, 8, nan]], dtype=torch.float64)
@@ -87,7 +87,7 @@ def test_averages_are_those_of_what_is_finite():
 
 
 def messages(n):
-    """Of n workers; one lacks a number, and one has none."""
+    """Return n messages. Worker 1 has one infinity, and worker 2 only NaN."""
     x = torch.arange(12.0 * n, dtype=torch.float64).view(n, 12).sin()
     x[1, 5], x[2] = math.inf, math.nan
     return x

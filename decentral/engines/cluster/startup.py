@@ -129,7 +129,7 @@ class Startup:
         buckets = len(split_buckets(tensor_bytes_of(self._experiment)))
         if reason := SendingPlan(self._experiment.config, algorithm, buckets).why_not_early():
             if recipe_sends_early(self._experiment.config, algorithm):
-                reason += "; with algorithm.ddp_recipe=true, it does not"
+                reason += "; set algorithm.ddp_recipe=true to send during the backward pass"
             say(LEAVE_LATE.format(reason))
 
     def _describe_backend(self) -> None:

@@ -55,7 +55,7 @@ class Membership:
         self._update_order(batch)
 
     def repair_tensors(self) -> None:
-        """Restart each worker with an untrained tensor that is not finite, unlike the others'.
+        """Reset each worker with NaN or infinity in an untrained tensor, unless all have it there.
 
         Gossip restores such a worker's weights, but only a global average would restore a tensor
         such as a queue of features.

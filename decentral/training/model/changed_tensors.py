@@ -21,8 +21,9 @@ from decentral.training.model.flat_model import local
 from decentral.training.model.module_copies import is_expanded
 from decentral.training.model.user_objects import functions_of
 
-# The limits of `without_large_base`.
-MAX_COPIES = 2  # of the trained parameters, such as moving averages, beside the limits below
+# `without_large_base` keeps untrained tensors, such as moving averages, up to MAX_COPIES times the
+# size of the trained parameters, plus one of the limits in bytes.
+MAX_COPIES = 2
 MAX_BYTES = 2**27  # for all tensors
 MAX_PART_BYTES = 2**23  # for the smallest tensors of a larger model
 
@@ -81,9 +82,9 @@ class ChangedTensors:
 def load_tensors(model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
     """Load changed tensors into the model and the loss.
 
-    Values are copied in place, so that views stay views. But training may have replaced a tensor
-    that cannot hold its successor: one that is expanded, has another dtype, or shares memory with a
-    tensor that now differs. Such a tensor gets its own memory.
+    Values are copied in place, so that views stay views. That is impossible if a tensor is
+    expanded, has another dtype than the saved value, or shares memory with a tensor that now
+    differs. Such a tensor gets its own memory.
     """
     held = _HeldTensors(model, loss)
     for name in held.aliases().keys() & state.keys():

@@ -1,7 +1,7 @@
 """Runs the trials of a task before its training, so that they never harm a correct program.
 
-Every trial runs `isolated`. A run is refused only if a plain pass fails too, or if its result is
-shown to be wrong. So all but the plain passes are `optional`, and their errors mean nothing.
+Every trial runs `isolated`. A run is refused only if an ordinary forward and backward pass fails,
+or if its result is shown to be wrong. Other trials use `optional`, which ignores their errors.
 """
 
 import math

@@ -337,7 +337,7 @@ def test_a_plan_ranks_by_the_time_to_the_same_loss():
         assert rank([*rows, ddp]).index(ddp) == place
 
 
-def test_only_those_that_others_beat_in_all_that_counts_are_left_out():
+def test_only_dominated_candidates_are_removed():
     beaten = row("beaten", 1.1, 95.0)
     rows = [*ROWS, beaten]
     assert [e.candidate.topology for e in undominated(rows)] == [
@@ -398,7 +398,7 @@ def test_an_arm_too_slow_to_be_looked_at_is_not_dropped():
     assert latest["late"].reached_s == 50
 
 
-def test_those_that_were_dropped_go_on_if_no_other_gets_there():
+def test_dropped_arms_resume_if_none_reaches_the_target():
     """Eight lead early and stall; the last begins slowly and alone arrives."""
     curves = {i: lambda t: max(0.2, 1 - t / 5) for i in range(8)}
     curves[8] = lambda t: 1 - (t / 60) ** 3
