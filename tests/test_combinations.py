@@ -11,6 +11,7 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.device_mesh import init_device_mesh
+from torch.utils.data import DataLoader
 
 import decentral
 from decentral import UserError
@@ -72,6 +73,7 @@ BY_SAMPLES, HALF = {"weighting": "samples"}, method("diloco", period=8) | {"part
 RECIPE = method("local_sgd", period=8, ddp_recipe=True)
 FULL = {"task.sampling": "full", "task.batch_size": None}
 STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0))] * 8))
+SAMPLED = task(train=DataLoader([(torch.ones(2), 0)] * 64, 2, sampler=range(32)))
 
 REFUSED = {
     "buffers: cannot be averaged": fault("delay", probability=0.5, steps=1)
@@ -238,6 +240,8 @@ REFUSED = {
     "task.validation: the stream of .* remove": STREAM | {"task.validation": 0.1},
     "task.partition: the stream of .* remove": STREAM | {"task.partition": {"kind": "iid"}},
     "task.sampling: does not work with a stream": STREAM | {"task.sampling": "replacement"},
+    "task.sampling: the loader's sampler": SAMPLED | {"task.sampling": "replacement"},
+    "weighting: all workers draw from the loader's sampler": SAMPLED | BY_SAMPLES,
     "buffers: does not work with a stream": STREAM | {"buffers": "recalibrate"},
     "diagnostics: does not work with a stream": STREAM | {"diagnostics": TRACE},
     "ray.readers: does not work with a stream": STREAM | {"ray.readers": 2},

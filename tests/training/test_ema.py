@@ -10,7 +10,7 @@ from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
 import decentral
 from decentral.analysis.results.groups import group
-from decentral.analysis.results.ranking import main_column
+from decentral.analysis.results.ranking import main_columns
 from decentral.analysis.results.runs import read, read_all
 from decentral.config.reading import load
 from decentral.engines.experiment import build
@@ -322,7 +322,7 @@ def test_it_ranks_a_sweep(pick, tmp_path):
     assert comparison.failed.empty
     groups = group(read_all([tmp_path]))
     main = "eval_accuracy_ema" if pick is None else "eval_loss_ema"
-    assert main_column(groups) == main
+    assert main_columns(groups)[0].name == main
     if pick is not None:
         assert [each.values["ema"]["decay"] for each in comparison.picked] == [0.5]
 

@@ -150,14 +150,12 @@ def test_a_replacement_has_replayed_its_stream_before_it_joins(cluster, quick):
         assert run.engine.ask(open_stream) == [(4 * 24, True)] * 2
 
 
-def test_prefetching_skips_through_a_stream_without_starting_it_again(monkeypatch):
-    reader = Reader(counting_task(1, 0).train, StreamSampler(4, 0, [0]), processes=1)
-    starts = []
-    monkeypatch.setattr(
-        reader, "_prefetch_from", lambda step: starts.append(step) or iter(range(step, 99))
-    )
-    assert [reader(5), reader(6), reader(20)] == [5, 6, 20]
-    assert starts == [5]
+def test_prefetching_skips_through_a_stream_without_starting_it_again():
+    data, sampler, forks = counting_task(1, 0).train, StreamSampler(4, 0, [0]), []
+    reader = Reader(data, sampler, processes=1, before_fork=lambda: forks.append(1))
+    for step in 5, 6, 20:
+        torch.testing.assert_close(reader(step), Reader(data, sampler)(step))
+    assert forks == [1]
 
 
 @pytest.mark.parametrize(

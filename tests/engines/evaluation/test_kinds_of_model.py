@@ -12,7 +12,7 @@ from torch.utils.data import default_collate
 import decentral
 from decentral import Task
 from decentral.analysis.results.groups import group
-from decentral.analysis.results.ranking import main_column
+from decentral.analysis.results.ranking import main_columns
 from decentral.analysis.results.runs import read_all
 from decentral.config.reading import load
 from decentral.engines.preflight import prepare
@@ -267,7 +267,7 @@ def test_a_doubtful_accuracy_is_recorded_but_decides_no_winner(loss, main, tmp_p
     result = decentral.run(config_of(Task(nn.Linear(5, 5), loss, (X, Y), (X, Y))), out=tmp_path)
     right = (result.model(X).argmax(1) == Y).double().mean().item()
     assert result.summary["final"]["eval_accuracy"] == pytest.approx(right)
-    assert main_column(group(read_all([tmp_path]))) == main
+    assert main_columns(group(read_all([tmp_path])))[0].name == main
 
 
 def test_equal_workers_have_similar_results_if_the_classes_alternate():
