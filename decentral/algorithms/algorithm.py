@@ -95,7 +95,7 @@ class Algorithm:
 
     @property
     def averaging_pattern(self) -> AveragingPattern:
-        """When workers average, for `ddp_recipe`. A period that adapts counts as it begins."""
+        """When workers average, for `ddp_recipe`. An adaptive schedule uses its first period."""
         schedule = self.schedule
         period = schedule.initial_period if isinstance(schedule, Adaptive) else schedule.period
         return AveragingPattern(period, self.gossip_period if self.needs_topology else None)

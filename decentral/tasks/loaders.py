@@ -34,7 +34,7 @@ class Loader:
         drop_last: Whether the last batch of a sampler's epoch is dropped if it is short.
         num_workers: The number of the loader's processes.
         has_ready_batches: Whether each item of the data set is a batch.
-        warning: A doubt about held-out data, if any.
+        warning: A warning about the sampler of held-out data, if any.
         order: The batches of `sampler` in one run. See `for_run`.
     """
 

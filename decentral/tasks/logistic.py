@@ -37,7 +37,7 @@ def logistic(
     Worker i minimises f_i(x) = mean_m ln(1 + exp(-y_im h_im'x)) over its samples m.
     h ~ N(0, 10 I) [dim]; y = +1 with probability 1 / (1 + exp(-h'x_i*)), else -1; x_i* ~ N(0, I).
     This is the setting of Chen et al., "Accelerating gossip SGD with periodic global averaging",
-    ICML 2021 (arXiv 2105.09080). As we recall, they also scale x* to the length 1.
+    ICML 2021 (arXiv 2105.09080). Whether they scale x* to unit length is not verified.
 
     Training starts at zero, and the models are evaluated on the training data.
 

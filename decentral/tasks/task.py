@@ -671,7 +671,7 @@ def _only_collate(
 
 
 def with_order(task: Task, seed: int, batch_size: int | None) -> Task:
-    """Return a copy of `task` with its `order`, if it has a sampler. See `Loader.for_run`."""
+    """Return `task` with the batch order of its sampler, if any. See `Loader.for_run`."""
     data = {"train": task.train, **task.held_out}
     has_loader = any(isinstance(each, DataLoader) for each in data.values())
     if has_loader or any(each.data is not data.get(n) for n, each in loaders_of(task).items()):

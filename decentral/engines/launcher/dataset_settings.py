@@ -32,9 +32,10 @@ class DatasetSettings:
 
     @contextmanager
     def for_new_processes(self) -> Iterator[None]:
-        """Hide the files and connections that the data set has opened, and accept its changes.
+        """Hide the files and connections that the data set has opened, within the context.
 
-        Forked processes would otherwise share them, and read each other's samples.
+        Forked processes would otherwise share them, and read each other's samples. On exit, the
+        current attributes become the baseline of `have_changed`.
         """
         opened = [
             (now, key, value, first.get(key, ABSENT))

@@ -489,7 +489,7 @@ class StackedGradient:
         return torch.cat([each(self._model) for each in passes])
 
     def _passes_on_gpu(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None) -> Tensor:
-        """Do `_passes`, and halve the chunks for good whenever one does not fit into memory."""
+        """Like `_passes`, but permanently halve the chunk size after an out-of-memory error."""
         losses = []
         start = 0
         while start < len(batch[0]):

@@ -139,7 +139,7 @@ class SamplerOrder:
         parts = [part for part in self._parts_of(self._sampler) if not isinstance(part, Dataset)]
         with forked_generators():
             seed_generators(int(hash64(_EPOCHS, self._seed, number)) % 2**63)
-            # Inner samplers come first, so that an outer one has the last word.
+            # Inner samplers come first, so that an outer sampler can override their epoch.
             for part in reversed(parts):
                 if callable(getattr(type(part), "set_epoch", None)):
                     part.set_epoch(number)

@@ -142,7 +142,7 @@ def _constant_parts(
     with trials.optional(task):
         model, memo = _trial_model(task, originals, config)
         module = model.module
-        # The statistics of a norm, unlike the user's counters, do not start anything later.
+        # Unlike a user's counter, the running statistics of a norm trigger no later change.
         norms = [layer for layer in module.modules() if hasattr(layer, "running_mean")]
         statistics = [buffer for layer in norms for buffer in layer.buffers()]
         before = Snapshot(
