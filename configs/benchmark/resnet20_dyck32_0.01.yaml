@@ -3,8 +3,7 @@
 # workers' own models there, in the order below: 71.5, 84.7, 83.6, 84.8.
 # What the papers' program calls the Dyck graph is another one with three neighbours each, which
 # mixes more slowly (beta 0.854, not 0.809).
-# 12 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 12 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: resnet20_dyck32-0.01
 workers: 32
 steps: 9800

@@ -1,8 +1,7 @@
 # Unequal data: ResNet-20 on CIFAR-10, 16 workers on a ring, Dirichlet 0.1.
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 57.5, 70.3, 81.8, 79.8, 85.2, 86.1, 86.7.
-# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: resnet20_ring16-0.1
 workers: 16
 steps: 19600

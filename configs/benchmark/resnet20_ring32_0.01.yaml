@@ -1,8 +1,7 @@
 # Unequal data: ResNet-20 on CIFAR-10, 32 workers on a ring, Dirichlet 0.01.
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 21.5, 49.2, 55.2, 44.0, 60.3, 76.3, 76.1.
-# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: resnet20_ring32-0.01
 workers: 32
 steps: 9800

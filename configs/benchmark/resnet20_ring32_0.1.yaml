@@ -1,8 +1,7 @@
 # Unequal data: ResNet-20 on CIFAR-10, 32 workers on a ring, Dirichlet 0.1.
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 45.1, 52.5, 80.3, 72.4, 82.1, 81.5, 85.6.
-# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: resnet20_ring32-0.1
 workers: 32
 steps: 9800

@@ -2,8 +2,7 @@
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 84.8, 85.9, 85.3, 86.4.
 # The papers' torus is a ring with links to the workers four places further.
-# 12 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 12 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: resnet20_torus32-0.01
 workers: 32
 steps: 9800

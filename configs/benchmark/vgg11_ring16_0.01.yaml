@@ -1,8 +1,7 @@
 # Unequal data: VGG-11 on CIFAR-10, 16 workers on a ring, Dirichlet 0.01.
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 40.7, 70.6, 63.1, 65.3, 75.7, 75.7, 76.8.
-# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: vgg11_ring16-0.01
 workers: 16
 steps: 19600

@@ -1,8 +1,7 @@
 # Unequal data: VGG-11 on CIFAR-10, 16 workers on a ring, Dirichlet 0.1.
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 66.0, 76.1, 75.4, 82.4, 80.9, 83.6, 83.5.
-# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 21 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: vgg11_ring16-0.1
 workers: 16
 steps: 19600

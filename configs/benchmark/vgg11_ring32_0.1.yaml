@@ -1,8 +1,7 @@
 # Unequal data: VGG-11 on CIFAR-10, 32 workers on a ring, Dirichlet 0.1.
 # Settings and figures are those of Ghaderyan and Werner 2026 (arXiv 2611.16871). Accuracy of the
 # workers' own models there, in the order below: 74.4, 83.6, 77.2, 81.8.
-# 12 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images. All
-# rows are in benchmarks/methods/README.md.
+# 12 runs of 200 epochs, for a GPU: set sim.device=cuda. The first run downloads the images.
 name: vgg11_ring32-0.1
 workers: 32
 steps: 9800

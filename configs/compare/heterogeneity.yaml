@@ -2,8 +2,8 @@
 # extreme heterogeneity (Dirichlet alpha 1, 0.1 and 0.01), each with four learning rates. It follows
 # the table of Vogels et al. 2021 (RelaySGD, arXiv 2110.04175), on a smaller task.
 #   decentral compare compare/heterogeneity
-# Expect: 360 runs. benchmarks/methods/README.md has the results for alpha 0.1, with each method's
-# best rate. Choosing it by test accuracy is slightly optimistic. To let held-out samples choose it:
+# Expect: 360 runs. Choosing each method's rate by its test accuracy is slightly optimistic. To let
+# held-out samples choose it:
 #   decentral compare compare/heterogeneity task.validation=0.1 'compare.pick={keys: [optimizer.lr]}'
 name: compare-heterogeneity
 workers: 16

@@ -179,7 +179,7 @@ def dpa(
 
     Take it when workers have very different data and few neighbours. Set `steps` to the length of
     the run. `a` decays to `a_last` over `steps` steps, and `b` to `b_last` over `b_steps`, by
-    default 30% of `steps`.
+    default 30% of `steps`. The average moves slowly, so the method does worse in short runs.
     """
     return gossip(PrimalAveraging(steps, beta, mu, (a, a_last), (b, b_last), b_steps))
 

@@ -12,7 +12,6 @@ from benchmarks.common.driver import Report, Seed, build_app
 from tests.helpers.small_benchmarks import (
     MORE_RESULTS,
     NEEDS_HOSTS,
-    NEEDS_S3,
     RESULTS,
     ROOT,
     SCRIPTS,
@@ -23,12 +22,12 @@ from tests.helpers.small_benchmarks import (
 
 
 def test_every_benchmark_has_a_small_size_and_a_committed_result():
-    # The smallest run of lost_workers takes minutes, and test_launcher.py kills workers too.
-    assert {*SCRIPTS} == {*SMALL, *NEEDS_HOSTS, *NEEDS_S3, "lost_workers"}
-    assert {*RESULTS} == {*SCRIPTS, *MORE_RESULTS, *SWEEPS}
+    assert {*SCRIPTS} == {*SMALL, *NEEDS_HOSTS}
+    # The runs of lora.py are in equal_steps.json.
+    assert {*RESULTS} == {*SCRIPTS, *MORE_RESULTS, *SWEEPS} - {"lora"}
     assert all((ROOT / f"configs/compare/{name}.yaml").exists() for name in SWEEPS)
     for name, path in SCRIPTS.items():
-        assert RESULTS[name].parent.name == path.parent.name, name
+        assert RESULTS.get(name, path).parent.name == path.parent.name, name
         start = "app()" if name in SUBCOMMANDS else "typer.run(main)"
         program = path.with_name("__main__.py") if name in SUBCOMMANDS else path
         text = program.read_text(encoding="utf-8")

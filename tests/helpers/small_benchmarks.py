@@ -11,7 +11,7 @@ import pytest
 import typer
 from typer.testing import CliRunner
 
-from tests.helpers import hosts, s3
+from tests.helpers import hosts
 from tests.helpers.pretrained import write_model, write_text
 from tests.helpers.runs import python
 
@@ -31,21 +31,20 @@ HELPERS = {
 }
 SCRIPTS = {
     path.stem: path
-    for path in ROOT.glob("benchmarks/*/[!_]*.py")
+    for path in sorted(ROOT.glob("benchmarks/*/[!_]*.py"))
     if path.parent.name != "common" and path.stem not in HELPERS
 }
 # The benchmarks that are subcommands of `python -m benchmarks.FOLDER`.
 SUBCOMMANDS = {
     "bad_days",
     "gpu_rate",
-    "killed_driver",
     "long_job",
     "many_workers",
     "own_disks",
     "simulator_rate",
 }
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
-SWEEPS = {"gossip_pga_digits", "heterogeneity", "wire_formats"}  # for `decentral compare`
+SWEEPS = {"wire_formats"}  # for `decentral compare`
 SMALL = {
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
@@ -60,7 +59,7 @@ SMALL = {
         "--method",
         "gossip_pga, 4 bits",
     ],
-    "lora": ["--averages", "1", "--period", "2", "--length", "16", "--seeds", "1"],
+    "lora": ["--length", "4", "--seeds", "1"],
     "many_workers": ["--workers", "3"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
@@ -68,7 +67,6 @@ SMALL = {
     "plan_on_map": ["--every", "9"],
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
     "outer_settings": ["--steps", "10", "--runs", "12"],
-    "sample_order": ["--samples", "20000", "--workers", "3", "--rounds", "1"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
@@ -81,7 +79,6 @@ SMALL = {
 }
 NEEDS_HOSTS = {
     "bad_days": ["--command", "launch", "--faults", "1", "--kind", "kill", "--build-s", "0"],
-    "killed_driver": ["--minutes", "0.2", "--scale", "0.02"],
     "long_job": ["--job", "gossip_pga", "--scale", "0.2"],
     "own_disks": ["--model-mb", "2"],
     # Two methods only, because each starts eight workers on Ray.
@@ -91,14 +88,12 @@ NEEDS_HOSTS = {
     ],
     "whole_job": ["--workers", "2", "--steps", "10", "--method", "gossip_pga"],
     "beside_ray_train": ["--steps", "3", "--method", "DDP, fp16 hook", "--method", "gossip_pga"],
-    "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1"],
-    "race_on_hosts": ["--step-ms", "2"],
+    "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1", "--round-trip", "2"],
     "two_machines": [
         *("--method", "DDP", "--pairs", "1"),
         *("--rate", "5", "--width", "32", "--steps", "20"),
     ],
 }
-NEEDS_S3 = {"sites_lora": ["--steps", "100", "--period", "5", "--length", "16", "--step-ms", "200"]}
 
 
 # With child processes of their own.
@@ -106,20 +101,15 @@ AS_A_USER = (
     "bad_days",
     "many_workers",
     "map_runs",
-    "race_on_hosts",
-    "sample_order",
-    "sites_lora",
     "step",
 )
 # Of the same scripts.
 MORE_RESULTS = {
     "bad_days_launch",
     "bad_days_spot",
-    "equal_steps",  # of the sweeps that test_worth.py loads, and `lora.py --quantized`
-    "exchange_100ms_2_advised",
-    "exchange_100ms_4_advised",
+    "equal_steps",  # of the sweeps that test_worth.py loads, and of lora.py
+    "exchange_4_hosts",
     "exchange_1ms",
-    "lost_workers_hosts",
     "ray_train_tuning_transformer",
 }
 
@@ -138,13 +128,11 @@ class Outputs:
     def __getitem__(self, name):
         if name in NEEDS_HOSTS and (reason := hosts.why_not()):
             pytest.skip(reason)
-        if name in NEEDS_S3 and (reason := s3.why_not()):
-            pytest.skip(reason)
         if name not in self._made:
             out = self.folder / f"{name}.json"
             run = run_as_a_user if name in AS_A_USER else run_here
             data = DATA[name](self.folder) if name in DATA else []
-            printed = run(name, [*(SMALL | NEEDS_HOSTS | NEEDS_S3)[name], *data, "--out", str(out)])
+            printed = run(name, [*(SMALL | NEEDS_HOSTS)[name], *data, "--out", str(out)])
             self._made[name] = json.loads(out.read_text(encoding="utf-8")), printed
         return self._made[name]
 
@@ -199,9 +187,7 @@ DATA = {
     "headline": lambda folder: ["--books", write_books(folder)[1]],
     "lora": write_pretrained,
     "outer_settings": write_text_and_books,
-    "sites_lora": write_pretrained,
     "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
-    "race_on_hosts": lambda folder: ["--cifar", write_images(folder)[1]],
     "map_runs": lambda folder: ["--cifar", write_images(folder)[1]],
     "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
     "beside_ray_train": lambda folder: ["--cifar", write_images(folder)[1]],
@@ -250,8 +236,8 @@ def fields(value):
 
 
 def names_in(folder):
-    """Return the names of the benchmarks in a folder of benchmarks/ that have a small size."""
-    return [name for name in SMALL | NEEDS_HOSTS | NEEDS_S3 if SCRIPTS[name].parent.name == folder]
+    """Return the names of the benchmarks in a folder of benchmarks/ that have their own result."""
+    return [name for name in SCRIPTS if SCRIPTS[name].parent.name == folder and name in RESULTS]
 
 
 def check_fields(name, outputs):
