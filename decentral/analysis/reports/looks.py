@@ -1,7 +1,7 @@
 """Assign a colour and a dash pattern (a "look") to each curve.
 
 A method has the same look in all reports and figures, unless another method in the same figure has
-its colour.
+its colour. A user-defined name also avoids colours that are similar to another method's.
 """
 
 import math
@@ -18,6 +18,7 @@ BUILT_IN = ("#0077bb", "#ee7733", "#009988", "#cc3377", "#33bbee", "#882255", "#
 # Colours for user-defined method names.
 CUSTOM = ("#222222", "#332288", "#999933", "#cc3311", "#117733", "#ddaa33", "#7a4a1f")
 COLOURS = (*BUILT_IN, *CUSTOM)
+SIMILAR_DISTANCE = 85  # in RGB; red and orange are closer than this
 DASHES = (  # alternating lengths of line and gap, in points
     (),
     (5, 2),
@@ -87,7 +88,7 @@ def choose(curves: Sequence[tuple[str, str]], methods: Iterable[str] = ()) -> li
     for method in sorted({*variants, *methods}, key=lambda name: (_method_index(name), name)):
         wanted = look_of(method)
         taken = {look.colour for look in looks.values()}
-        if wanted.colour in taken and len(taken) < len(COLOURS):
+        if _is_confusable(wanted.colour, taken) and len(taken) < len(COLOURS):
             wanted = wanted._replace(colour=_other_colour(wanted.colour, taken))
         looks[method] = _unused_look(wanted, looks.values())
     chosen = {(method, names[0]): looks[method] for method, names in variants.items()}
@@ -102,6 +103,13 @@ def looks_of(results: Results) -> list[Look]:
     """Choose the look of each group. It is the same under all conditions, which have own panels."""
     methods = [group.method for group in results.groups]
     return choose([*zip(methods, results.variants, strict=True)], results.all_methods)
+
+
+def _is_confusable(colour: int, taken: Collection[int]) -> bool:
+    """Return whether the colour index is taken, or is a custom colour similar to a taken one."""
+    if colour < len(BUILT_IN):
+        return colour in taken
+    return any(math.dist(_rgb(colour), _rgb(other)) < SIMILAR_DISTANCE for other in taken)
 
 
 def _other_colour(wanted: int, taken: Collection[int]) -> int:

@@ -82,9 +82,16 @@ def charts(groups: Sequence[Group], main: str = "", asked: Collection[str] = ())
             is_folded = names.is_local_model_metric(column, groups) and column != main
             about = names.moment(column, groups), quantity, is_folded
             title = names.title(column, groups)
-            result.append(Chart(column, title, log, column in settings, curves, *about))
+            is_staircase = column in settings and not _is_smooth_schedule(column, curves)
+            result.append(Chart(column, title, log, is_staircase, curves, *about))
     logs = {chart.quantity for chart in result if chart.log}
     return [replace(chart, log=chart.quantity in logs) for chart in result]
+
+
+def _is_smooth_schedule(column: str, curves: Sequence[Curve]) -> bool:
+    """Return whether `column` is a learning rate that changes between most records of a curve."""
+    changes = [np.diff(line.mean) != 0 for line in curves]
+    return column == "lr" and any(2 * changed.sum() > len(changed) for changed in changes)
 
 
 def is_log(column: str, curves: Sequence[np.ndarray], groups: Sequence[Group]) -> bool:

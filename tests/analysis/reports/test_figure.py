@@ -339,6 +339,16 @@ def test_every_built_in_method_has_a_look_of_its_own():
     assert len(set(map(looks.look_of, PRESETS))) == len(PRESETS)
 
 
+def test_a_custom_name_gives_up_a_colour_that_is_similar_to_another_method_s():
+    def colour_beside(other):
+        _, own = looks.choose([(other, ""), ("Local-SGD-with-recipe", "")])
+        return looks.COLOURS[own.colour]
+
+    red = "#cc3311"
+    assert colour_beside("Parallel-SGD") == red  # which is blue
+    assert colour_beside("Local-SGD") != red  # which is orange
+
+
 @pytest.mark.parametrize(
     "methods",
     [

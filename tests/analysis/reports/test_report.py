@@ -259,6 +259,15 @@ def test_any_column_is_drawn_and_what_is_in_force_where_it_changes(fake, tmp_pat
     assert charts["period"].steps
 
 
+@pytest.mark.parametrize(
+    ("rates", "is_staircase"), [((0.4, 0.3, 0.2, 0.1), False), ((0.4, 0.4, 0.1, 0.1), True)]
+)
+def test_only_a_rate_that_holds_between_records_is_a_staircase(fake, tmp_path, rates, is_staircase):
+    fake("a", [record(step, 1.0, lr=lr) for step, lr in enumerate(rates, 1)])
+    charts = {chart.column: chart for chart in curves.charts(grouped(tmp_path))}
+    assert charts["lr"].steps == is_staircase
+
+
 def test_wall_clock_time_is_an_axis_of_runs_that_were_no_simulations(fake, tmp_path):
     rows = [record(5, 4.0), record(10, 2.0)]
     fake("sim", rows)
