@@ -36,14 +36,14 @@ class RuleState(NamedTuple):
     """The number of floats that a worker keeps between steps besides the model and the optimizer's
     state, as text. Needed only if `remembers` does not cover them."""
     common: tuple[str, ...] = ()
-    """Names of the tensors in `replica.state` that are equal on all workers. When workers leave or
-    join, these tensors are averaged over the remaining workers."""
+    """Names of the replicated tensors in `replica.state`, which are equal on all workers. When
+    workers leave or join, these tensors are averaged over the remaining workers."""
     starts_anew: bool = False
-    """Whether `replica.state` is valid for only one set of workers. It is then cleared when workers
-    leave or join."""
+    """Whether to clear all of `replica.state` when workers leave or join. Set it if the state is
+    valid for only one set of workers."""
     of_place: tuple[str, ...] = ()
-    """Names of the entries in `replica.state` that depend on a worker's position among the workers.
-    They are removed when workers leave or join."""
+    """Names of the entries in `replica.state` that are valid only while a worker keeps its rank and
+    its data, such as a correction for drift. They are removed when workers leave or join."""
 
 
 class _Kept:

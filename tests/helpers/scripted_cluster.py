@@ -120,16 +120,16 @@ class Cluster:
         assert self.clock.now() < NEVER_S / 4, "nothing has ended a wait"
         return [call for call in calls if call.done()]
 
-    def answer(self, call):
+    def result(self, call):
         return call.result()
 
-    def has_room(self, worker):
+    def is_reserved(self, worker):
         return worker < self._room
 
     def free_resources(self):
         return {"CPU": 2}
 
-    def end(self, actors):
+    def kill(self, actors):
         for actor in actors:
             actor.is_alive = False
             actor.heartbeat._clock = actor.heartbeat.gate._clock = actor  # its `sleep` raises
@@ -200,7 +200,7 @@ class Worker:
         """What a new worker of `decentral run` does before the driver asks it to join."""
 
     def join(self):
-        while not self.cluster.has_room(self.number):
+        while not self.cluster.is_reserved(self.number):
             self.sleep(0)
         self.reach("start")
         if self.cluster.nodes[self.number]:

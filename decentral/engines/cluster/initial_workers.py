@@ -18,8 +18,8 @@ def count_initial_workers(config: Config) -> int:
     Raises:
         UserError: If the cluster cannot be joined, or is too small.
     """
-    stays = ray.is_initialized()
-    if config.ray.address is None and not stays:
+    stays_connected = ray.is_initialized()
+    if config.ray.address is None and not stays_connected:
         return config.workers  # a local cluster is made to hold all
     needs = needs_of(config)
     # The engine connects again, and then reports the cluster and checks it.
@@ -27,4 +27,4 @@ def count_initial_workers(config: Config) -> int:
         capacity = workers_to_start(config)
         if capacity == needs.min_workers:
             return capacity
-        return max(needs.min_workers, RayProcesses(needs, stays).count_free(capacity))
+        return max(needs.min_workers, RayProcesses(needs, stays_connected).count_free(capacity))

@@ -59,8 +59,8 @@ IN_WORKER = {
     "death": lambda: os.kill(os.getpid(), signal.SIGKILL),
 }
 IN_DRIVER = {  # the method of `RayProcesses` that raises, and its exception
-    "node": ("answer", lambda: exceptions.NodeDiedError("the node is gone")),
-    "unlisted answer": ("answer", UnlistedInRay),
+    "node": ("result", lambda: exceptions.NodeDiedError("the node is gone")),
+    "unlisted answer": ("result", UnlistedInRay),
     "request": ("wait", lambda: exceptions.RpcError("the head is busy")),
 }
 OF_WORKERS = {"gpu", "death", "node"}

@@ -23,7 +23,7 @@ from ray import cloudpickle
 from ray.util.placement_group import placement_group, remove_placement_group
 
 import decentral
-from decentral.engines.cluster.processes import actor
+from decentral.engines.cluster.processes import actor, ray_processes
 from decentral.engines.cluster.processes.ray_processes import Needs, RayProcesses
 from decentral.errors import UserError, WorkerError
 from decentral.network.tcp.gloo_sockets import OwnSockets
@@ -43,7 +43,7 @@ def loop(worker, steps=8, before=None):
 
 
 def test_a_run_that_waits_for_room_keeps_none(launch, monkeypatch):
-    monkeypatch.setattr("decentral.engines.cluster.processes.ray_processes.ROOM_S", 1.0)
+    monkeypatch.setattr(ray_processes, "PLACEMENT_TIMEOUT_S", 1.0)
     held, free = placement_group([{"CPU": 1}]), []
     assert held.wait(60)
 
@@ -53,12 +53,12 @@ def test_a_run_that_waits_for_room_keeps_none(launch, monkeypatch):
         for group in (held, rest):
             remove_placement_group(group)
 
-    processes = RayProcesses(Needs(CPUS, [1] * CPUS, cpus=1, gpus=0), stays=True)
+    processes = RayProcesses(Needs(CPUS, [1] * CPUS, cpus=1, gpus=0), stays_connected=True)
     processes.open_store()
     try:
         processes.reserve(range(CPUS), waits)
         assert free[0]
-        assert all(map(processes.has_room, range(CPUS)))
+        assert all(map(processes.is_reserved, range(CPUS)))
         assert processes.move(0, avoided=[ray.util.get_node_ip_address()]) is False
     finally:
         processes.close()
@@ -298,7 +298,7 @@ def test_gloo_does_not_listen_on_another_address_of_the_nodes_interface():
 
 @pytest.mark.parametrize("command", ["run", pytest.param("launch", marks=pytest.mark.nightly)])
 def test_an_elastic_run_starts_with_what_is_free(launch, quick, monkeypatch, command):
-    monkeypatch.setattr("decentral.engines.cluster.processes.ray_processes.ROOM_S", 2.0)
+    monkeypatch.setattr(ray_processes, "PLACEMENT_TIMEOUT_S", 2.0)
     held = placement_group([{"CPU": CPUS - 2}])
     assert held.wait(60)
     try:

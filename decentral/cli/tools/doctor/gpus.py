@@ -245,7 +245,7 @@ class GpuChecks:
             variables=config.ray.env or (),
             allows_nccl=config.ray.peer_backend == "nccl",
         )
-        with muted(), closing(WorkerGroup(needs, 1, lambda _: None, stays=True)) as group:
+        with muted(), closing(WorkerGroup(needs, 1, lambda _: None, stays_connected=True)) as group:
             group.start(0)
             (handle := group.workers[0]).call(function)
             while not handle.has_answered:

@@ -30,7 +30,7 @@ from decentral.engines.inheritance import Inheritance
 from decentral.network.tcp.keepalive import Watcher
 from decentral.network.tcp.sockets import open_store
 
-ROOM_S = 5.0  # time in which Ray places a worker if resources are free
+PLACEMENT_TIMEOUT_S = 5.0  # time in which Ray places a worker if resources are free
 MOVE_S = 1.0  # timeout for placing a worker on one specific other node
 MAX_NODES_TRIED = 4  # when a worker is moved
 
@@ -75,12 +75,12 @@ class Needs:
 class RayProcesses:
     """The Ray actors of one run. Call `open_store` first.
 
-    `stays` says whether this process stays connected to the cluster after the run.
+    `stays_connected` says whether this process stays connected to the cluster after the run.
     """
 
-    def __init__(self, needs: Needs, stays: bool):
+    def __init__(self, needs: Needs, stays_connected: bool):
         self._needs = needs
-        self._stays = stays
+        self._stays_connected = stays_connected
         self._head = ClusterHead()
         self._driver = Inheritance.of_this_process(needs.variables, needs.is_users_loop)
         # The placement group of each worker. A replacement reuses it.
@@ -103,7 +103,7 @@ class RayProcesses:
         """
         while True:
             places = [placement_group(self._bundles(w), strategy="PACK") for w in workers]
-            if self._are_placed(places, ROOM_S):
+            if self._are_placed(places, PLACEMENT_TIMEOUT_S):
                 self._places |= dict(zip(workers, places, strict=True))
                 return
             for place in places:
@@ -119,7 +119,7 @@ class RayProcesses:
     def try_to_reserve(self, worker: int) -> bool:
         """Reserve resources for `worker` if they are free now. Return True on success."""
         place = placement_group(self._bundles(worker), strategy="PACK")
-        if self._are_placed([place], ROOM_S):
+        if self._are_placed([place], PLACEMENT_TIMEOUT_S):
             self._places[worker] = place
             return True
         remove_placement_group(place)
@@ -240,11 +240,11 @@ class RayProcesses:
             done += ray.wait(waiting, num_returns=len(waiting), timeout=0)[0]
         return done
 
-    def answer(self, call: Any) -> Any:
+    def result(self, call: Any) -> Any:
         """Return the result of a finished call, or raise what Ray raises for it."""
         return ray.get(call)
 
-    def has_room(self, worker: int) -> bool:
+    def is_reserved(self, worker: int) -> bool:
         """Return whether Ray has reserved the resources of `worker`."""
         return self._state_of(worker) == "CREATED"
 
@@ -254,7 +254,7 @@ class RayProcesses:
     def free_resources(self) -> Mapping[str, float]:
         return ray.available_resources()
 
-    def end(self, actors: Iterable[Any]) -> None:
+    def kill(self, actors: Iterable[Any]) -> None:
         """Kill `actors`."""
         for actor in actors:
             ray.kill(actor)
@@ -262,6 +262,6 @@ class RayProcesses:
     def close(self) -> None:
         """Stop monitoring the machines, and release the placement groups."""
         self._watcher.close()
-        if self._stays:  # otherwise Ray releases them when this process disconnects
+        if self._stays_connected:  # otherwise Ray releases them when this process disconnects
             for place in self._places.values():
                 remove_placement_group(place)

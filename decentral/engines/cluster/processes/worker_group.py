@@ -19,7 +19,11 @@ from decentral.engines.cluster.processes import call_errors
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import CallError, Cause, converting_ray_errors
 from decentral.engines.cluster.processes.ray_cluster import CHECK_S
-from decentral.engines.cluster.processes.ray_processes import ROOM_S, Needs, RayProcesses
+from decentral.engines.cluster.processes.ray_processes import (
+    PLACEMENT_TIMEOUT_S,
+    Needs,
+    RayProcesses,
+)
 from decentral.engines.cluster.processes.stop_requests import StopRequests
 from decentral.engines.cluster.processes.watchdog import Watchdog
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
@@ -104,7 +108,7 @@ class WorkerGroup:
         expected: The number of workers at the start, if the cluster is free.
         begin: Issues the first call to a newly started worker.
         ending: Returns advice that is appended to the error if a worker failure ends the run.
-        stays: Whether this process stays connected to the cluster after the run.
+        stays_connected: Whether this process stays connected to the cluster after the run.
         clock: Measures the timeouts.
         processes: Starts and stops the processes; by default as Ray actors.
 
@@ -122,7 +126,7 @@ class WorkerGroup:
         expected: int,
         begin: Callable[[WorkerHandle], None],
         ending: Callable[[], str] = str,
-        stays: bool = False,
+        stays_connected: bool = False,
         clock: WallClock = REAL_TIME,
         processes: RayProcesses | None = None,
     ):
@@ -130,7 +134,7 @@ class WorkerGroup:
         self._begin = begin
         self._ending = ending
         self._clock = clock
-        self._processes = processes or RayProcesses(needs, stays)
+        self._processes = processes or RayProcesses(needs, stays_connected)
         store = self._store = self._processes.open_store()
         self.server = RendezvousServer[WorkerHandle](store, expected, self._on_connected, clock)
         self.stops = StopRequests(store)
@@ -440,7 +444,7 @@ class WorkerGroup:
             handle = calls[call]
             process = handle.calls.pop(call)
             try:
-                answer = self._processes.answer(call)
+                answer = self._processes.result(call)
             except Exception as error:
                 answer = call_errors.of_ray(error)
             if isinstance(answer, CallError) and answer.has_died:
@@ -514,7 +518,7 @@ class WorkerGroup:
         needs = self._needs
         worker = handle.worker
         self.server.remove(handle)
-        self._processes.end(handle.actors)
+        self._processes.kill(handle.actors)
         if handle.has_finished:
             return
         description = f"{handle} {description}"
@@ -634,8 +638,8 @@ class WorkerGroup:
             handle
             for handle in self.workers.values()
             if not (handle.has_state or handle.requests)
-            and now - handle.started_at > ROOM_S
-            and not self._processes.has_room(handle.worker)
+            and now - handle.started_at > PLACEMENT_TIMEOUT_S
+            and not self._processes.is_reserved(handle.worker)
         ]
         if any(handle.incarnation not in self._unplaced for handle in waiting):
             self._report_missing_resources([handle.worker for handle in waiting])
@@ -663,7 +667,7 @@ class WorkerGroup:
         self.server.dismiss()
         with suppress(RayError):  # Ray ends the processes when this process disconnects
             for handle in self.workers.values():
-                self._processes.end(handle.actors)
+                self._processes.kill(handle.actors)
         with suppress(RayError):
             self._processes.close()
         self.server.close()
