@@ -81,6 +81,14 @@ def test_the_quickstart_prints_what_the_readme_shows(tmp_path):
     assert_prints_lines("README.md", "quickstart", process.stdout)
 
 
+@pytest.mark.system
+def test_its_python_example_learns_on_ray(tmp_path):
+    check = "print(float((model(x).argmax(1) == (x.sum(1) > 0)).float().mean()))"
+    script = tmp_path / "example.py"
+    script.write_text(one_block(README, "python", "decentral.run") + check)
+    assert float(python(script, cwd=tmp_path)) > 0.95
+
+
 @pytest.mark.slow
 def test_the_tutorials_model_prints_what_its_page_shows(tmp_path):
     page = ROOT / "docs/tutorial.md"

@@ -320,7 +320,8 @@ class NetworkConfig(Keys):
     all_reduce: Literal["ring", "tree", "hierarchical"] = "ring"
     """The all-reduce algorithm that computes a global average."""
     all_reduce_gbps: Positive | None = None
-    """The bandwidth that an all-reduce reaches; by default `bandwidth_gbps`."""
+    """The bandwidth that an all-reduce reaches; by default `bandwidth_gbps`. It does not apply to
+    gossip, or to encoded averages, such as those with `bits`, which are sent directly."""
     nodes: NodesConfig | None = None
     """Which workers share a machine."""
 

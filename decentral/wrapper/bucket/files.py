@@ -1,7 +1,7 @@
 """The layout of a run's files in a bucket.
 
     run.json                               `Run`; its id names the folder with all other files
-    buffers.json                           `Buffers`; absent if only sites before 0.4 have joined
+    buffers.json                           `Buffers`; absent if only releases before 0.4 joined
     sites/ID.json                          the `Heartbeat` of a process
     data/                                  see claims.py
     part-0/rounds/0/000012/ready           round 12 of fragment 0 has its quorum; 100 per folder
