@@ -163,6 +163,7 @@ class Report:
     drift: np.ndarray | None = None  # ||x_i - anchor_i||^2 before the last averaging, if measured
     sketch: np.ndarray | None = None  # [n, K]: projections of x_i, to estimate `deviation`
     compute_s: np.ndarray | None = None  # seconds in gradients; only on a cluster
+    step_compute_s: np.ndarray | None = None  # [n, steps]: `compute_s` by step, if synchronous
     data_s: np.ndarray | None = None  # the part of `compute_s` in which the device waits for data
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
     busy_s: np.ndarray | None = None  # seconds outside exchanges; only on a cluster
@@ -178,8 +179,12 @@ def combine_reports(first: Report, second: Report) -> Report:
     """Merge the measurements of two consecutive ranges of steps into one report."""
     sums = {name: (getattr(first, name), getattr(second, name)) for name in SUMS}
     square = first.unclipped_square if second.unclipped_square is None else second.unclipped_square
+    step_compute_s = None
+    if first.step_compute_s is not None and second.step_compute_s is not None:
+        step_compute_s = np.hstack([first.step_compute_s, second.step_compute_s])
     return replace(
         second,
+        step_compute_s=step_compute_s,
         loss=first.loss + second.loss,
         not_finite_at=np.minimum(first.not_finite_at, second.not_finite_at),
         events=[*first.events, *second.events],
@@ -192,9 +197,10 @@ def merge_workers(reports: Sequence[Report]) -> Report:
     """Merge several workers' reports of the same steps, concatenating their arrays in order."""
     first = reports[0]
     arrays = {}
-    for name in (*PER_WORKER, *SQUARES, "sketch"):
+    for name in (*PER_WORKER, *SQUARES, "sketch", "step_compute_s"):
         values = [getattr(report, name) for report in reports]
         complete = all(value is not None for value in values)  # a step may have been interrupted
+        complete = complete and len({value.shape[1:] for value in values}) == 1
         arrays[name] = np.concatenate(values) if complete else None
     sent = sum(report.bytes_sent for report in reports)
     ended = max((report.ended for report in reports if report.ended is not None), default=None)

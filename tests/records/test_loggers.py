@@ -677,6 +677,9 @@ def test_workers_on_ray_report_their_computing_and_waiting_time(cluster, quick):
     assert report.compute_s is not None
     assert report.wait_s is not None
     assert report.compute_s.shape == report.wait_s.shape == (4,)
+    assert report.step_compute_s is not None
+    assert (report.step_compute_s > 0).all()
+    assert report.step_compute_s.sum(axis=1) == pytest.approx(report.compute_s)
     assert (report.compute_s > 0).all()
     assert (report.wait_s > 0).all()
     assert (report.compute_s + report.wait_s < passed).all()

@@ -41,6 +41,7 @@ from decentral.network.comm import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.group import ConnectionPlan, ElasticGroup
 from decentral.network.rendezvous.rendezvous import Assignment, RendezvousClient
+from decentral.network.stopwatch import Stopwatch
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
@@ -413,19 +414,29 @@ class ClusterWorker:
         comm.transport.timeout.reset()
         for stopwatch in (gradient.stopwatch, gradient.data_stopwatch, comm.transport.stopwatch):
             stopwatch.take()  # discard the time of an evaluation
+        # Each step has its own stopwatch. Reading one waits for the GPU, so that comes last.
+        stopwatches = [gradient.stopwatch]
+
+        def before_step(step: int) -> bool:
+            stopwatches.append(Stopwatch(self._model.device))
+            gradient.stopwatch = stopwatches[-1]
+            return self._stops_before(step)
+
         try:
-            report = self._replica.run(segment.of_workers([self._number]), self._stops_before)
+            report = self._replica.run(segment.of_workers([self._number]), before_step)
         except StepError:
             raise
         except Exception as error:
             if self._processes > 1 and is_connection_loss(error):
                 raise  # a failure of the worker, which is replaced, and not of the user's code
             raise StepError(self._number, self._replica.step, user_traceback(error)) from error
-        compute_s = gradient.stopwatch.take()
+        step_compute_s = [stopwatch.take() for stopwatch in stopwatches]
+        compute_s = sum(step_compute_s)
         wait_s = comm.transport.stopwatch.take()
         report = replace(
             report,
             compute_s=np.array([compute_s]),
+            step_compute_s=np.array([step_compute_s[: report.stop - segment.start]]),
             data_s=np.array([gradient.data_stopwatch.take()]),
             wait_s=np.array([wait_s]),
             # An asynchronous worker waits in one thread while it computes in another.

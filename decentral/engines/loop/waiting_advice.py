@@ -1,4 +1,4 @@
-"""Tells the user once that the workers of a run wait too long, and which keys would help.
+"""Tells the user once that the workers of a run wait too long, why, and which keys would help.
 
 runner.py lets `advisers` observe each report. Only workers on a cluster measure their time.
 """
@@ -20,16 +20,18 @@ from decentral.config.schema import Config
 from decentral.engines.clock.backward import backward_share
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
+from decentral.engines.loop.waiting_causes import MAX_WAITING_SHARE, Cause, Waits
 from decentral.network.codecs.quantization import BFLOAT16_BITS
 from decentral.network.comm import all_reduce_bytes
 from decentral.tasks.data import in_memory
 from decentral.training.segment import Report
 from decentral.utils.messages import say
 
-MAX_WAITING_SHARE = 0.2
 WARM_UP_STEPS = 10
 MIN_STEPS, MIN_SECONDS = 20, 5.0  # measured after the warm-up, before any advice
 MIN_QUANTIZED_BYTES = 2**16  # the time of a smaller message is mostly latency
+MIN_SLOWDOWN = 1.25  # from which a slow worker is named although steps that vary cost more
+MORE_BATCHES = 4  # the sum of four independent batches varies half as much, relative to its mean
 BITS, FEWER_BITS = 4, 2
 QUANTIZED_GRADIENTS = {"algorithm": "parallel_sgd", "algorithm.bits": BITS}
 
@@ -50,9 +52,8 @@ class WaitingAdvice:
         self._warm_up_steps = 0
         self._ddp_steps = engine.experiment.algorithm.warmup_steps(engine.experiment.config.steps)
         self._has_exchanged = False  # the first exchange opens connections and compiles the codec
-        self._steps = 0
-        self._total_s = self._waiting_s = self._network_s = 0.0
-        self._busy_s: dict[int, float] = {}
+        self._waits: Waits | None = None
+        self._has_named_variation = False  # a slow worker may need more steps to stand out from it
         self._first_bytes = self._bytes = 0  # total traffic after the warm-up, and now
 
     def observe(self, steps: int, report: Report) -> None:
@@ -64,42 +65,58 @@ class WaitingAdvice:
             return
         if report.stop - steps < self._ddp_steps:  # the warm-up of ddp_recipe waits as DDP does
             return
-        if self._warm_up_steps < WARM_UP_STEPS or not self._has_exchanged:
+        if self._waits is None or self._waits.members != tuple(machines):
+            self._waits = Waits(self._experiment, tuple(machines))
+            self._warm_up_steps = 0
+        waits = self._waits
+        is_warm_up = self._warm_up_steps < WARM_UP_STEPS or not self._has_exchanged
+        waits.add(steps, report, is_warm_up)
+        if is_warm_up:
             self._warm_up_steps += steps
             self._has_exchanged |= any(event.kind != "compute" for event in report.events)
             self._first_bytes = report.bytes_sent
             return
-        self._steps += steps
         self._bytes = report.bytes_sent
-        self._total_s += (wait_s + busy_s).mean()
-        self._waiting_s += wait_s.mean()
-        self._network_s += wait_s[busy_s.argmax()]  # the slowest worker waits for no slower one
-        for worker, seconds in zip(machines, busy_s, strict=True):
-            self._busy_s[worker] = self._busy_s.get(worker, 0.0) + seconds
-        is_measured = self._steps >= MIN_STEPS and self._total_s >= MIN_SECONDS
-        self._is_done = is_measured and self._waiting_s > MAX_WAITING_SHARE * self._total_s
-        if self._is_done:
-            say(self._message(machines))
-
-    def _message(self, machines: Mapping[int, str]) -> str:
-        waiting = f"workers wait for {self._waiting_s / self._total_s:.0%} of the training time"
-        if self._network_s < min(self._waiting_s / 2, MAX_WAITING_SHARE * self._total_s):
-            slowest = max(self._busy_s, key=self._busy_s.__getitem__)
-            return (
-                f"{waiting}, mostly for slower workers. Worker {slowest} is the slowest;"
-                " check its machine and its data loading"
+        if waits.steps < MIN_STEPS or waits.total_s < MIN_SECONDS:
+            return
+        if not self._has_named_variation and waits.waiting_s > MAX_WAITING_SHARE * waits.total_s:
+            self._advise(waits, machines)
+        if self._has_named_variation and waits.has_slow_worker() and waits.slowdown > MIN_SLOWDOWN:
+            self._is_done = True
+            say(
+                f"on average, worker {waits.slowest} also computes {waits.slowdown:.1f} times as"
+                " long as the other workers; check its machine and its data loading"
             )
-        by_purpose = _remedies(self._experiment, machines, self._hides_gradients(len(machines)))
-        remedies = [
-            f"{purpose}, set " + " ".join(f"{key}={value}".lower() for key, value in keys.items())
-            for purpose, keys in by_purpose.items()
-            if _with_keys(self._experiment, keys)
-        ]
+
+    def _advise(self, waits: Waits, machines: Mapping[int, str]) -> None:
+        """Give the advice for the main cause of the waiting, if that cause is known yet."""
+        waiting = f"workers wait for {waits.waiting_s / waits.total_s:.0%} of the training time"
+        match waits.main_cause():
+            case Cause.NETWORK:
+                self._is_done = True
+                say(". ".join([waiting, *self._for_network(waits, machines), "See docs/plan.md"]))
+            case Cause.SLOW_WORKER:
+                self._is_done = True
+                say(
+                    f"{waiting}, mostly for slower workers. Worker {waits.slowest} is the slowest;"
+                    " check its machine and its data loading"
+                )
+            case Cause.VARYING_STEPS:
+                self._has_named_variation = True
+                cause = f"{waiting}, mostly because their computing time varies from step to step"
+                say(". ".join([cause, *_for_varying_steps(self._experiment), "See docs/plan.md"]))
+            case None:
+                pass
+
+    def _for_network(self, waits: Waits, machines: Mapping[int, str]) -> list[str]:
+        """Return the sentences that say how to wait less for the network."""
+        by_purpose = _remedies(self._experiment, machines, self._hides_gradients(waits))
+        remedies = _sentences(self._experiment, by_purpose)
         if self._experiment.algorithm.quantized_bits:
             remedies.append("To find a method that averages less often, run `decentral plan`")
-        return ". ".join([waiting, *remedies, "See docs/plan.md"])
+        return remedies
 
-    def _hides_gradients(self, workers: int) -> bool:
+    def _hides_gradients(self, waits: Waits) -> bool:
         """Estimate whether the run would hardly wait if it averaged quantized gradients instead.
 
         The bandwidth is estimated from the run's traffic and waiting time. Latency is ignored.
@@ -109,11 +126,12 @@ class WaitingAdvice:
         other = _with_keys(experiment, QUANTIZED_GRADIENTS)
         if other is None or sent <= 0 or not algorithm.rule.plain_average:
             return False
-        busy_s = self._total_s - self._waiting_s
+        busy_s = waits.total_s - waits.waiting_s
         backward_s = backward_share(config) * busy_s
         hidden_s = 0.0 if why_not_early(config, algorithm) else backward_s
-        sending_s = self._network_s + (busy_s if algorithm.overlap else hidden_s)
-        gradients = self._steps * all_reduce_bytes(experiment.parameters * BITS // 8, workers)
+        sending_s = waits.network_s + (busy_s if algorithm.overlap else hidden_s)
+        workers = len(waits.members)
+        gradients = waits.steps * all_reduce_bytes(experiment.parameters * BITS // 8, workers)
         available_s = 0.0 if why_not_early(other, choose_algorithm(other)) else backward_s
         return sending_s * gradients / sent - available_s < MAX_WAITING_SHARE * busy_s
 
@@ -195,6 +213,30 @@ def _remedies(
         accumulate = {"gradient.accumulate": 2 * config.gradient.accumulate}
         remedies["To send half as often, with twice the batch in each step"] = accumulate
     return remedies
+
+
+def _for_varying_steps(experiment: Experiment) -> list[str]:
+    """Return the sentences that say how to wait less for steps whose duration varies."""
+    accumulate = MORE_BATCHES * experiment.config.gradient.accumulate
+    purpose = f"To even out the steps, with {MORE_BATCHES} times the batch in each step"
+    remedies: dict[str, dict[str, Any]] = {purpose: {"gradient.accumulate": accumulate}}
+    if not experiment.algorithm.overlap:
+        purpose = (
+            "To let workers run ahead, at the cost of more steps (10 to 15% in one trial) and of"
+            " memory for about two more copies of the model"
+        )
+        remedies[purpose] = {"algorithm.overlap": True}
+    equal_cost = "Use batches of equal cost, for example with the same number of tokens"
+    return [equal_cost, *_sentences(experiment, remedies)]
+
+
+def _sentences(experiment: Experiment, remedies: Mapping[str, Mapping[str, Any]]) -> list[str]:
+    """Return a sentence for each of the `remedies`, by purpose, whose keys the run would accept."""
+    return [
+        f"{purpose}, set " + " ".join(f"{key}={value}".lower() for key, value in keys.items())
+        for purpose, keys in remedies.items()
+        if _with_keys(experiment, keys)
+    ]
 
 
 def _with_keys(experiment: Experiment, keys: Mapping[str, Any]) -> Config | None:
