@@ -14,6 +14,7 @@ from decentral.compat.programs import make_step_rule
 from decentral.errors import UserError
 from decentral.network.averaging.models import (
     Exact,
+    ExactGossip,
     ModelAverage,
     QuantizedGossip,
     QuantizedMean,
@@ -123,9 +124,9 @@ class Algorithm:
         """Return the options for a replica with this method's codecs and overlap, and `others`."""
         averages: dict[Averaging, ModelAverage] = {}
         if self.overlap:
-            averages = {kind: Exact(kind) for kind in Averaging if kind is not Averaging.NOBODY}
-            if self.wire is not None:
-                averages[Averaging.NEIGHBOURS] = WireGossip(self.wire)
+            averages = {kind: Exact(kind) for kind in Averaging if kind.is_exact}
+            gossip = ExactGossip() if self.wire is None else WireGossip(self.wire)
+            averages[Averaging.NEIGHBOURS] = gossip
         if self.bits is not None:
             averages[Averaging.NEIGHBOURS] = QuantizedGossip(self.bits)
             averages[Averaging.EVERYONE] = QuantizedMean(self.bits, is_late=bool(self.overlap))

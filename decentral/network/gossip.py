@@ -265,11 +265,15 @@ class InPlaceGossip:
         self, piece: slice, messages: list[Tensor], target: Tensor, out: Tensor, masks: bool = True
     ) -> None:
         x = self._x
-        block_bytes = max(MIN_BLOCK_BYTES, int(BLOCK_SHARE * nbytes(x)))
-        block_size = min(block_bytes, BLOCK_BYTES[x.device.type]) // x.itemsize
         changed = None if target is x else target[piece]
         weighted_sum = self._exchange.weighted_sum.masking(masks)
-        weighted_sum.write(out, x[piece], messages, block_size, changed)
+        weighted_sum.write(out, x[piece], messages, block_size(x), changed)
+
+
+def block_size(x: Tensor) -> int:
+    """Return the number of values of `x` to average at a time."""
+    block_bytes = max(MIN_BLOCK_BYTES, int(BLOCK_SHARE * nbytes(x)))
+    return min(block_bytes, BLOCK_BYTES[x.device.type]) // x.itemsize
 
 
 def _all(flags: list[Tensor]) -> bool:

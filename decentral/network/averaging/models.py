@@ -20,6 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
+from operator import itemgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -40,9 +41,11 @@ from decentral.network.checksums import is_equal
 from decentral.network.codecs.chunks import model_encoding, split_model
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
 from decentral.network.codecs.quantization import MessageBits
-from decentral.network.comm import Averaging, Comm, Mix, Pending, is_finite
+from decentral.network.comm import Averaging, Comm, Mix, Pending, identity, is_finite, nbytes
+from decentral.network.gossip import block_size
 
 MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
+MAX_WHOLE_BYTES = 2**23  # of a model that gossip averages whole, because blocks would be slower
 
 
 class Models(NamedTuple):
@@ -85,14 +88,12 @@ class ModelAverage(ABC):
 
 @dataclass
 class Exact(ModelAverage):
-    """An average of whole models without a codec."""
+    """A mean of whole models without a codec, within a group or with everyone."""
 
     averaging: Averaging
 
     def encode(self, models: Models) -> Tensor:
-        if not models.anchor.numel():  # only a message in flight can be outdated
-            models.is_replaced.zero_()
-        return models.x.clone()
+        return _encode_whole(models)
 
     def exchange(self, models: Models, messages: list[Tensor]) -> Stages:
         return Stages(
@@ -103,6 +104,27 @@ class Exact(ModelAverage):
         _correct_whole(models, sent, received)
         if self.averaging is Averaging.EVERYONE and models.anchor.numel():
             models.anchor.copy_(received)
+
+
+class ExactGossip(ModelAverage):
+    """Gossip of whole models without a codec. A real worker averages them one block at a time."""
+
+    def encode(self, models: Models) -> Tensor:
+        return _encode_whole(models)
+
+    def apply(self, models: Models, sent: Tensor, received: Mix) -> None:
+        x = models.x
+        # The simulator averages whole models, because a block of its columns is not contiguous.
+        if x.dim() == 1 and nbytes(x) > MAX_WHOLE_BYTES:
+            dtype = torch.promote_types(x.dtype, torch.float32)
+            sums = received(lambda m: m.sum(dim=-1, keepdim=True, dtype=dtype), False)
+            masks, is_replaced = _any(~torch.cat(sums).isfinite(), models.is_replaced)
+            # One value that is not finite selects the masked average for the whole model.
+            if not (masks or is_replaced):
+                for block in _blocks(x):
+                    _correct_(x[block], *received(itemgetter(block), False))
+                return
+        _correct_whole(models, sent, received(identity)[1])
 
 
 @dataclass
@@ -219,6 +241,13 @@ def make_equal_(v: Tensor, comm: Comm, step: int) -> Tensor:
     return v
 
 
+def _encode_whole(models: Models) -> Tensor:
+    """Return a copy of x to send."""
+    if not models.anchor.numel():  # only a message in flight can be outdated
+        models.is_replaced.zero_()
+    return models.x.clone()
+
+
 def _encode_difference(models: Models, encoding: Encoding, unsound: Tensor | None = None) -> Tensor:
     """Encode x - anchor, or a marker."""
     x, anchor = models.x, models.anchor
@@ -230,8 +259,27 @@ def _encode_difference(models: Models, encoding: Encoding, unsound: Tensor | Non
 def _correct_whole(models: Models, sent: Tensor, average: Tensor) -> None:
     """Add the effect of an average of whole models to x."""
     masks, is_replaced = _any(~is_finite(sent), models.is_replaced)
-    if not is_replaced:
-        models.x.copy_(_corrected(models.x, sent, average, average if masks else None))
+    if is_replaced:
+        return
+    if masks:
+        models.x.copy_(_corrected(models.x, sent, average, average))
+    else:
+        _correct_(models.x, sent, average)
+
+
+def _correct_(x: Tensor, sent: Tensor, average: Tensor) -> None:
+    """Replace `x` by x - sent + average, without a temporary tensor as large as a model."""
+    if x.dtype == torch.promote_types(x.dtype, torch.float32):
+        x.sub_(sent).add_(average)
+        return
+    for block in _blocks(x):  # in float32, so that the result is rounded only once
+        x[..., block] = _corrected(x[..., block], sent[..., block], average[..., block], None)
+
+
+def _blocks(x: Tensor) -> list[slice]:
+    """Cut the last axis of `x` into blocks to average one at a time."""
+    size = block_size(x)
+    return [slice(start, start + size) for start in range(0, x.shape[-1], size)]
 
 
 def _any(*flags: Tensor) -> list[bool]:

@@ -103,3 +103,14 @@ def test_no_phase_needs_another_copy_of_the_model(changes, limit):
         print(peaks)
         assert peaks["gossip"] >= 4
         assert max(peaks.values()) < limit, peaks
+
+
+# The model that is in flight needs one more copy, and so does the message of each neighbour.
+@pytest.mark.parametrize(("topology", "limit"), [("one_peer_exponential", 6.3), ("ring", 7.3)])
+def test_overlap_needs_no_copy_of_the_model_besides_the_messages(topology, limit):
+    with hosting(WORKERS) as (port,):
+        config = load(CONFIG, {"algorithm.overlap": True, "topology": topology})
+        seen = pretended_gpu.run_on_gpus(WORKERS, peaks_by_phase, config, port, backend="gloo")
+    for peaks in seen:
+        assert peaks["gossip"] >= 6
+        assert max(peaks.values()) < limit, peaks
