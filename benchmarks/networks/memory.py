@@ -73,6 +73,7 @@ CASES = {
     "exponential": Case(PGA, "exponential", 8, recovers=True),
     "exponential, 4 bits": Case(PGA | {"bits": 4}, "exponential", 8),
     "ring, overlap": Case(PGA | {"overlap": True}, "ring"),
+    "one peer, overlap": Case(PGA | {"overlap": True}, "one_peer_exponential", 4),
     "ring, GPU": Case(PGA, "ring", on_gpu=True, recovers=True),
     "exponential, GPU": Case(PGA, "exponential", 8, on_gpu=True),
     "ring, 4 bits, GPU": Case(PGA | {"bits": 4}, "ring", on_gpu=True),

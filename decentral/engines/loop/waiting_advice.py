@@ -222,8 +222,8 @@ def _for_varying_steps(experiment: Experiment) -> list[str]:
     remedies: dict[str, dict[str, Any]] = {purpose: {"gradient.accumulate": accumulate}}
     if not experiment.algorithm.overlap:
         purpose = (
-            "To let workers run ahead, at the cost of more steps (10 to 15% in one trial) and of"
-            " memory for about two more copies of the model"
+            "To let workers run ahead, at the cost of more steps for the same loss and of memory"
+            " for two or three more models"
         )
         remedies[purpose] = {"algorithm.overlap": True}
     equal_cost = "Use batches of equal cost, for example with the same number of tokens"

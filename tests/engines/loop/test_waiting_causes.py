@@ -172,7 +172,7 @@ def test_varying_steps_get_only_keys_that_the_run_accepts_and_lacks(method, keys
     text = advice(method, lognormal(64, 0.5, seed=0))
     assert "batches of equal cost" in text
     assert re.findall(r"\S+=\S*\w", text) == keys
-    assert ("10 to 15%" in text) == ("two more copies" in text) == (len(keys) == 2)
+    assert ("more steps" in text) == ("more models" in text) == (len(keys) == 2)
 
 
 def test_a_slow_worker_keeps_its_id_after_another_worker_has_left():
