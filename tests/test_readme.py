@@ -36,24 +36,24 @@ def test_the_folders_that_it_lists_exist():
 
 def test_its_headline_has_the_measured_times():
     runs = json.loads((ROOT / "benchmarks/results/networks/headline.json").read_text())["runs"]
-    measured = []
-    for method in headline.METHODS:
-        row = [headline.needed_steps(runs, method)]
-        for link in headline.SLOWDOWNS:
-            seconds = headline.training_s(runs, method, link)
+    rows = [line.split("|")[2:-1] for line in README.read_text().splitlines()]
+    rows = [row for row in rows if row and re.match(r" \**\d\.\d\d", row[0])]
+    for column, link in enumerate(headline.SLOWDOWNS):
+        best = [(method, link) for method in headline.best_methods(runs, link)]
+        measured = []
+        for method, own in [*best, (headline.DDP, headline.UNLIMITED)]:
+            seconds = headline.training_s(runs, method, own)
             speedup = headline.training_s(runs, headline.FP16, link) / seconds
-            row += [round(seconds), round(speedup, 2)]
-        measured.append(row)
-    pattern = r"\| (\d+) \| (\d+) \| ([\d.]+) \| (\d+) \| ([\d.]+) \|"
-    assert [[*map(float, row)] for row in re.findall(pattern, README.read_text())] == measured
+            bits = re.search(r"\d bits", method)
+            measured.append(f"{speedup:.2f} with {bits[0]}" if bits else f"{speedup:.2f}")
+        assert [row[column].strip().replace("*", "") for row in rows] == measured
 
 
-def test_it_has_the_measured_speeds_of_the_job_that_the_fp16_hook_wins():
+def test_it_has_the_measured_speeds_of_the_job_that_does_not_suit_gossip():
     file = ROOT / "benchmarks/results/networks/beside_ray_train.json"
     runs = json.loads(file.read_text())["runs"]
     seconds = {run["method"]: run["parts_s"]["training"] for run in runs}
-    assert min(seconds, key=seconds.__getitem__) == "DDP, fp16 hook"
-    methods = "gossip_pga", "gossip_pga, 4 bits", "parallel_sgd, 4 bits"
+    methods = "gossip_pga", "gossip_pga, 4 bits"
     measured = [f"{seconds['DDP, fp16 hook'] / seconds[method]:.2f}" for method in methods]
     paragraph = README.read_text().partition("#a-resnet)")[2].partition("\n\n")[0]
     assert re.findall(r"\d\.\d+", paragraph) == measured

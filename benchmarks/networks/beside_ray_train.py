@@ -21,12 +21,12 @@ import typer
 from benchmarks.common import machine, ranks
 from benchmarks.common.driver import Out, console
 from benchmarks.common.ranks import hosts
-from benchmarks.networks.ray_train_tuning import DDP, FP16, METHODS, shortest_run
+from benchmarks.networks.ray_train_tuning import BFLOAT16, DDP, FP16, METHODS, shortest_run
 from benchmarks.networks.whole_job_programs import ddp, jobs, on_ray
 from decentral.training.model.gradient_buckets import bucket_bytes
 
 JOB = "resnet"
-ROWS = [DDP, FP16, "gossip_pga", "gossip_pga, 4 bits", "local_sgd", "parallel_sgd, 4 bits"]
+ROUNDED = FP16, BFLOAT16  # rows that take the rate and the length of DDP
 STEP_S = 0.4
 TUNING = Path(__file__).parents[1] / "results/networks/ray_train_tuning.json"
 
@@ -114,7 +114,7 @@ def main(
     tried = json.loads((tuning or TUNING).read_text())
     if tried["settings"]["job"] != JOB:
         raise typer.BadParameter(f"--tuning is for the {tried['settings']['job']}, not the {JOB}")
-    known = sorted({FP16, *(run["method"] for run in tried["runs"])})
+    known = sorted({*ROUNDED, *(run["method"] for run in tried["runs"])})
     if unknown := {*(method or ())} - {*known}:
         raise typer.BadParameter(f"--method must be one of {known}; got {sorted(unknown)}")
     ranks.check_hosts()
@@ -128,10 +128,10 @@ def main(
         jobs.JOBS[JOB].prepare(cifar, Path(folder))
         made.set_rate(mbit)
         on_head = partial(made.run, 0, timeout_s=1800, environment=environment)
-        for name in method or ROWS:
+        for name in method or METHODS:
             if all(run["method"] != name for run in done.runs):
                 console.print(f"running {name}")
-                tuned = shortest_run(tried["runs"], DDP if name == FP16 else name)
+                tuned = shortest_run(tried["runs"], DDP if name in ROUNDED else name)
                 recipe, length = jobs.Recipe.of(tuned), steps or tuned["steps"]
                 settings = METHODS[name], recipe, length, jobs.PROCESSES
                 result = time_job(on_head, JOB, folder, *settings, bucket_mb=bucket_mb)

@@ -1,4 +1,4 @@
-"""Tunes the runs of beside_ray_train.py, and DDP's recipe for headline.py, in one process.
+"""Tunes the runs of beside_ray_train.py, and DDP's settings for headline.py, in one process.
 
     python -m benchmarks.networks.ray_train_tuning --cifar cifar10.npz \
         --out benchmarks/results/networks/ray_train_tuning.json
@@ -26,7 +26,7 @@ from benchmarks.networks.whole_job import RATE_FACTOR, best_rate
 from benchmarks.networks.whole_job_programs import ddp, jobs
 from benchmarks.networks.whole_job_programs.jobs import Method, Recipe
 
-DDP, FP16 = "DDP", "DDP, fp16 hook"
+DDP, FP16, BFLOAT16 = "DDP", "DDP, fp16 hook", "parallel_sgd, 16 bits"
 PGA = {"name": "gossip_pga", "period": 8}
 METHODS = {
     DDP: Method(),
@@ -35,6 +35,7 @@ METHODS = {
     "gossip_pga, 4 bits": Method(PGA | {"bits": 4}),
     "local_sgd": Method({"name": "local_sgd", "period": 8}),
     "parallel_sgd, 4 bits": Method({"name": "parallel_sgd", "bits": 4}),
+    BFLOAT16: Method({"name": "parallel_sgd", "bits": 16}),
 }
 # Tuning needs only the held-out loss of the averaged model.
 RECORD = {"worker_test_samples": 1, "train_samples": 1, "batch_size": 250}

@@ -15,7 +15,7 @@ from benchmarks.networks.ray_train_tuning import FP16
 
 BENCHMARKS = Path(__file__).parents[1]
 JOBS = {
-    "headline": "Transformer on 4 hosts, with DDP's recipe; sending takes 2.4 steps",
+    "headline": "Transformer on 4 hosts; sending takes 2.4 steps",
     "beside_ray_train": "ResNet on 4 hosts x 2; sending takes 0.82 steps",
 }
 NAMES = {"gossip_pga": "Gossip-PGA", "local_sgd": "Local SGD", "parallel_sgd": "averaged gradients"}
@@ -37,7 +37,7 @@ def read_runs(benchmark: str) -> dict[str, Any]:
             "loss": headline.mean_losses(runs, method)[headline.needed_steps(runs, method)],
             "parts_s": {"training": headline.training_s(runs, method, slowdown=1)},
         }
-        for method in headline.METHODS
+        for method in headline.best_methods(runs, slowdown=1)
     }
 
 

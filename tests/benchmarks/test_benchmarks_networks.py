@@ -93,13 +93,29 @@ def test_the_headline_has_the_tuned_recipe_of_ddp():
     assert jobs.Recipe.of(tuned) == headline.RECIPE
 
 
-def test_the_time_of_a_job_includes_a_warmup_with_the_steps_of_averaged_gradients():
-    losses = {(headline.FP16, 600): 4.1, (headline.GOSSIP, 600): 4.2, (headline.GOSSIP, 630): 4.1}
-    runs = [{"part": "steps", "method": m, "steps": s, "loss": v} for (m, s), v in losses.items()]
-    for method, first_s, step_s in [(headline.GRADIENTS, 20, 2), (headline.GOSSIP, 7, 1)]:
-        times = {"first_s": first_s, "step_s": step_s}
-        runs.append({"part": "times", "method": method, "slowdown": 1, **times})
-    assert headline.training_s(runs, headline.GOSSIP, 1) == 20 + 2 * (63 - 12) + (630 - 63)
+def simulated(part, method, steps, loss):
+    return {"part": part, "method": method, "steps": steps, "loss": loss}
+
+
+def timed(method, first_s, step_s):
+    return {"part": "times", "method": method, "slowdown": 1, "first_s": first_s, "step_s": step_s}
+
+
+def test_the_time_of_a_job_includes_a_warmup_with_averaged_gradients_of_the_same_bits():
+    gossip = "gossip_pga, 2 bits"
+    runs = [simulated("steps", headline.FP16, 600, 4.1)]
+    runs += [simulated("steps", gossip, 600, 4.2), simulated("steps", gossip, 630, 4.1)]
+    runs += [timed("parallel_sgd, 2 bits", 20, 2), timed("parallel_sgd, 4 bits", 30, 3)]
+    runs += [timed(gossip, 7, 1)]
+    assert headline.training_s(runs, gossip, 1) == 20 + 2 * (63 - 12) + (630 - 63)
+
+
+def test_the_seeds_that_are_reported_do_not_choose_the_bits():
+    two, four = "parallel_sgd, 2 bits", "parallel_sgd, 4 bits"
+    runs = [timed(two, 12, 1), timed(four, 12, 1)]
+    for part, steps in {"choice": (600, 610, 620), "steps": (600, 700, 620)}.items():
+        runs += map(simulated, [part] * 3, (headline.FP16, two, four), steps, [4.1] * 3)
+    assert headline.best_methods(runs, slowdown=1) == [two]
 
 
 def test_the_speed_up_is_that_of_the_training_over_the_fp16_hook(capsys):
