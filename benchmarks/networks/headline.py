@@ -65,11 +65,15 @@ def select(runs: Runs, **keys: Any) -> Runs:
 
 
 def mean_losses(runs: Runs, method: str, part: Part = Part.STEPS) -> dict[int, float]:
-    """Return the mean test loss of the simulated runs of `method`, by their number of steps."""
+    """Return the mean test loss of the simulated runs of `method`, by their number of steps.
+
+    Plain DDP shares the runs of the fp16 hook, because the simulation ignores the hook's rounding.
+    """
     own = select(runs, part=part, method=FP16 if method == DDP else method)
     lengths = sorted({run["steps"] for run in own})
     losses = {steps: [run["loss"] for run in select(own, steps=steps)] for steps in lengths}
-    return {steps: round(fmean(values), 4) for steps, values in losses.items()}  # ties stay ties
+    # Rounding keeps floating-point errors from deciding between equal means.
+    return {steps: round(fmean(values), 4) for steps, values in losses.items()}
 
 
 def needed_steps(runs: Runs, method: str, part: Part = Part.STEPS) -> int:
@@ -134,7 +138,7 @@ def training_s(runs: Runs, method: str, slowdown: int, part: Part = Part.STEPS) 
 
 
 def best_methods(runs: Runs, slowdown: int) -> list[str]:
-    """Return the timed methods of a link, with only the fastest bits for the choosing seed."""
+    """Return the methods timed on a link, each with the bits that are fastest for the seed 0."""
     timed = [m for m in METHODS if select(runs, part=Part.TIMES, method=m, slowdown=slowdown)]
     best = [method for method in timed if METHODS[method].algorithm is None]
     seconds = partial(training_s, runs, slowdown=slowdown, part=Part.CHOICE)

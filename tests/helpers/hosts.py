@@ -102,15 +102,13 @@ class Hosts:
         self,
         rate_mbit: float,
         burst: int | None = None,
-        queue_ms: float = 100,
         only: int | None = None,
     ) -> None:
         """Limit every card, or that of `only` one host, to `rate_mbit` in each direction.
 
         burst: bytes that an idle card sends at once. Set it to time messages smaller than BURST.
-        queue_ms: the length of a card's queue. Raise it for a few Mbit/s, where it has few packets.
         """
-        bucket = _bucket(rate_mbit, burst, queue_ms)
+        bucket = _bucket(rate_mbit, burst)
         for i, name in enumerate(self.names) if only is None else [(only, self.names[only])]:
             for namespace, device in ((name, "eth0"), (self._switch, f"port{i}")):
                 where = ("dev", device, "root")
@@ -300,7 +298,7 @@ def retry_ray_start(made: Hosts, host: int, start: Callable[[], object]) -> None
     start()
 
 
-def _bucket(rate_mbit: float, burst: int | None = None, queue_ms: float = 100) -> list[str]:
+def _bucket(rate_mbit: float, burst: int | None = None) -> list[str]:
     """The options of a token bucket.
 
     It passes the kernel's segments of 64 kB whole: cutting them into packets of 1500 bytes is too
@@ -308,7 +306,7 @@ def _bucket(rate_mbit: float, burst: int | None = None, queue_ms: float = 100) -
     holds 100 ms, because with less TCP loses packets when several hosts send to one.
     """
     burst = burst or max(BURST, round(rate_mbit * 1e6 / 8 * 1e-3))
-    return ["tbf", "rate", f"{rate_mbit}mbit", "burst", str(burst), "latency", f"{queue_ms:g}ms"]
+    return ["tbf", "rate", f"{rate_mbit}mbit", "burst", str(burst), "latency", "100ms"]
 
 
 def _do(*command: str) -> None:

@@ -1,4 +1,4 @@
-"""Tells the user once that the workers of a run wait too long, why, and which keys would help.
+"""Tells the user why the workers of a run wait too long, and which keys would help.
 
 runner.py lets `advisers` observe each report. Only workers on a cluster measure their time.
 """
@@ -30,7 +30,8 @@ from decentral.utils.messages import say
 WARM_UP_STEPS = 10
 MIN_STEPS, MIN_SECONDS = 20, 5.0  # measured after the warm-up, before any advice
 MIN_QUANTIZED_BYTES = 2**16  # the time of a smaller message is mostly latency
-MIN_SLOWDOWN = 1.25  # from which a slow worker is named although steps that vary cost more
+# If varying steps are the main cause, a slow worker is also named if it is this much slower.
+MIN_SLOWDOWN = 1.25
 MORE_BATCHES = 4  # the sum of four independent batches varies half as much, relative to its mean
 BITS, FEWER_BITS = 4, 2
 QUANTIZED_GRADIENTS = {"algorithm": "parallel_sgd", "algorithm.bits": BITS}
@@ -53,7 +54,8 @@ class WaitingAdvice:
         self._ddp_steps = engine.experiment.algorithm.warmup_steps(engine.experiment.config.steps)
         self._has_exchanged = False  # the first exchange opens connections and compiles the codec
         self._waits: Waits | None = None
-        self._has_named_variation = False  # a slow worker may need more steps to stand out from it
+        # Measuring continues after the advice on varying steps, to detect a slow worker too.
+        self._has_named_variation = False
         self._first_bytes = self._bytes = 0  # total traffic after the warm-up, and now
 
     def observe(self, steps: int, report: Report) -> None:

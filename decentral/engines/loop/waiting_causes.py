@@ -16,8 +16,8 @@ from decentral.network.comm import Event, consecutive_groups
 from decentral.training.segment import Report
 
 MAX_WAITING_SHARE = 0.2
-# By which a slow worker's mean step exceeds the mean of all workers. The number is high because the
-# slowest of many workers is tested, and again after each report.
+# A worker counts as slow if its mean step time exceeds that of all workers by this many standard
+# errors. The threshold is high because the test picks the slowest worker, and runs at each report.
 MIN_STANDARD_ERRORS = 5.0
 
 
@@ -30,7 +30,7 @@ class Cause(Enum):
 
 
 class Waits:
-    """Adds up the times of a fixed set of `members`. Seconds are means over these workers.
+    """Accumulates the times of the workers `members`. Durations are means over these workers.
 
     Attributes:
         steps: The number of steps counted.
@@ -46,12 +46,12 @@ class Waits:
         self._clock = _InstantNetworkClock(experiment, members)
         self._unequal_s = 0.0  # the waiting time on that clock
         self._wait_of_busiest_s = 0.0
-        # For each worker, the sums of d and of d^2, where d is its step minus the mean worker's.
+        # For each worker, the sums of d and d^2, where d is its step time minus the workers' mean.
         self._excess_s = np.zeros(len(members))
         self._excess_square = np.zeros(len(members))
 
     def add(self, steps: int, report: Report, is_warm_up: bool) -> None:
-        """Count a `report` on `steps` steps. A warm-up only determines which workers are ahead."""
+        """Add a `report` that covers `steps` steps. A warm-up only advances the clock."""
         assert report.wait_s is not None
         assert report.busy_s is not None
         step_s = _busy_s_by_step(report.busy_s, report.step_compute_s, steps)
@@ -69,7 +69,7 @@ class Waits:
 
     @property
     def network_s(self) -> float:
-        """The waiting time that the network causes. Even the busiest worker waits for that long."""
+        """The waiting time due to the network. It is at most that of the busiest worker."""
         return min(self.waiting_s - self._unequal_s, self._wait_of_busiest_s)
 
     @property
@@ -147,7 +147,10 @@ class _InstantNetworkClock(Clock):
 
 
 def _busy_s_by_step(busy_s: np.ndarray, compute_s: np.ndarray | None, steps: int) -> np.ndarray:
-    """Divide `busy_s`, [n], among the steps, [n, steps]. All but `compute_s` is split evenly."""
+    """Return the duration of each step, [n, steps], from each worker's total `busy_s`, [n].
+
+    A step gets its measured `compute_s`, and an equal share of the remaining time.
+    """
     if compute_s is None or compute_s.shape[1] != steps:
         compute_s = np.zeros((len(busy_s), steps))
     other_s = (busy_s - compute_s.sum(axis=1)) / max(steps, 1)

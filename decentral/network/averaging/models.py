@@ -45,7 +45,7 @@ from decentral.network.comm import Averaging, Comm, Mix, Pending, identity, is_f
 from decentral.network.gossip import block_size
 
 MEAN_PARTS = 8  # that `mean_model` sends at a time, to limit its memory
-MAX_WHOLE_BYTES = 2**23  # of a model that gossip averages whole, because blocks would be slower
+MAX_WHOLE_BYTES = 2**23  # gossip averages models up to this size in one piece, which is faster
 
 
 class Models(NamedTuple):
