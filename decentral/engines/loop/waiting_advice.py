@@ -93,7 +93,10 @@ class WaitingAdvice:
     def _advise(self, waits: Waits, machines: Mapping[int, str]) -> None:
         """Give the advice for the main cause of the waiting, if that cause is known yet."""
         waiting = f"workers wait for {waits.waiting_s / waits.total_s:.0%} of the training time"
-        match waits.main_cause():
+        main_cause = waits.main_cause()
+        if self._experiment.config.participation < 1 and main_cause is not Cause.NETWORK:
+            return  # workers that are not sampled for a round are meant to wait
+        match main_cause:
             case Cause.NETWORK:
                 self._is_done = True
                 say(". ".join([waiting, *self._for_network(waits, machines), "See docs/plan.md"]))

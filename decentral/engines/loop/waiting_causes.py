@@ -119,13 +119,14 @@ class _InstantNetworkClock(Clock):
             self._step_s,
             latency_s=0.0,
             bandwidth=math.inf,
-            topology=experiment.topology_of(members),
             overlap=float(experiment.algorithm.rule.overlaps and not experiment.algorithm.overlap),
             delay=options["delay"],
             starts_late=options["starts_late"],
             groups=consecutive_groups(len(members), experiment.algorithm.schedule.groups),
             turn_steps=options["turn_steps"],
         )
+        # The constructor would take the latencies and bandwidths of a topology's edges.
+        self.regroup(range(len(members)), experiment.topology_of(members))
 
     def compute_s_at(self, step: int) -> np.ndarray:
         """Return the measured seconds of the step that is being replayed, [n]."""

@@ -84,6 +84,13 @@ def test_the_warm_up_and_the_first_exchange_do_not_count():
     assert not messages(lambda step: 1.0 if step == 29 else 0.19, keys=keys)
 
 
+def test_link_speeds_in_the_topology_do_not_change_the_advice(tmp_path):
+    ring = tmp_path / "ring.csv"
+    links = "".join(f"{i},{(i + 1) % 4},500,1\n" for i in range(4))
+    ring.write_text("source,target,latency_ms,bandwidth_gbps\n" + links)
+    assert messages(keys={"topology": {"file": str(ring)}}) == messages()
+
+
 def test_a_slow_worker_is_named_in_place_of_keys():
     (message,) = messages(lambda step: [0.6, 0.6, 0.05, 0.6]).values()
     assert "Worker 2 is the slowest" in message

@@ -26,6 +26,7 @@ METHODS = {
     "local": {"algorithm": {"name": "local_sgd", "period": PERIOD}},
     "overlap": {"algorithm": PGA | {"overlap": True}, "topology": "one_peer_exponential"},
     "accumulating": {"algorithm": "parallel_sgd", "gradient": {"accumulate": 2}},
+    "sampled": {"algorithm": {"name": "local_sgd", "period": PERIOD}, "participation": 0.5},
 }
 VARIES = "varies from step to step"
 SLOW = 1  # the id of the slow worker
@@ -150,6 +151,13 @@ def test_a_slow_link_and_varying_steps_name_the_larger_cause(method):
 def test_steps_that_vary_on_all_workers_together_explain_no_waiting():
     step_s = np.tile(lognormal(2, 0.8, seed=0)[0], (8, 1))
     assert "algorithm.bits=4" in advice("parallel", step_s, link_s=0.4)
+
+
+def test_workers_that_are_not_sampled_do_not_count_as_varying_steps():
+    is_drawn = np.random.default_rng(0).permuted(np.tile([0.0, 1.0], (30, 4)), axis=1)
+    step_s = is_drawn.T.repeat(PERIOD, axis=1)
+    assert advice("sampled", step_s) == ""
+    assert "of the training time" in advice("sampled", step_s, link_s=20.0)
 
 
 def test_one_long_step_does_not_make_a_slow_worker():
