@@ -58,9 +58,8 @@ class DatasetSettings:
     def _remember(self) -> None:
         """Copy the attributes that the data set reads. For a library's class, that may be any."""
         holders = [each for each in _holders(self._dataset) if not isinstance(each, dict)]
-        reads = [
-            getattr(each, n, None) for each in holders for n in ("__getitem__", "__getitems__")
-        ]
+        methods = "__getitem__", "__getitems__"
+        reads = [getattr(type(each), name, None) for each in holders for name in methods]
         values = [value for each in holders for value in (each, *_entries(each).values())]
         names = names_used_by(filter(callable, [*reads, *values]), holders)
         self._watched = [

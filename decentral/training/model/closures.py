@@ -250,7 +250,7 @@ def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[
     Methods are looked up in the objects of `functions` and in `layers`.
     """
     pending = [*functions]
-    owners = [getattr(function, "__self__", function) for function in pending]
+    owners = [each.__self__ if isinstance(each, MethodType) else each for each in pending]
     kinds = {base for each in (*owners, *layers) for base in type(each).__mro__}
     scopes = [vars(kind) for kind in filterfalse(is_library_class, kinds)]
     names: set[str] = set()

@@ -648,6 +648,18 @@ def test_the_processes_of_a_loader_see_a_change_of_its_data_set():
     assert torch.get_rng_state().equal(states)
 
 
+@pytest.mark.slow
+def test_a_data_set_may_hold_a_config_whose_missing_attributes_raise_a_key_error():
+    class Settings:
+        def __getattr__(self, name):
+            return {}[name]
+
+    data = Growing()
+    data.settings = Settings()
+    batches = Batches(DataLoader(Subset(data, range(4)), 2, num_workers=1), seed=0).read(0, 1)
+    assert next(batches)[0].tolist() == [0, 1]
+
+
 class Endless(IterableDataset):
     def __iter__(self):
         return iter(int, 1)
