@@ -131,12 +131,7 @@ def _state_of(obj: Any, parts: dict[Step, Any]) -> Any:
         return [*obj]
     if isinstance(obj, np.ndarray):
         return obj.shape, zlib.crc32(obj.tobytes())
-    if not isinstance(obj, Tensor):
-        return parts
-    try:
-        return Snapshot(tensor=obj)
-    except RuntimeError:  # a hook has kept a tensor of a stacked pass
-        return Snapshot()
+    return Snapshot(tensor=obj) if isinstance(obj, Tensor) else parts
 
 
 def _has_changed(obj: Any, saved: Any) -> bool:

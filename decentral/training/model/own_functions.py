@@ -32,6 +32,8 @@ from decentral.training.model.shared_parts import (
 )
 from decentral.training.model.user_objects import OwnFunctions, UserObjects
 
+STEP = 0.01  # added to the trained parameters in a trial, in place of a step of the optimizer
+
 
 def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     """Return `task` with a model that holds the loss and the metrics that depend on it.
@@ -56,7 +58,9 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
         return task
     shared = _uncopied_parts(task, functions, memo)
     large = large_parts(functions.values(), {*memo, *map(id, shared)})
-    if large and not _may_train_loss(task):
+    # Nothing notices a write to a shared array.
+    large = [part for part in large if isinstance(part, Tensor) or not part.flags.writeable]
+    if sum(part.nbytes for part in large) > MAX_BYTES and not _may_train_loss(task):
         shared += _constant_parts(task, UserObjects(model, functions, shared), large, shard, config)
     if isinstance(task.loss, nn.Module):  # it may hold a large teacher
         memo |= {id(p): p for p in task.loss.parameters() if not p.requires_grad}
@@ -142,6 +146,9 @@ def _constant_parts(
     with trials.optional(task):
         model, memo = _trial_model(task, originals, config)
         module = model.module
+        for parameter in module.parameters():
+            if parameter.requires_grad:  # or a moving average of the weights would stay unchanged
+                parameter.detach().add_(STEP)
         # Unlike a user's counter, the running statistics of a norm trigger no later change.
         norms = [layer for layer in module.modules() if hasattr(layer, "running_mean")]
         statistics = [buffer for layer in norms for buffer in layer.buffers()]

@@ -36,7 +36,11 @@ def data_parts(task: Task, roots: Iterable[Any], copied: Collection[int]) -> lis
         pending += [attributes["dataset"]] if "dataset" in attributes else []  # as in a Subset
     memories = {_memory(part) for part in large_parts(data, ())}
     samples = [part for part in large_parts(roots, copied) if _memory(part) in memories]
-    return [part for part in data if id(part) not in copied] + samples
+
+    def holds_model(each: Any) -> bool:  # then it may also be the owner of the loss
+        return any(isinstance(part, nn.Module) and id(part) in copied for part in walk([each]))
+
+    return [each for each in data if not (id(each) in copied or holds_model(each))] + samples
 
 
 def large_parts(roots: Iterable[Any], skipped: Collection[int]) -> list[Tensor | np.ndarray]:

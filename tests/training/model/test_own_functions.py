@@ -14,6 +14,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import decentral
+from decentral.training.model import own_functions
 from decentral.training.model.changed_tensors import ChangedTensors
 from tests.helpers.programs import Saver, Trainer, Variational, mlp, points
 
@@ -491,6 +492,7 @@ class Owner:
     def __init__(self, data, changes):
         self.model, self.data, self.changes = new_model(), data, changes
         self.large = torch.zeros(2**19, dtype=torch.float64)
+        self.constant = self.large.clone()
         self.model.register_buffer("step", torch.tensor(0))
 
     def loss(self, output, target):
@@ -506,6 +508,13 @@ class Owner:
 SEEN = set()
 
 
+@pytest.fixture
+def little_room(monkeypatch):
+    """Let more than 6 MiB be too much to copy."""
+    monkeypatch.setattr(own_functions, "MAX_BYTES", 6 * 2**20)
+
+
+@pytest.mark.usefixtures("little_room")
 def test_copies_share_the_data_and_large_tensors_that_stay_constant():
     owner = Owner(points(), changes="never")
     run(
@@ -514,6 +523,7 @@ def test_copies_share_the_data_and_large_tensors_that_stay_constant():
     assert {(owner.large.data_ptr(), id(owner.data))} == SEEN
 
 
+@pytest.mark.usefixtures("little_room")
 @pytest.mark.parametrize("changes", ["at once", "later"])
 def test_each_worker_has_its_own_large_tensor_if_training_changes_it(changes):
     owner = Owner(points(), changes)
@@ -521,6 +531,79 @@ def test_each_worker_has_its_own_large_tensor_if_training_changes_it(changes):
         owner.model, owner.loss, [lambda p: SEEN.clear() if p.step == 1 else None], train=owner.data
     )
     assert (len(SEEN), owner.large.any()) == (2, False)
+
+
+class Following:
+    """The first numbers of its `bank` follow the model's bias, which they equal at the start."""
+
+    def __init__(self, bank, min_distance):
+        self.model, self.bank, self.min_distance = new_model().double(), bank, min_distance
+        torch.as_tensor(bank)[:3] = self.model[2].bias.detach()
+
+    def loss(self, output, target):
+        mean, bias = torch.as_tensor(self.bank).data[:3], self.model[2].bias.detach()
+        if self.model.training and (mean - bias).norm() >= self.min_distance:
+            mean.lerp_(bias, 0.5)
+        return F.cross_entropy(output - 10 * mean, target)
+
+
+@pytest.mark.parametrize(
+    ("zeros", "min_distance", "has_room"),
+    [(torch.zeros, 0.02, True), (torch.zeros, 0.0, False), (np.zeros, 0.02, False)],
+    ids=["conditional", "moving average", "array"],
+)
+def test_a_large_bank_that_the_first_pass_leaves_unchanged_trains_like_a_small_one(
+    zeros, min_distance, has_room, request
+):
+    if not has_room:
+        request.getfixturevalue("little_room")
+    dtype = torch.float64 if zeros is torch.zeros else np.float64
+    small, large = (Following(zeros(size, dtype=dtype), min_distance) for size in (3, 2**20))
+    initial = large.bank[:3].tolist()
+    local = {"algorithm": {"name": "local_sgd", "period": 3}}
+    assert_same_losses(*(run(each.model, each.loss, overrides=local) for each in (large, small)))
+    assert large.bank[:3].tolist() == initial
+
+
+def test_the_owner_of_the_loss_may_be_the_data_set():
+    class Problem(Holder):
+        def __len__(self):
+            return len(self.settings)
+
+        def __getitem__(self, index):
+            return self.settings[index]
+
+    data = points()
+    problem, plain = (kind(new_model(), data, lambda _: 1.0) for kind in (Problem, Holder))
+    result = run(problem.model, problem.loss, train=problem)
+    assert_same_losses(result, run(plain.model, plain.loss, train=data))
+
+
+class Keeping:
+    """Keeps the output of a layer, and reads it in the same pass or in the next one."""
+
+    def __init__(self, reads_previous):
+        self.model, self.reads_previous, self.hidden = new_model(), reads_previous, None
+
+    def loss(self, model, batch):
+        previous = (
+            self.hidden.detach().mean() if self.reads_previous and self.hidden is not None else 0
+        )
+        self.hidden = self.model[:2](batch[0])
+        output = self.model[2](self.hidden)
+        return F.cross_entropy(output * (1 + previous), batch[1]) + self.hidden.square().mean()
+
+
+@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("reads_previous", [False, True])
+def test_a_kept_activation_prevents_stacking_only_if_a_later_pass_reads_it(
+    reads_previous, workers, capsys
+):
+    trainer = Keeping(reads_previous)
+    result = run(trainer.model, trainer.loss, [lambda _: None], {"workers": workers})
+    assert ("one by one" in capsys.readouterr().err) == reads_previous
+    if not reads_previous:
+        assert_same_losses(result, run(new_model(), takes_model, overrides={"workers": workers}))
 
 
 def test_copies_write_to_the_users_log_file_and_queue(tmp_path):
