@@ -9,7 +9,7 @@ import random
 import sys
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import cache
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
@@ -62,19 +62,6 @@ class Snapshot:
             name: value for name, value in values.items() if isinstance(value, bool | str | None)
         }
 
-    def replace_activations(self, prefix: str, value: Any) -> set[str]:
-        """Set the changed attributes that now require a gradient to `value`; return their names.
-
-        Only names that begin with `prefix` count.
-        """
-        names = set()
-        for name, mapping, key, _ in [*self._assigned()]:
-            new = mapping.get(key)
-            if name.startswith(prefix) and type(new) is Tensor and new.requires_grad:
-                mapping[key] = value
-                names.add(name)
-        return names
-
     def restore(self, only: Collection[str] | None = None) -> None:
         """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone."""
         for name, mapping, key, old in [*self._assigned()]:
@@ -109,8 +96,7 @@ class Snapshot:
             for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
                 self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
         elif isinstance(obj, (Tensor, np.ndarray, *RANDOM_STATES)):
-            with suppress(RuntimeError):  # a tensor that was kept from a stacked pass has no values
-                self._contents.append((name, obj, _content(obj, id(obj) in self._copied)))
+            self._contents.append((name, obj, _content(obj, id(obj) in self._copied)))
         elif isinstance(obj, list | deque | set | tuple):
             if not isinstance(obj, tuple):
                 self._contents.append((name, obj, _content(obj)))

@@ -6,7 +6,7 @@ is complete, so the first gradient of two workers is computed both ways.
 
 import logging
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -21,7 +21,6 @@ from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.errors import first_line
 from decentral.tasks import Task
 from decentral.tasks.snapshot import Snapshot
-from decentral.tasks.task import own_functions
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_copies import copy_module, hooks_of
@@ -72,7 +71,6 @@ class Watch:
 
     def __init__(self, model: FlatModel, task: Task):
         ignored = ModulePass(model, task).tensors
-        self._activations = model.activations
         self._generators = generator_states()
         self._snapshot = Snapshot(ignored, model=model.module, loss=task.loss_for(model.module))
 
@@ -82,7 +80,7 @@ class Watch:
         Changed Python attributes of the model or the loss count, and are restored. So do random
         numbers drawn from Python or NumPy, whose generators are not restored.
         """
-        if changes := [name for name in self._snapshot.changes() if name not in self._activations]:
+        if changes := self._snapshot.changes():
             self._snapshot.restore()
             reason = f"a pass changes {changes[0]}. Checkpoints have only the model's tensors"
             return Obstacle(reason, has_state=True)
@@ -105,7 +103,6 @@ def find_obstacle(
     with trials.isolated(stacked.task):
         # A copy, because a stacked pass that fails may leave its tensors in the module.
         trial = _Trial(model.copy(model.module.parameters()), stacked, batch)
-        model.activations = trial.model.activations = trial.activations()
         try:
             expected, obstacle = trial.plain()
         except CheckpointError:
@@ -178,26 +175,7 @@ class _Trial:
     def in_float64(self) -> "_Trial":
         """Return a copy of this trial that computes in float64, without autocast."""
         model = FlatModel(copy_module(self.model.module), torch.float64, self.model.device)
-        model.activations = self.model.activations
         return _Trial(model, replace(self._stacked, autocast=None), self._batch)
-
-    def activations(self) -> set[str]:
-        """Return the names of the activations that a loss keeps, but that no later pass reads.
-
-        A hook may store one in the object that holds the model and the loss, for example.
-        """
-        if "loss" not in own_functions(self.model.module):
-            return set()
-        task, model = self._stacked.task, self.model.copy()
-        module = ModulePass(model, task, self._stacked.autocast)
-        before = Snapshot(module.tensors, model=model.module, loss=task.loss_for(model.module))
-        unreadable = torch.empty(0).as_subclass(_Unreadable)
-        module.of_row(*self._copy_inputs(slice(1)), SEED, True)
-        if names := before.replace_activations("loss.", unreadable):
-            with suppress(Exception):
-                module.of_row(*self._copy_inputs(slice(1)), SEED, True)
-                return names & before.replace_activations("loss.", unreadable)
-        return set()
 
     def plain(self, draws: Callable[[], Any] | None = None) -> tuple[Tensors, Obstacle | None]:
         """Compute reference results with an ordinary forward and backward pass per worker.
@@ -277,14 +255,6 @@ def _norm(tensor: Tensor) -> float:
     if not tensor.is_floating_point():
         return 0.0
     return torch.linalg.vector_norm(tensor.nan_to_num(0.0, 0.0, 0.0), dtype=torch.float64).item()
-
-
-class _Unreadable(Tensor):
-    """A tensor with which every operation fails."""
-
-    @classmethod
-    def __torch_function__(cls, *args: Any, **kwargs: Any) -> Any:
-        raise RuntimeError("a pass reads a tensor of the previous pass")
 
 
 class _SameDraws(TorchFunctionMode):

@@ -110,7 +110,6 @@ class FlatModel:
         self.dtype = dtype
         self.device = device
         self.takes_vmap: bool | None = None  # None until stacking_check.py has tested vmap
-        self.activations: set[str] = set()  # attributes of the loss that last for only one pass
         self.evaluates_stacked = True  # whether vmap also supports the task's metrics
         # Bytes that autograd saves for one stacked worker: in total, in the largest tensor, and per
         # sample. stacking_check.py measures them.

@@ -130,8 +130,15 @@ def _state_of(obj: Any, parts: dict[Step, Any]) -> Any:
     if isinstance(obj, COLLECTIONS):
         return [*obj]
     if isinstance(obj, np.ndarray):
-        return obj.shape, zlib.crc32(obj.tobytes())
-    return Snapshot(tensor=obj) if isinstance(obj, Tensor) else parts
+        # A copy takes longer than the checksum.
+        is_plain = type(obj) is np.ndarray and obj.flags.c_contiguous and obj.dtype.kind in "biufc"
+        return obj.shape, zlib.crc32(obj.data if is_plain else obj.tobytes())
+    if not isinstance(obj, Tensor):
+        return parts
+    try:
+        return Snapshot(tensor=obj)
+    except RuntimeError:  # a hook has kept a tensor of a stacked pass
+        return Snapshot()
 
 
 def _has_changed(obj: Any, saved: Any) -> bool:

@@ -579,31 +579,20 @@ def test_the_owner_of_the_loss_may_be_the_data_set():
     assert_same_losses(result, run(plain.model, plain.loss, train=data))
 
 
-class Keeping:
-    """Keeps the output of a layer, and reads it in the same pass or in the next one."""
+def test_a_loss_that_keeps_an_activation_survives_the_failure_of_a_worker():
+    class Keeping:
+        def __init__(self):
+            self.model, self.hidden = new_model(), None
 
-    def __init__(self, reads_previous):
-        self.model, self.reads_previous, self.hidden = new_model(), reads_previous, None
+        def loss(self, model, batch):
+            self.hidden = self.model[:2](batch[0])
+            output = self.model[2](self.hidden)
+            return F.cross_entropy(output, batch[1]) + self.hidden.square().mean()
 
-    def loss(self, model, batch):
-        previous = (
-            self.hidden.detach().mean() if self.reads_previous and self.hidden is not None else 0
-        )
-        self.hidden = self.model[:2](batch[0])
-        output = self.model[2](self.hidden)
-        return F.cross_entropy(output * (1 + previous), batch[1]) + self.hidden.square().mean()
-
-
-@pytest.mark.parametrize("workers", [1, 2])
-@pytest.mark.parametrize("reads_previous", [False, True])
-def test_a_kept_activation_prevents_stacking_only_if_a_later_pass_reads_it(
-    reads_previous, workers, capsys
-):
-    trainer = Keeping(reads_previous)
-    result = run(trainer.model, trainer.loss, [lambda _: None], {"workers": workers})
-    assert ("one by one" in capsys.readouterr().err) == reads_previous
-    if not reads_previous:
-        assert_same_losses(result, run(new_model(), takes_model, overrides={"workers": workers}))
+    keys = {"workers": 3, "faults": [{"kind": "kill", "worker": 0, "step": 2}]}
+    trainer = Keeping()
+    result = run(trainer.model, trainer.loss, overrides=keys)
+    assert_same_losses(result, run(new_model(), takes_model, overrides=keys))
 
 
 def test_copies_write_to_the_users_log_file_and_queue(tmp_path):
