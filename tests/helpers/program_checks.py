@@ -1,6 +1,7 @@
 """Compares runs of the programs of programs.py with a plain loop of Local SGD on the CPU."""
 
 import inspect
+import warnings
 
 import pytest
 import torch
@@ -55,7 +56,9 @@ def loss_of(arguments, model, samples):
         value = loss(model, batch)
         return value["loss"] if isinstance(value, dict) else value
     *inputs, target = batch.values() if isinstance(batch, dict) else batch
-    return loss(model(*inputs), target)
+    with warnings.catch_warnings():  # torch.compile hides this warning, unless it is an error
+        warnings.filterwarnings("ignore", "The .grad attribute of a Tensor that is not a leaf")
+        return loss(model(*inputs), target)
 
 
 def averaged_tensors(model):
