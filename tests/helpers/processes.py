@@ -107,6 +107,7 @@ def run_on_ranks(
                     error = "its process died"
                 if error:
                     raise AssertionError(f"rank {rank} failed:\n{error}")
+                connection.send("received")
     except BaseException:  # the other ranks may wait forever
         _end_all()
         raise
@@ -139,6 +140,7 @@ def _serve(connection: Connection) -> None:
         except EOFError:
             return
         connection.send(_answer(*call))
+        connection.recv()  # the caller fetches tensors from a thread, which a collection blocks
         gc.collect()
         connection.send(True)
 
