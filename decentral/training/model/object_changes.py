@@ -29,7 +29,8 @@ class Change(NamedTuple):
     Attributes:
         path: Where the value is.
         value: The new value, or `ABSENT` if an attribute or an item was removed.
-        old: The replaced value. For a change in place, the former items of a collection.
+        old: The replaced value. For a change in place, the former items of a collection, or the
+            former shape and checksum of an array.
         is_in_place: Whether the content of a tensor, an array or a collection has changed.
         layer: The innermost module that holds the value, or None.
     """
@@ -131,7 +132,8 @@ def _state_of(obj: Any, parts: dict[Step, Any]) -> Any:
         return [*obj]
     if isinstance(obj, np.ndarray):
         # A copy takes longer than the checksum.
-        is_plain = type(obj) is np.ndarray and obj.flags.c_contiguous and obj.dtype.kind in "biufc"
+        has_numbers = obj.dtype.kind in "biufc" and obj.dtype.isnative
+        is_plain = type(obj) is np.ndarray and obj.flags.c_contiguous and has_numbers
         return obj.shape, zlib.crc32(obj.data if is_plain else obj.tobytes())
     if not isinstance(obj, Tensor):
         return parts

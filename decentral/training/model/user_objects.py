@@ -188,7 +188,9 @@ class UserObjects:
             def convert(value: Any, roots: Mapping[str, Any] = roots) -> Any:
                 return _converted(value, roots, paths, shared)
 
-            if change.is_in_place:
+            if _resizes_array(change):  # resizing a copy could free the memory of its views
+                _change_part(follow(roots, change.path[:-1]), change, copy.copy)
+            elif change.is_in_place:
                 _change_content(follow(roots, change.path), change, convert)
             else:
                 _change_part(follow(roots, change.path[:-1]), change, convert)
@@ -212,6 +214,12 @@ def _is_reshaped(change: Change, reference: OwnFunctions) -> bool:
         return False
     pair = change.value, follow(reference.roots, change.path)
     return not all(isinstance(each, Tensor) for each in pair) or pair[0].shape != pair[1].shape
+
+
+def _resizes_array(change: Change) -> bool:
+    """Return whether `change` gives a NumPy array another shape in place."""
+    is_array = isinstance(change.value, np.ndarray)
+    return change.is_in_place and is_array and change.value.shape != change.old[0]
 
 
 def _is_rounded(value: Any, current: Any) -> bool:

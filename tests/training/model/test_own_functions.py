@@ -287,6 +287,11 @@ class Holder:
         return penalized(output, target, self.model, partial(self.read, self.settings))
 
 
+def append_in_place(array, value):
+    array.resize(len(array) + 1, refcheck=False)
+    array[-1] = value
+
+
 SETTINGS = {
     "namespace": (Namespace(weight=1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
     "slots": (Slots(1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
@@ -294,6 +299,8 @@ SETTINGS = {
     "long dict": (dict.fromkeys(range(2000), 1.0), lambda s: s[7], lambda s, v: s.update({7: v})),
     "list": ([1.0], lambda s: s[-1], lambda s, v: s.append(v)),
     "large array": (np.ones(2**18), lambda s: float(s[77]), lambda s, v: s.put(77, v)),
+    "big-endian array": (np.ones(3, ">g"), lambda s: float(s[1]), lambda s, v: s.put(1, v)),
+    "resized array": (np.ones(1), lambda s: float(s[-1]), append_in_place),
     "teacher": (
         nn.Linear(1, 1).requires_grad_(False),
         lambda s: s.bias.sum(),
