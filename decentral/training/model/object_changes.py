@@ -29,8 +29,7 @@ class Change(NamedTuple):
     Attributes:
         path: Where the value is.
         value: The new value, or `ABSENT` if an attribute or an item was removed.
-        old: The replaced value. For a change in place, the former items of a collection, or the
-            former shape and checksum of an array.
+        old: The replaced value. For a change in place, the former items of a collection.
         is_in_place: Whether the content of a tensor, an array or a collection has changed.
         layer: The innermost module that holds the value, or None.
     """

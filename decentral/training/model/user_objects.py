@@ -9,7 +9,7 @@ import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -26,6 +26,7 @@ from decentral.training.model.object_changes import COLLECTIONS, Change, ObjectC
 from decentral.utils.messages import say_once, warn_once
 
 MODEL = "<model>"  # the name of a root, which is not that of a metric
+FormerParts = dict[int, dict[int, Any]]  # by the id of a copy, then by that of the user's part
 
 
 class OwnFunctions(dict[str, Metric]):
@@ -127,12 +128,13 @@ class UserObjects:
             yield paths
         changes = [*watch]
         self._does_inference |= any(_is_reshaped(change, reference) for change in changes)
+        former = self._parts_at_risk(changes, watch.paths)
         for change in changes:
             if is_kept is not None and is_kept(change.path):
                 if not self._does_inference:
                     say_once("workers keep the values that both training and a callback change")
             elif self._applies(change, watch.paths, reference):
-                self._repeat(change, watch.paths)
+                self._repeat(change, watch.paths, former)
                 paths.append(change.path)
 
     @contextmanager
@@ -179,18 +181,29 @@ class UserObjects:
         """The names that the functions use, also through the methods that they call."""
         return names_used_by(self.functions.values(), self._model.modules())
 
-    def _repeat(self, change: Change, paths: Mapping[int, Path]) -> None:
+    def _parts_at_risk(self, changes: Sequence[Change], paths: Mapping[int, Path]) -> FormerParts:
+        """Return the parts of each copy that `changes` may move, as a swap of two values does."""
+        changed = {change.path for change in changes}
+        if not changed:
+            return {}
+        at_risk = {
+            key: path
+            for key, path in paths.items()
+            if any(path[: end + 1] in changed for end in range(len(path)))
+        }
+        return {
+            id(functions): {key: follow(functions.roots, path) for key, path in at_risk.items()}
+            for functions in [*self.copies.values()]
+        }
+
+    def _repeat(self, change: Change, paths: Mapping[int, Path], former: FormerParts) -> None:
         """Make `change` in all copies. `paths` locates the user's parts that have copies."""
         shared: dict[int, Any] = {}
         for functions in [*self.copies.values()]:
-            roots = functions.roots
-
-            def convert(value: Any, roots: Mapping[str, Any] = roots) -> Any:
-                return _converted(value, roots, paths, shared)
-
-            if _resizes_array(change):  # resizing a copy could free the memory of its views
-                _change_part(follow(roots, change.path[:-1]), change, copy.copy)
-            elif change.is_in_place:
+            roots, parts = functions.roots, former.get(id(functions), {})
+            copy_of = partial(_copy_of, roots=roots, paths=paths, former=parts)
+            convert = partial(_converted, copy_of=copy_of, shared=shared)
+            if change.is_in_place:
                 _change_content(follow(roots, change.path), change, convert)
             else:
                 _change_part(follow(roots, change.path[:-1]), change, convert)
@@ -216,12 +229,6 @@ def _is_reshaped(change: Change, reference: OwnFunctions) -> bool:
     return not all(isinstance(each, Tensor) for each in pair) or pair[0].shape != pair[1].shape
 
 
-def _resizes_array(change: Change) -> bool:
-    """Return whether `change` gives a NumPy array another shape in place."""
-    is_array = isinstance(change.value, np.ndarray)
-    return change.is_in_place and is_array and change.value.shape != change.old[0]
-
-
 def _is_rounded(value: Any, current: Any) -> bool:
     """Return whether `value` is the tensor `current`, in another dtype."""
     if not (isinstance(value, Tensor) and isinstance(current, Tensor)):
@@ -230,22 +237,29 @@ def _is_rounded(value: Any, current: Any) -> bool:
     return is_dense and value.dtype != current.dtype and value.equal(current.to(value))
 
 
-def _converted(
-    value: Any, roots: Mapping[str, Any], paths: Mapping[int, Path], shared: dict[int, Any]
+def _copy_of(
+    value: Any, roots: Mapping[str, Any], paths: Mapping[int, Path], former: Mapping[int, Any]
 ) -> Any:
-    """Return what the copy `roots` holds for the user's `value`. Add what is `shared` instead."""
+    """Return what the copy `roots` held for the user's `value` before any change, or `ABSENT`."""
+    if id(value) in former:
+        return former[id(value)]
+    return follow(roots, paths[id(value)]) if id(value) in paths else ABSENT
+
+
+def _converted(value: Any, copy_of: Callable[[Any], Any], shared: dict[int, Any]) -> Any:
+    """Return what a copy gets for the user's `value`. Add what is `shared` instead."""
     if isinstance(value, PLAIN) or value is ABSENT:
         return value
-    if id(value) in paths and (known := follow(roots, paths[id(value)])) is not ABSENT:
+    if (known := copy_of(value)) is not ABSENT:
         return known
     if type(value) is Tensor:
         return value.detach().clone()
     if type(value) is np.ndarray:
         return value.copy()
     if type(value) in (list, tuple, set):
-        return type(value)(_converted(item, roots, paths, shared) for item in value)
+        return type(value)(_converted(item, copy_of, shared) for item in value)
     if type(value) is dict:
-        return {key: _converted(item, roots, paths, shared) for key, item in value.items()}
+        return {key: _converted(item, copy_of, shared) for key, item in value.items()}
     shared[id(value)] = value
     return value
 
@@ -274,6 +288,11 @@ def _change_content(target: Any, change: Change, convert: Callable[[Any], Any]) 
             target.data = value.to(target, copy=True)
     elif isinstance(value, np.ndarray) and np.shape(target) == value.shape:
         target[...] = value
+    elif isinstance(value, np.ndarray) and isinstance(target, np.ndarray):
+        warn_once(
+            "a callback or a stream has changed the shape of a NumPy array in place, but workers"
+            " keep the old array; if the loss reads it, assign a new array instead"
+        )
     elif isinstance(value, list) and isinstance(target, list):
         pairs = enumerate(zip(value, change.old, strict=False))
         common = min(len(value), len(change.old))

@@ -287,9 +287,12 @@ class Holder:
         return penalized(output, target, self.model, partial(self.read, self.settings))
 
 
-def append_in_place(array, value):
-    array.resize(len(array) + 1, refcheck=False)
-    array[-1] = value
+def swap(settings, _):
+    settings.now, settings.next = settings.next, settings.now
+
+
+def advance(settings, _):
+    settings.now = settings.stages.pop(0)
 
 
 SETTINGS = {
@@ -300,7 +303,13 @@ SETTINGS = {
     "list": ([1.0], lambda s: s[-1], lambda s, v: s.append(v)),
     "large array": (np.ones(2**18), lambda s: float(s[77]), lambda s, v: s.put(77, v)),
     "big-endian array": (np.ones(3, ">g"), lambda s: float(s[1]), lambda s, v: s.put(1, v)),
-    "resized array": (np.ones(1), lambda s: float(s[-1]), append_in_place),
+    "swapped arrays": (Namespace(now=np.ones(1), next=np.zeros(1)), lambda s: s.now.item(), swap),
+    "swapped objects": (Namespace(now=Slots(1.0), next=Slots(0.0)), lambda s: s.now.weight, swap),
+    "stages": (
+        Namespace(now=Slots(1.0), stages=[Slots(k / 8) for k in range(8)]),
+        lambda s: s.now.weight,
+        advance,
+    ),
     "teacher": (
         nn.Linear(1, 1).requires_grad_(False),
         lambda s: s.bias.sum(),
@@ -322,6 +331,12 @@ def test_a_callback_changes_the_settings_of_an_object_that_holds_the_model(name)
         loss = Holder(model, own, read).loss if holds_model else separate
         results.append(run(model, loss, [lambda p, own=own: write(own, p.step / 4)]))
     assert_same_losses(*results)
+
+
+def test_a_run_warns_that_an_array_cannot_change_its_shape_in_place(capsys):
+    holder = Holder(new_model(), np.ones(1), lambda array: float(array[-1]))
+    run(holder.model, holder.loss, [lambda _: holder.settings.resize(2, refcheck=False)])
+    assert "assign a new array" in capsys.readouterr().err
 
 
 class Cached(nn.Module):
