@@ -128,7 +128,7 @@ class UserObjects:
             yield paths
         changes = [*watch]
         self._does_inference |= any(_is_reshaped(change, reference) for change in changes)
-        former = self._parts_at_risk(changes, watch.paths)
+        former = self._moved_parts(watch.paths) if changes else {}
         for change in changes:
             if is_kept is not None and is_kept(change.path):
                 if not self._does_inference:
@@ -181,18 +181,11 @@ class UserObjects:
         """The names that the functions use, also through the methods that they call."""
         return names_used_by(self.functions.values(), self._model.modules())
 
-    def _parts_at_risk(self, changes: Sequence[Change], paths: Mapping[int, Path]) -> FormerParts:
-        """Return the parts of each copy that `changes` may move, as a swap of two values does."""
-        changed = {change.path for change in changes}
-        if not changed:
-            return {}
-        at_risk = {
-            key: path
-            for key, path in paths.items()
-            if any(path[: end + 1] in changed for end in range(len(path)))
-        }
+    def _moved_parts(self, paths: Mapping[int, Path]) -> FormerParts:
+        """Return the copies of the user's parts that have left their `paths`, as in a swap."""
+        moved = {key: path for key, path in paths.items() if id(follow(self.roots, path)) != key}
         return {
-            id(functions): {key: follow(functions.roots, path) for key, path in at_risk.items()}
+            id(functions): {key: follow(functions.roots, path) for key, path in moved.items()}
             for functions in [*self.copies.values()]
         }
 
@@ -240,10 +233,10 @@ def _is_rounded(value: Any, current: Any) -> bool:
 def _copy_of(
     value: Any, roots: Mapping[str, Any], paths: Mapping[int, Path], former: Mapping[int, Any]
 ) -> Any:
-    """Return what the copy `roots` held for the user's `value` before any change, or `ABSENT`."""
-    if id(value) in former:
-        return former[id(value)]
-    return follow(roots, paths[id(value)]) if id(value) in paths else ABSENT
+    """Return what the copy `roots` has for the user's `value`, or `ABSENT` if its path is gone."""
+    found = follow(roots, paths[id(value)]) if id(value) in paths else ABSENT
+    # An earlier change may have put another value at that path.
+    return ABSENT if found is ABSENT else former.get(id(value), found)
 
 
 def _converted(value: Any, copy_of: Callable[[Any], Any], shared: dict[int, Any]) -> Any:

@@ -295,6 +295,10 @@ def advance(settings, _):
     settings.now = settings.stages.pop(0)
 
 
+def take_last(settings, _):
+    settings.now = settings.stages.pop().eval()
+
+
 SETTINGS = {
     "namespace": (Namespace(weight=1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
     "slots": (Slots(1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
@@ -309,6 +313,11 @@ SETTINGS = {
         Namespace(now=Slots(1.0), stages=[Slots(k / 8) for k in range(8)]),
         lambda s: s.now.weight,
         advance,
+    ),
+    "last stage, edited": (
+        Namespace(now=nn.Dropout(), stages=[nn.Dropout() for _ in range(8)]),
+        lambda s: float(s.now.training),
+        take_last,
     ),
     "teacher": (
         nn.Linear(1, 1).requires_grad_(False),
