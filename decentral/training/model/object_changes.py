@@ -131,8 +131,8 @@ def _state_of(obj: Any, parts: dict[Step, Any]) -> Any:
         return [*obj]
     if isinstance(obj, np.ndarray):
         # A copy takes longer than the checksum.
-        has_numbers = obj.dtype.kind in "biufc" and obj.dtype.isnative
-        is_plain = type(obj) is np.ndarray and obj.flags.c_contiguous and has_numbers
+        is_native_number = obj.dtype.kind in "biufc" and obj.dtype.isnative
+        is_plain = type(obj) is np.ndarray and obj.flags.c_contiguous and is_native_number
         return obj.shape, zlib.crc32(obj.data if is_plain else obj.tobytes())
     if not isinstance(obj, Tensor):
         return parts

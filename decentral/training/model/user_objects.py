@@ -26,7 +26,7 @@ from decentral.training.model.object_changes import COLLECTIONS, Change, ObjectC
 from decentral.utils.messages import say_once, warn_once
 
 MODEL = "<model>"  # the name of a root, which is not that of a metric
-FormerParts = dict[int, dict[int, Any]]  # by the id of a copy, then by that of the user's part
+FormerParts = dict[int, dict[int, Any]]  # id of a copy -> id of a user's value -> its version
 
 
 class OwnFunctions(dict[str, Metric]):
@@ -182,7 +182,10 @@ class UserObjects:
         return names_used_by(self.functions.values(), self._model.modules())
 
     def _moved_parts(self, paths: Mapping[int, Path]) -> FormerParts:
-        """Return the copies of the user's parts that have left their `paths`, as in a swap."""
+        """Look up each copy's version of the values that the user has moved, such as by a swap.
+
+        Call this before any change is repeated, while the copies still match `paths`.
+        """
         moved = {key: path for key, path in paths.items() if id(follow(self.roots, path)) != key}
         return {
             id(functions): {key: follow(functions.roots, path) for key, path in moved.items()}
@@ -233,14 +236,17 @@ def _is_rounded(value: Any, current: Any) -> bool:
 def _copy_of(
     value: Any, roots: Mapping[str, Any], paths: Mapping[int, Path], former: Mapping[int, Any]
 ) -> Any:
-    """Return what the copy `roots` has for the user's `value`, or `ABSENT` if its path is gone."""
+    """Return the object in `roots` that corresponds to the user's `value`.
+
+    Return `ABSENT` if `value` is new, or if its path no longer exists, as after `list.pop()`.
+    """
     found = follow(roots, paths[id(value)]) if id(value) in paths else ABSENT
     # An earlier change may have put another value at that path.
     return ABSENT if found is ABSENT else former.get(id(value), found)
 
 
 def _converted(value: Any, copy_of: Callable[[Any], Any], shared: dict[int, Any]) -> Any:
-    """Return what a copy gets for the user's `value`. Add what is `shared` instead."""
+    """Convert the user's `value` for one copy. Uncopied objects are added to `shared`."""
     if isinstance(value, PLAIN) or value is ABSENT:
         return value
     if (known := copy_of(value)) is not ABSENT:
