@@ -79,6 +79,7 @@ class FlatModel:
         parameters: The layout of the trainable parameters. A shared parameter appears once, and
             frozen parameters are omitted.
         frozen: Watches the frozen parameters, which training must not unfreeze.
+        paused: The names of the trainable parameters that get no gradient in the current step.
         shard: The layout of `x`, which differs only if the worker has several processes.
         buffers: The layout of the float buffers.
         not_persistent: The names of the float buffers with `persistent=False`.
@@ -119,6 +120,7 @@ class FlatModel:
         floating = {name: b for name, b in dense_buffers(module).items() if b.is_floating_point()}
         self.parameters = self.shard = Layout(trainable)
         self.frozen = FrozenParameters(self.module)
+        self.paused: frozenset[str] = frozenset()
         self.buffers = Layout(floating)
         self.not_persistent = [
             name
