@@ -21,6 +21,7 @@ if TYPE_CHECKING:
     from decentral.engines.runner import Result, resume, run
     from decentral.records.progress import Watcher
     from decentral.tasks import Stream, Task
+    from decentral.tasks.hooks import Now
     from decentral.tasks.weights import mean_over_targets
     from decentral.wrapper.bucket import Bucket
     from decentral.wrapper.checkpoint import load, save
@@ -32,6 +33,7 @@ __all__ = [
     "Bucket",
     "Comparison",
     "Config",
+    "Now",
     "PeerError",
     "Progress",
     "Result",
@@ -63,6 +65,7 @@ _MODULES = {
     "Bucket": "wrapper.bucket",
     "Comparison": "analysis.sweeps.driver",
     "Config": "config.schema",
+    "Now": "tasks.hooks",
     "Progress": "engines.loop.callbacks",
     "Result": "engines.runner",
     "Stream": "tasks",

@@ -75,6 +75,7 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.Watcher": """
             begin advance evaluate end say showing_wait wants_stop""",
         "decentral.Task": "",
+        "decentral.Now": "step steps epoch values",
         "decentral.Stream": "",
         "decentral.mean_over_targets": "",
         "decentral.compare": "",

@@ -255,6 +255,18 @@ def test_a_bert_learns_which_tokens_a_text_has(tmp_path, text, monkeypatch, caps
     torch.testing.assert_close(trained.state_dict(), stored)
 
 
+def test_a_vae_anneals_its_kl_weight_on_ray_and_draws_digits(cluster, tmp_path):
+    pytest.importorskip("matplotlib")
+    out = tmp_path / "run"
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(sys, "argv", ["vae.py", "--epochs=8", f"--out={out}"])
+        runpy.run_path(str(ROOT / "examples/vae.py"), run_name="__main__")
+    final = summary_of(out)["final"]
+    assert final["eval_reconstruction"] < 30  # grey pixels give 44
+    assert final["eval_loss"] == pytest.approx(final["eval_reconstruction"] + final["eval_kl"])
+    assert (out / "digits.png").read_bytes().startswith(b"\x89PNG")
+
+
 def test_a_diffusion_model_trains_on_ray_and_draws_its_samples(cluster, tmp_path):
     pytest.importorskip("matplotlib")
     out = tmp_path / "run"

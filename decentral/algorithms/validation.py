@@ -506,6 +506,21 @@ def pace_errors(algorithm: Algorithm) -> Iterator[str]:
         )
 
 
+def hook_errors(task: Task, algorithm: Algorithm) -> Iterator[str]:
+    """Yield an error for each hook of the task that the method cannot support."""
+    if algorithm.rule.asynchronous:
+        for name in task.hooks:
+            yield (
+                f"task: {name} needs steps that all workers take together, which an asynchronous"
+                " method and a run with a bucket (over) lack; use a method such as gossip_sgd"
+            )
+    elif algorithm.rule.moves_before_gradient and task.after_step is not None:
+        yield (
+            f"task: after_step gets one model, but {algorithm.name} trains another one than it"
+            " evaluates; use another method, such as gossip_sgd"
+        )
+
+
 def task_errors(config: Config, task: Task) -> Iterator[str]:
     """Yield conflicts between the config and the task's model and data."""
     if task.metrics and not task.held_out and config.task.validation is None:

@@ -203,7 +203,9 @@ def coordinator_state(content: State, latest: int) -> State:
     if content["format"] == 12:  # 0eee1f9, which converted the options of a user's function
         content = content | {"format": 13, "option_forms": []}
     if content["format"] == 13:  # 1ded995, which passed integers unchanged to float parameters
-        content = content | {"format": latest}
+        content = content | {"format": 14}
+    if content["format"] == 14:  # 516f353, which did not store the numbers that callbacks returned
+        content = content | {"format": latest, "values": []}
     return content
 
 

@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
 import numpy as np
@@ -111,9 +110,8 @@ class Engine(Protocol):
         """
         ...
 
-    def calling_back(self) -> AbstractContextManager[None]:
-        """Return a context for the user's callbacks, which may change the loss of a simulation."""
-        return nullcontext()
+    def restore_loss(self) -> None:
+        """Undo what passes have changed in the user's loss object. Each worker keeps its state."""
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         """Continue with only the workers in `members`, on the topology for these workers.

@@ -27,11 +27,12 @@ from decentral.algorithms.validation import (
     check_optimizers,
     config_errors,
     engine_errors,
+    hook_errors,
     refuse,
     simulated_site_errors,
     task_errors,
 )
-from decentral.config.epochs import lacks_epoch, with_samples
+from decentral.config.epochs import lacks_epoch, steps_for_samples, with_samples
 from decentral.config.scaling import rescale_of, scaled_for
 from decentral.config.schema import Config
 from decentral.engines.clock.options import clock_options
@@ -57,7 +58,7 @@ from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
 from decentral.training.ema import Ema
-from decentral.training.interfaces import Gradient
+from decentral.training.interfaces import EditableGradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.model.changed_tensors import WorkerTensors, attribute_tensors, load_tensors
@@ -72,6 +73,7 @@ from decentral.training.optim.optimizers import MakeOptimizer, factories
 from decentral.training.optim.output_layers import output_layer_warnings
 from decentral.training.optim.parameter_groups import for_model
 from decentral.training.recovery import Repair
+from decentral.training.step_hooks import StepHooks, with_hooks
 from decentral.training.step_sender import StepSender
 from decentral.training.synchronous import Periods, SynchronousReplica
 from decentral.training.weighting import Participation, Weighting
@@ -87,6 +89,8 @@ class Experiment:
 
     Attributes:
         matchings: The pairs of workers that meet in an asynchronous method.
+        given: The task with the user's own model and loss. `task` may have copies of them.
+        paused: The names of the parameters that are frozen at the start, and train later.
         split: The workers' shards and the validation samples. `data` adapts it to the members.
         clock: The keyword arguments of the run's `Clock`. Empty on workers.
         unread_data: The state of the data sets before any trial read. Training starts from it.
@@ -108,6 +112,8 @@ class Experiment:
     faults: Faults
     matchings: Matchings | None
     task: Task
+    given: Task
+    paused: frozenset[str]
     split: Split
     make_optimizer: MakeOptimizer
     make_scheduler: MakeScheduler | None
@@ -232,7 +238,7 @@ class Experiment:
 
     def replica(
         self,
-        gradient: Gradient,
+        gradient: EditableGradient,
         comm: Comm,
         workers: Tensor,
         members: Sequence[int] | None = None,
@@ -270,6 +276,13 @@ class Experiment:
         ema = None
         if (chosen := self.config.ema) is not None:
             ema = Ema(gradient.parameters, gradient.buffers, chosen.decay, chosen.warmup)
+        hooks = None
+        if names := self.task.hooks.keys():
+            config = self.config
+            epoch_steps = _epoch_steps(config, self.split, self.initial_workers)
+            hooks = StepHooks(
+                names, gradient.edit, config.steps, epoch_steps, config.seed, self.paused
+            )
         return SynchronousReplica(
             algorithm.rule,
             optimizer,
@@ -281,6 +294,7 @@ class Experiment:
             algorithm.recipe(self.config.steps, optimizer.optimizer),
             tensors,
             ema,
+            hooks,
         )
 
     @cached_property
@@ -338,8 +352,18 @@ def split_task(config: Config) -> tuple[Config, Task, Split]:
     return config, task, Split(shards, validation, samples)
 
 
-def _task_to_train(task: Task, shard: Tensor, config: Config) -> Task:
-    """Return `task` with an uncompiled model, which includes the loss's trained parameters."""
+def _epoch_steps(config: Config, split: Split, workers: int) -> int | None:
+    return config.steps_per_epoch or steps_for_samples(config, split.samples, workers)
+
+
+def _task_to_train(
+    given: Task, split: Split, config: Config, workers: int
+) -> tuple[Task, frozenset[str]]:
+    """Return the task that `workers` train, and the names of the parameters that start frozen.
+
+    Its model is uncompiled, and includes the loss's trained parameters.
+    """
+    task, shard = given, split.shards[0]
     if ":" in config.task.name:
         task = with_own_functions(task, shard, config)
     if is_compiled(task.model):
@@ -347,9 +371,12 @@ def _task_to_train(task: Task, shard: Tensor, config: Config) -> Task:
         tensors = [*task.model.parameters(), *task.model.buffers()]
         # A copy also loses the effect of `Module.compile`.
         task.model = unwrap_(copy_module(original(task.model), tensors))
-    if config.optimizer.train_loss_module is False:
-        return task
-    return with_trained_loss(task, shard, config)
+    paused: set[Tensor] = set()
+    if task.hooks:
+        task, paused = with_hooks(task, given, config.steps, _epoch_steps(config, split, workers))
+    if config.optimizer.train_loss_module is not False:
+        task = with_trained_loss(task, shard, config)
+    return task, frozenset(name for name, p in task.model.named_parameters() if p in paused)
 
 
 def _scheduler_of(config: Config) -> MakeScheduler | None:
@@ -421,9 +448,11 @@ def build(
         task, split = task_and_split
     unread_data = task.data_snapshot()
     was_compiled = is_compiled(task.model)
-    task = _task_to_train(task, split.shards[0], config)
+    given = task
+    task, paused = _task_to_train(given, split, config, initial_workers)
     if check:
         refuse(task_errors(config, task))
+        refuse(hook_errors(task, algorithm))
     make_optimizer = for_model(optimizers, scaled.optimizer, task.model)
     if check:
         if make_scheduler is not None and has_own_schedule:
@@ -450,6 +479,8 @@ def build(
         faults,
         matchings,
         task,
+        given,
+        paused,
         split,
         make_optimizer,
         make_scheduler,

@@ -55,6 +55,10 @@ class Snapshot:
         assigned = [name for name, _, _, _ in self._assigned()]
         return assigned + [name for name, obj, old in self._contents if _differs(obj, old)]
 
+    def created(self) -> list[str]:
+        """Return those of the `changes` whose attribute or entry was missing or None."""
+        return [name for name, _, _, old in self._assigned() if old is None or old is _ABSENT]
+
     def changed_flags(self) -> dict[str, Any]:
         """Return the new value of each changed attribute that is now a bool, a string or None."""
         values = {name: mapping.get(key) for name, mapping, key, _ in self._assigned()}

@@ -38,6 +38,7 @@ from decentral.tasks.data import (
     tensors_of,
     with_collator,
 )
+from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
 from decentral.tasks.loaders import Loader
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
 from decentral.tasks.sampling.sampler_order import SamplerOrder
@@ -52,7 +53,7 @@ Metric: TypeAlias = Callable[..., Any]
 (output, target), where output = model(*inputs). If its first parameter is named `model`, the
 signature is (model, batch), where the batch has one tensor for each element of a sample."""
 
-# The attribute in which a model holds the loss and the metrics that refer to it.
+# The attribute in which a model holds its copies of the loss, the metrics and the hooks.
 OWN_FUNCTIONS = "_decentral_functions"
 
 
@@ -94,7 +95,7 @@ def model_and_loss(module: Any) -> tuple[Any, nn.Module | None]:
 
 
 def own_functions(module: Any) -> Mapping[str, Metric]:
-    """Return the loss and metrics that belong to this copy of a model. See own_functions.py."""
+    """Return the functions that belong to this copy of a model. See own_functions.py."""
     return vars(original(model_and_loss(module)[0])).get(OWN_FUNCTIONS, {})
 
 
@@ -145,6 +146,11 @@ class Task:
             Mixup. It gets samples of both `test` and `train`.
         validation: held-out data in the same form as `test`, which choose the best model. Use this
             instead of the config's `task.validation` if `train` is augmented.
+        before_step: a function `before_step(model, now)` that runs on each worker before each
+            optimizer step, with that worker's model and a `Now`. It may set attributes, fill
+            buffers and change `requires_grad`, and must depend only on `now`.
+        after_step: a function `after_step(model, now)` that runs on each worker after each step and
+            its average, under `no_grad`. It may change the weights, as in a teacher's update.
 
     Raises:
         UserError: if the data or the metrics do not have the form described above.
@@ -180,6 +186,8 @@ class Task:
     check_data: bool | None = None  # not True: stored runs name a Task by what is not None
     test_collate: Collate | None = None
     validation: Data | None = None
+    before_step: Hook | None = None
+    after_step: Hook | None = None
     _loaders: Mapping[str, Loader] | None = field(default=None, repr=False, kw_only=True)
     take_model: frozenset[str] = field(init=False, repr=False)
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
@@ -200,6 +208,9 @@ class Task:
                     "the name of a metric must be one line of text, must not end with _workers, and"
                     f" must not be loss or accuracy, which a task has already; got {name!r}"
                 )
+        for name, hook in self.hooks.items():
+            if not _takes_two_arguments(hook):
+                raise UserError(f"`{name}` must be a function of (model, now); got {hook!r:.80}")
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
         loaders = self._unpack_loaders()
@@ -215,7 +226,8 @@ class Task:
                     collate = loaders[name].collate or self._plain_collate(loaders)
                 setattr(self, name, self._with_collator(data, collate)[0])
         before.restore()
-        vars(self).pop("_loaders", None)  # stored runs identify a Task by its attributes
+        for name in {"_loaders", BEFORE_STEP, AFTER_STEP} - self.hooks.keys():
+            vars(self).pop(name, None)  # stored runs identify a Task by its attributes
         if loaders:
             self._loaders = {n: replace(each, data=getattr(self, n)) for n, each in loaders.items()}
         keys = keys_of(self.train)
@@ -292,6 +304,12 @@ class Task:
         """The sets `test` and `validation` by name, as far as the task has them."""
         sets = {"test": self.test, "validation": self.validation}
         return {name: data for name, data in sets.items() if data is not None}
+
+    @property
+    def hooks(self) -> dict[str, Hook]:
+        """The functions `before_step` and `after_step` by name, as far as the task has them."""
+        hooks = {BEFORE_STEP: self.before_step, AFTER_STEP: self.after_step}
+        return {name: hook for name, hook in hooks.items() if hook is not None}
 
     def data_snapshot(self) -> DataSnapshot:
         """Save the state of the data sets and collators, in order to undo a trial read."""
@@ -591,6 +609,16 @@ def _takes_model(metric: Metric) -> bool:
         return next(iter(inspect.signature(metric).parameters), None) == "model"
     except (TypeError, ValueError):  # some functions written in C have no signature
         return False
+
+
+def _takes_two_arguments(function: Any) -> bool:
+    try:
+        inspect.signature(function).bind(None, None)
+    except TypeError:
+        return False
+    except ValueError:  # it has no signature
+        pass
+    return True
 
 
 def _field(output: Any, name: str) -> Any:

@@ -8,7 +8,7 @@ from torch import Tensor, nn
 
 from decentral.compat.import_paths import moved_names
 from decentral.training.host_threads import host_threads
-from decentral.training.model.flat_model import Layout
+from decentral.training.model.flat_model import FlatModel, Layout
 from decentral.training.model.gradients import Reduction
 from decentral.training.segment import Batches
 
@@ -42,6 +42,14 @@ class Gradient(Protocol):
 
     def losses(self, step: int) -> Tensor:
         """Return the losses on the batch of `step`, [...], without computing a gradient."""
+        ...
+
+
+class EditableGradient(Gradient, Protocol):
+    """The gradient of workers whose models a task's hooks can change."""
+
+    def edit(self, function: Callable[[FlatModel], None]) -> None:
+        """Call `function` with each worker's model, and keep what it changes."""
         ...
 
 

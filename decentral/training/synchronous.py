@@ -14,6 +14,7 @@ from torch import Tensor
 from decentral.compat import data
 from decentral.errors import UserError
 from decentral.network.comm import Comm, accumulation_dtype, is_finite
+from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP
 from decentral.training.ddp_recipe import (
     COEFFICIENT,
     DdpRecipe,
@@ -31,6 +32,7 @@ from decentral.training.replica import NOT_PASSED, REBOUND, AveragingOptions, Re
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer
+from decentral.training.step_hooks import StepHooks
 
 
 class Periods(NamedTuple):
@@ -69,6 +71,7 @@ class SynchronousReplica(Replica):
         recipe: The warm-up and the conversion of `algorithm.ddp_recipe`, if that is set.
         tensors: Reaches the workers' other tensors, if the model or the loss has any.
         ema: The moving average to update after each step, if the run keeps one.
+        hooks: The task's `before_step` and `after_step`, if it has one of them.
 
     Attributes:
         has_mean_gradient: Whether the user's loop has already averaged this step's gradient.
@@ -86,12 +89,14 @@ class SynchronousReplica(Replica):
         recipe: DdpRecipe | None = None,
         tensors: WorkerTensors | None = None,
         ema: Ema | None = None,
+        hooks: StepHooks | None = None,
     ):
         super().__init__(optimizer, comm, keys, options)
         self._rule = rule
         self.recipe = recipe
         self.tensors = tensors
         self.ema = ema
+        self._hooks = hooks
         self.optimizer = optimizer.optimizer
         self.scaling = optimizer.scaling
         self.counters = self.passes.gradient.counters
@@ -190,6 +195,8 @@ class SynchronousReplica(Replica):
         if segment.measures_noise:
             passes.gradient.measures = is_last
         passes.has_loss = False
+        if self._hooks is not None:
+            self._hooks.call(BEFORE_STEP, segment, step)
         address = self.x.data_ptr()
         if self.overlap is not None:
             self.overlap.send(self.models(), step)
@@ -203,11 +210,13 @@ class SynchronousReplica(Replica):
         if passes.measured.deviation is None and passes.measured.sketch is None:
             self.record(self.x)  # the rule has not averaged in this step
         self._repair(self)
-        if self.ema is not None:
-            self.ema.update(step, None if self.weighting is None else self.weighting.shares(step))
         ends_warmup = self.is_warmup(step) and not self.is_warmup(step + 1)
         if ends_warmup or (is_last and segment.global_average and self.overlap is None):
             self._set_anchor()
+        if self._hooks is not None:  # after the anchor is set, which must be equal on all workers
+            self._hooks.call(AFTER_STEP, segment, step)
+        if self.ema is not None:
+            self.ema.update(step, None if self.weighting is None else self.weighting.shares(step))
         self._local_optimizer.step_schedule(segment, step)
 
     @contextmanager
@@ -336,6 +345,8 @@ class SynchronousReplica(Replica):
             state["loss_scaling"] = self.scaling.state_dict()
         if self.ema is not None:
             state |= self.ema.state_dict()
+        if self._hooks is not None:
+            state["paused"] = sorted(self._hooks.paused)
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -358,6 +369,8 @@ class SynchronousReplica(Replica):
             self.scaling.load_state_dict(state["loss_scaling"])
         if self.ema is not None:
             self.ema.load_state_dict(state)
+        if self._hooks is not None and "paused" in state:  # a resume may add hooks
+            self._hooks.paused = frozenset(state["paused"])
         taken = state.get("steps_taken")
         self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
         if (scheduler := self._local_optimizer.scheduler) is not None:

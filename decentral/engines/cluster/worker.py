@@ -18,6 +18,7 @@ from decentral.algorithms.early_sending import LEAVE_LATE
 from decentral.config.user_code import user_traceback
 from decentral.engines.checkpoints.shared_tensors import Digests, digests, file_bytes
 from decentral.engines.checkpoints.state_files import CHANGED, failing_only_the_checkpoint
+from decentral.engines.checks.lost_changes import LostChanges, has_stream_beside_copies
 from decentral.engines.cluster.asynchronous_peer import PeerReplica
 from decentral.engines.cluster.model_pieces import Checksums
 from decentral.engines.cluster.pieces import Piece
@@ -93,6 +94,9 @@ class ClusterWorker:
         self._local_rank, self._processes = local_rank
         # The driver reads the results of the first process. Under FSDP, all must compute them.
         self._computes_results = self._local_rank == 0 or config.uses_fsdp
+        self._stream_changes = None
+        if has_stream_beside_copies(experiment):  # the user's model shares this worker's tensors
+            self._stream_changes = LostChanges(experiment, lambda: experiment.given.model)
         self._model = build_model(experiment, experiment.task.model, device, self._processes)
         self._experiment = experiment = with_optimizer_for(experiment, self._model)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
@@ -424,6 +428,7 @@ class ClusterWorker:
 
         try:
             report = self._replica.run(segment.of_workers([self._number]), before_step)
+            self._check_stream(segment.start, report.stop)
         except StepError:
             raise
         except Exception as error:
@@ -446,6 +451,12 @@ class ClusterWorker:
         if self._gauges is not None:
             self._gauges.show(segment, report, time.perf_counter() - began)
         return report
+
+    def _check_stream(self, start: int, stop: int) -> None:
+        """Look for a stream's changes to the loss after steps 1, 2, 4 and so on, and the last."""
+        is_due = start.bit_length() < stop.bit_length() or stop == self._experiment.config.steps
+        if is_due and self._stream_changes is not None:
+            self._stream_changes.check("the stream", stop)
 
     def new_comm(self) -> PeerComm:
         """Return a new `PeerComm` that shares this worker's connections but not its buffers."""

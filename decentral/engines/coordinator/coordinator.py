@@ -56,6 +56,7 @@ class Coordinator:
         unwritten: The record of this step without its evaluation, until `mark_written` is
             called. A checkpoint stores it, and a resumed run completes it.
         has_new_lr: Whether the config's learning rates replace those of the loaded checkpoint.
+        values: The latest value of each number that callbacks have returned, for a task's hooks.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class Coordinator:
         self.evaluation_grace_s = math.inf
         self.unwritten: Record | None = None
         self.has_new_lr = False
+        self.values: dict[str, float] = {}
         self._experiment = experiment
         self._engine = engine
         self._observers = observers
@@ -126,9 +128,8 @@ class Coordinator:
         """Queue the next segments, for as many steps as the engine wants to know in advance."""
         steps_ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
         for segment in self._planner.plan(self.step, self._engine.members, steps_ahead):
-            self._segments.append(
-                replace(segment, order=self._membership.order, has_new_lr=self.has_new_lr)
-            )
+            segment = replace(segment, order=self._membership.order, has_new_lr=self.has_new_lr)
+            self._segments.append(replace(segment, values=dict(self.values)))
 
     def _run_planned_segments(self) -> Iterator[tuple[Segment, Report]]:
         """Run the queued segments, yield each with its report, and measure the time of a step."""
@@ -338,6 +339,7 @@ class Coordinator:
             **self._recorder.state(),
             "before_average": self._before_average.state(),
             "unwritten": [[*item] for item in (self.unwritten or {}).items()],
+            "values": [[*item] for item in self.values.items()],
             "option_forms": [[*item] for item in option_forms(self.config).items()],
         }
 
@@ -355,5 +357,6 @@ class Coordinator:
         self.progress.restore(state["progress"], self.step)
         if state["unwritten"]:
             self.unwritten = dict(state["unwritten"]) | self._engine.absent
+        self.values = dict(state["values"])
         self._recorder.restore(state)
         self._before_average.restore(state["before_average"])

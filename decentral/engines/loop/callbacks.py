@@ -73,7 +73,7 @@ class Callbacks:
 
     def __init__(self, functions: Sequence[Callback]):
         self.functions = functions
-        self._returned: Record = {}  # at the latest record
+        self.returned: dict[str, float] = {}  # at the latest record
         self._users: set[str] = set()  # the columns that callbacks have returned so far
         self._recorded: set[str] = set()  # all columns so far
 
@@ -93,7 +93,7 @@ class Callbacks:
             ValueError: If the name of a metric is reserved, or another callback has returned it.
         """
         progress = Progress(record, average_model, ema_model)
-        self._returned = {}
+        self.returned = {}
         for callback in self.functions:
             name = getattr(callback, "__name__", type(callback).__name__)
             with in_callback():
@@ -105,7 +105,7 @@ class Callbacks:
                 )
             for column, value in (metrics or {}).items():
                 returns = f"the callback {name} returns {column!r}"
-                is_taken = column in (*RESERVED, *self._returned)
+                is_taken = column in (*RESERVED, *self.returned)
                 if is_taken or str(column).startswith(RESERVED_PREFIXES):
                     raise ValueError(f"{returns}, which is recorded already; rename it")
                 if column in self._recorded and column not in self._users:
@@ -113,7 +113,7 @@ class Callbacks:
                         f"{returns} from step {progress.step} on, but earlier records have"
                         " decentral's own column of that name; rename it"
                     )
-                record[column] = self._returned[column] = _to_float(value, column, name)
+                record[column] = self.returned[column] = _to_float(value, column, name)
                 self._users.add(column)
         self.keep_users_columns(record)
         self._recorded |= record.keys()
@@ -121,9 +121,9 @@ class Callbacks:
 
     def keep_users_columns(self, record: Record) -> None:
         """Remove the run's own values from those columns of `record` that belong to callbacks."""
-        for column in self._users - self._returned.keys():
+        for column in self._users - self.returned.keys():
             record.pop(column, None)
-        record |= self._returned
+        record |= self.returned
 
 
 def _to_float(value: Any, column: object, callback: str) -> float:

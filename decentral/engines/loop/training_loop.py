@@ -15,6 +15,7 @@ from decentral.engines.checkpoints.lease import TakenOver
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.loop.callbacks import Callback, Callbacks
+from decentral.engines.loop.change_checks import ChangeChecks
 from decentral.engines.loop.lifecycle import Lifecycle, State
 from decentral.engines.loop.output import Output
 from decentral.engines.loop.saver import Saver
@@ -25,7 +26,6 @@ from decentral.records.run_directory import Record
 from decentral.records.summary import has_diverged
 from decentral.records.time_split import UploadDelay
 from decentral.tasks.task import model_and_loss
-from decentral.training.model.frozen_parameters import FrozenParameters
 from decentral.training.optim.lr_schedules import early_end
 from decentral.utils.messages import say
 
@@ -55,7 +55,7 @@ class TrainingLoop:
         self._checkpoints = output.checkpoints
         self._watcher = watcher
         self._callbacks = Callbacks(callbacks)
-        self._frozen = FrozenParameters(engine.experiment.task.model)
+        self._change_checks = ChangeChecks(coordinator, engine, bool(callbacks))
         self._config = coordinator.config
         self._shown_steps = self._config.steps  # the total that the watcher knows
         self._times = coordinator.times
@@ -231,7 +231,7 @@ class TrainingLoop:
             if self._has_checkpoint:
                 say("a metric has failed in the last evaluation; a resume repeats that evaluation")
         self._consider_best(record)  # first, because a callback may end the process
-        if self._callbacks.functions:
+        if self._callbacks.functions or self._change_checks.is_needed:
             self._call_callbacks(record, has_failed)
         if lifecycle.state is State.FAILED:
             return
@@ -255,11 +255,15 @@ class TrainingLoop:
             return self.ema_model if uses_final_model else self._fetch_ema()
 
         try:
-            with self._coordinator.evaluator.evaluating(), self._engine.calling_back():
-                if self._callbacks.call(record, model, ema_model):
+            with self._coordinator.evaluator.evaluating():
+                self._change_checks.before_callbacks()
+                try:
+                    stops = self._callbacks.call(record, model, ema_model)
+                finally:  # a callback may stop the run with `sys.exit`
+                    self._coordinator.values |= self._callbacks.returned
+                self._change_checks.after_callbacks(stops)
+                if stops:
                     self._lifecycle.end(State.STOPPED)
-                elif self._callbacks.functions and not self._coordinator.is_last_step:
-                    self._frozen.check_flags()
         except (Exception, SystemExit) as error:
             if isinstance(error, SystemExit) and error.code in (0, None):
                 self.exit = error

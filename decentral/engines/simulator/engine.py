@@ -6,7 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -34,7 +34,6 @@ from decentral.engines.evaluation.diagnostics import diagnostics_of
 from decentral.engines.evaluation.own_models import own_metrics
 from decentral.engines.evaluation.scoring import BeforeBatch
 from decentral.engines.experiment import Experiment
-from decentral.engines.simulator.callback_changes import CallbackChanges
 from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.engines.timing import step_seconds
@@ -67,7 +66,6 @@ class Simulator(Engine):
         self._wants_stop: Callable[[], bool] = lambda: False
         self._wants_pause: Callable[[], bool] = lambda: False
         self._members = tuple(range(experiment.config.workers))
-        self._changes = CallbackChanges(self._model)
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
             with self._using_threads(self._step_threads):
@@ -173,17 +171,14 @@ class Simulator(Engine):
             is_long = time.monotonic() - began >= STOP_DELAY_S
             return is_long and (self._wants_stop() or self._wants_pause())
 
-        with (
-            self._using_threads(self._step_threads),
-            self._changes.training(self._gradient),
-            self._gradient.segment(),
-        ):
+        with self._using_threads(self._step_threads), self._gradient.segment():
             if isinstance(self.replica, SynchronousReplica):
                 return self.replica.run(segment, stops_before)
             return self.replica.run(segment)
 
-    def calling_back(self) -> AbstractContextManager[None]:
-        return self._changes.calling_back(self._gradient, self.replica.buffers)
+    def restore_loss(self) -> None:
+        if self._gradient.modules is not None:
+            self._gradient.modules.restore_loss()
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
@@ -310,9 +305,8 @@ class Simulator(Engine):
         self.replica.load_state_dict(state)
 
     def close(self) -> None:
-        """Leave the user's loss as it was passed, apart from the changes of callbacks."""
-        if self._gradient.modules is not None:
-            self._gradient.modules.restore_loss()
+        """Leave the user's loss as it was passed."""
+        self.restore_loss()
 
     def _mean(self, ema: bool = False) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model, or of its `ema`."""

@@ -25,6 +25,7 @@ from decentral.engines.simulator.pass_sizes import (
     has_convolutions,
     workers_at_once,
 )
+from decentral.engines.simulator.shared_edit import edit_all
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.engines.simulator.stacking_check import (
     Obstacle,
@@ -36,7 +37,6 @@ from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.errors import RunError
 from decentral.tasks import Sampler, Stream, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
-from decentral.tasks.object_paths import Path, follow
 from decentral.tasks.snapshot import Snapshot, mark_of
 from decentral.tasks.task import order_of
 from decentral.tasks.weights import nonzero
@@ -45,8 +45,9 @@ from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.model.user_objects import following_stream, functions_of
+from decentral.training.model.module_pass import ModulePass
 from decentral.training.segment import Batches
+from decentral.training.step_hooks import Edit
 from decentral.utils.generators import seed_torch
 from decentral.utils.messages import say, say_once, warn
 
@@ -116,7 +117,7 @@ class StackedGradient:
         self._models = *self._parameters.values(), *self.buffers_by_name.values()
         self._fixed: dict[tuple[int, int, Mode], Fixed] = {}
         self._convolves = has_convolutions(model)
-        self._only_library_code = runs_only_library_code(task, model.module)
+        self._only_library_code = not task.hooks and runs_only_library_code(task, model.module)
         records = model.device == "cpu" and not self._convolves and self._only_library_code
         # If the data is in memory, a recorded pass gets indices, and reads the samples itself.
         self._passes_read = records and in_memory(task.train)
@@ -142,6 +143,8 @@ class StackedGradient:
                 "`collate` makes the batches" if task.collate else "samples are not flat tuples"
             )
             self._use_modules(Obstacle(reason, has_state=True))
+        if model.takes_vmap is None and task.after_step is not None:
+            self._use_modules(Obstacle("after_step needs the model of each worker", has_state=True))
         if model.takes_vmap is None:
             model.free_bytes = free_bytes(model.device)
             first = tuple(tensor[:2] for tensor in self._samples(self._first_batch()))
@@ -159,6 +162,7 @@ class StackedGradient:
         log.info(
             "%d of %d workers at once: each keeps %.3g MB", self.chunk, n, model.pass_bytes / 1e6
         )
+        cuda_graph = cuda_graph and not task.hooks  # a graph would keep the first step's attributes
         if cuda_graph and n <= MAX_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
             self._graphs = CudaGraphs(model.module)
         if records and self.chunk > 1:
@@ -188,37 +192,42 @@ class StackedGradient:
         return self._untrained if self.modules is None else self.modules.base
 
     @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """Enclose the user's code that reads a batch. What it changes holds for all workers."""
+    def _changing_shared(self, prefix: str = "") -> Iterator[None]:
+        """Let the context change the shared tensors whose names have `prefix`, for all workers."""
         shared = self._shared_tensors()
-        has_copies = functions_of(self._model.module) is not None
-        names = [n for n in self._guards if n in shared and (has_copies or n.startswith("loss."))]
+        names = [name for name in self._guards if name in shared and name.startswith(prefix)]
         before = {name: mark_of(shared[name]) for name in names}
-        with following_stream(self._task, self._model.module) as paths:
-            yield
-        self.load_buffers_at(paths)
+        yield
         for name, mark in before.items():
             if mark_of(shared[name]) != mark:
                 self._guards[name] = Snapshot(tensor=shared[name])
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Enclose the user's code that reads a batch. A stream may change the shared loss."""
+        with self._changing_shared("loss."):
+            yield
         is_recorded = self._recorded is not None or self._graphs is not None
-        if is_recorded and self._is_stream and (paths or self._constants.changes()):
+        if is_recorded and self._is_stream and self._constants.changes():
             self._discard_recordings()
 
-    def load_buffers_at(self, paths: Sequence[Path]) -> set[str]:
-        """Give all workers the shared module's buffers at these `paths`, and return their names."""
-        functions = functions_of(self._model.module)
-        if not paths or functions is None:
-            return set()
-        changed = {id(follow(functions.roots, path)) for path in paths}
-        module = self._model.module
-        names = {name for name in self.buffers_by_name if id(module.get_buffer(name)) in changed}
-        names -= self._model.caches
-        for name in names:
-            self.buffers_by_name[name].copy_(module.get_buffer(name))
-        return names
+    def edit(self, function: Edit) -> None:
+        """Call `function` with each worker's model, or once for all, and keep its changes."""
+        if self.modules is None:
+            with self._changing_shared():
+                if edit_all(self._shared_module, self.buffers_by_name, function):
+                    return
+            self._use_modules(Obstacle("before_step uses values in which workers differ", True))
+        assert self.modules is not None
+        for row, worker in enumerate(self.sampler.workers):
+            self.modules.edit(worker, [tensor[row] for tensor in self._models], function)
+
+    @functools.cached_property
+    def _shared_module(self) -> ModulePass:
+        return ModulePass(self._model, self._task)
 
     def _begin_segment(self) -> None:
-        """Prepare for the next steps, in case a user callback has changed the model or the loss.
+        """Prepare for the next steps, in case a callback has added a global hook.
 
         Recorded passes and CUDA graphs are discarded if the loss, targets or global hooks changed.
         If the model or loss is user code, the next pass verifies that it still works under vmap.
@@ -285,7 +294,7 @@ class StackedGradient:
         """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
         tell = warn if obstacle.needs_action else say_once
         tell(f"workers run one by one, each with its own module: {obstacle.reason}")
-        self._model.takes_vmap = False
+        self._model.takes_vmap = self._check_next_pass = False
         self.chunk = 1
         self._graphs = self._parallel = self._recorded = None
         counts_targets = self.reduction.targets is not None
@@ -328,6 +337,8 @@ class StackedGradient:
 
     def _max_parallel_passes(self, threads: int) -> int:
         if self._model.device != "cpu" or not self._convolves or self.modules is not None:
+            return 1
+        if self._task.hooks:  # they would not reach the threads' copies of the model
             return 1
         return min(threads, math.ceil(len(self.parameters) / self.chunk))
 
@@ -409,10 +420,9 @@ class StackedGradient:
     ) -> Tensor:
         """Load and compute a micro-batch for workers with equal batch sizes; return losses."""
         batch = self._batch(micro, rows)
-        if (
-            self._check_next_pass
-            and (losses := self._checked_passes(batch, micro, mode, rows)) is not None
-        ):
+        # A hook may switch on code that cannot be stacked.
+        may_fail = self._check_next_pass or (self._task.hooks and self.modules is None)
+        if may_fail and (losses := self._checked_passes(batch, micro, mode, rows)) is not None:
             return losses
         if self.modules is None:
             return self._stacked_passes(batch, micro, mode, rows)
@@ -429,14 +439,14 @@ class StackedGradient:
         changing = self.buffers, self._squared_norms, *self.counters.values()
         changing += () if self.reduction.targets is None else (self.reduction.targets,)
         before = [tensor.clone() for tensor in changing]
-        watch = Watch(self._model, self._task)
+        watch = Watch(self._model, self._task) if self._check_next_pass else None
         self._check_next_pass = False
         losses = failure = None
         try:
             losses = self._stacked_passes(batch, micro, mode, rows)
         except Exception as error:  # an error of the model itself recurs with plain modules
             failure = obstacle_from_error(error)
-        if obstacle := watch.obstacle() or failure:
+        if obstacle := (watch and watch.obstacle()) or failure:
             copy_tensors(before, changing)
             self._use_modules(obstacle)
             return None

@@ -17,6 +17,7 @@ from decentral.training.model.changed_tensors import (
 )
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_pass import ModulePass
+from decentral.training.step_hooks import Edit
 from decentral.utils.states import copy_to_host
 
 
@@ -80,6 +81,16 @@ class WorkerModules:
         """
         with self._changing_loss(worker):
             return self._pass_of(worker).of_row(models, batch, seed, differentiates, scale)
+
+    def edit(self, worker: int, values: Sequence[Tensor], function: Edit) -> None:
+        """Call `function` with the model of `worker`, and keep its changes in `values`.
+
+        `values` holds the worker's parameters followed by its buffers.
+        """
+        module = self._pass_of(worker)
+        module.load(values)
+        function(module.model)
+        module.store(values)
 
     def attributes(self, worker: int) -> dict[str, Tensor]:
         """Return copies of the tensors in the model's attributes that `worker` has changed."""

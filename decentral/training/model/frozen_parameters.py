@@ -1,17 +1,16 @@
-"""Warns if the user's code unfreezes a parameter during a run.
+"""Stops a run whose passes or hooks unfreeze a parameter that no optimizer has.
 
-The flat vector of a model holds only the parameters that are trainable at the start, so no
-optimizer ever sees the others. Training passes check the workers' modules, and the training loop
-checks the user's own model after callbacks.
+The flat vector of a model holds only the parameters that are trainable at the start, or that
+`before_step` unfreezes for the first or the last step.
 """
 
 from collections.abc import Iterable
 
 from torch import Tensor, nn
 
+from decentral.errors import RunError
 from decentral.tasks.task import WithLoss
 from decentral.training.model.gradients import autograd_nodes, parameters_of
-from decentral.utils.messages import warn_once
 
 
 class FrozenParameters:
@@ -32,7 +31,7 @@ class FrozenParameters:
         return FrozenParameters(module, self._places)
 
     def check_pass(self, loss: Tensor) -> None:
-        """Warn if the forward pass of `loss` has left a parameter unfrozen that gets a gradient."""
+        """Raise RunError if the forward pass of `loss` has left a frozen parameter to train."""
         unfrozen = self._unfrozen()
         if not unfrozen:
             return
@@ -40,13 +39,12 @@ class FrozenParameters:
         for name, parameter in unfrozen.items():
             # FSDP and reentrant checkpointing hide a parameter from the graph.
             if parameter in reached or parameter.grad is not None:
-                self._warn(name)
-                return
+                raise self._error(name)
 
     def check_flags(self) -> None:
-        """Warn if a parameter has been unfrozen, in a module that runs no passes."""
+        """Raise RunError if a parameter has been unfrozen."""
         if unfrozen := self._unfrozen():
-            self._warn(next(iter(unfrozen)))
+            raise self._error(next(iter(unfrozen)))
 
     def _unfrozen(self) -> dict[str, Tensor]:
         unfrozen = {}
@@ -56,12 +54,10 @@ class FrozenParameters:
                 unfrozen[name] = parameter
         return unfrozen
 
-    def _warn(self, name: str) -> None:
-        self._places = {}  # a schedule may unfreeze many layers, and one warning is enough
-        warn_once(
-            "a run trains only the parameters that have requires_grad at its start, but"
-            f" {name.removeprefix(self._prefix)} was unfrozen later, so it is not trained. Do not"
-            " freeze it, and give it a group in optimizer.param_groups whose rate your own"
-            " lr_schedule keeps at 0 at first (docs/own_task.md); or use decentral.wrap in your own"
-            " training loop"
+    def _error(self, name: str) -> RunError:
+        return RunError(
+            "a run must know at its start which parameters will train, but"
+            f" {name.removeprefix(self._prefix)} was unfrozen later. Give it requires_grad=True in"
+            " the task's model, and let the task's before_step(model, now) freeze it in the steps"
+            " in which it must not train"
         )

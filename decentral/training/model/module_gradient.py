@@ -26,7 +26,6 @@ from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.shared_weights import SharedWeights
-from decentral.training.model.user_objects import following_stream
 from decentral.training.segment import Batches
 from decentral.utils.dtypes import by_dtype
 
@@ -180,6 +179,13 @@ class ModuleGradient:
             yield
         finally:
             self.parameters.copy_(before)
+
+    def edit(self, function: Callable[[FlatModel], None]) -> None:
+        """Call `function` with the model at `parameters` and `buffers`, and keep its changes."""
+        self._load()
+        function(self._model)
+        self._store_parameters(self._all)
+        self._store_buffers()
 
     def skip_to(self, batch: int) -> None:
         """Advance a stream, so that the micro-batch with the positive index `batch` is the next."""
@@ -437,7 +443,7 @@ class ModuleGradient:
 
     def _loss(self, micro: int) -> Tensor:
         """Read the micro-batch with index `micro`, and return the model's loss on it."""
-        with self.data_stopwatch, following_stream(self._task, self._model.module):
+        with self.data_stopwatch:
             batch = self._model.cast(self._read(micro))
         return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))
 

@@ -2,11 +2,13 @@
 
 A loss may read what a hook of the model has stored, for example. Such functions move into an
 attribute of the model, so that each copy of the model has its own. `Task.compute` finds them there.
-shared_parts.py finds what the copies share, and user_objects.py passes the user's changes on.
+So do a task's hooks, together with the loss that they may change. shared_parts.py finds what the
+copies share.
 """
 
 import copy
 from collections.abc import Mapping, Sequence
+from types import MethodType
 from typing import Any
 
 import numpy as np
@@ -16,6 +18,7 @@ from torch import Tensor, nn
 from decentral.config.schema import Config
 from decentral.tasks import fetch
 from decentral.tasks.compiled import original
+from decentral.tasks.object_paths import walk
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import OWN_FUNCTIONS, Metric, Task, is_stateful
 from decentral.training.model import trials
@@ -30,13 +33,13 @@ from decentral.training.model.shared_parts import (
     large_parts,
     uncopyable_parts,
 )
-from decentral.training.model.user_objects import OwnFunctions, UserObjects
+from decentral.training.model.user_objects import OwnFunctions, UserObjects, functions_of
 
 STEP = 0.01  # added to the trained parameters in a trial, in place of a step of the optimizer
 
 
 def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
-    """Return `task` with a model that holds the loss and the metrics that depend on it.
+    """Return `task` with a model that holds the hooks, and the functions that depend on it.
 
     That model shares its tensors with the user's. A pass may read samples of `shard`.
     """
@@ -44,13 +47,17 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     memo: dict[int, Any] = {id(t): t for t in (*model.parameters(), *model.buffers())}
     copied = memo[id(task.model)] = copy_with_memo(model, memo)  # `task.model` may be compiled
     rebinder = Rebinder(memo)
-    functions = {}
+    functions = _affected_by_hooks(task)
     for name, function in {"loss": task.loss, **task.all_metrics}.items():
         parts = [] if is_stateful(function) else rebinder.parts_reached_by(function)
         has_weights = any(isinstance(part, nn.Module | nn.Parameter) for part in parts)
         if has_weights or (parts and _pass_changes_parts(task, function, shard, config)):
             functions[name] = function
     moved = {name: f for name, f in functions.items() if moves_on_worker(task, name)}
+    for name, hook in task.hooks.items():
+        functions[name] = hook
+        if isinstance(hook, MethodType):  # so that checkpoints find the state of that object
+            functions[f"owner of {name}"] = hook.__self__
     if config.simulates_on_gpu:  # it must not move the user's own objects
         moved = _failing_on_gpu(task, functions, memo, shard, config)
         functions |= moved
@@ -61,14 +68,35 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     # Nothing notices a write to a shared array.
     large = [part for part in large if isinstance(part, Tensor) or not part.flags.writeable]
     if sum(part.nbytes for part in large) > MAX_BYTES and not _may_train_loss(task):
-        shared += _constant_parts(task, UserObjects(model, functions, shared), large, shard, config)
+        shared += _constant_parts(task, UserObjects(functions, shared), large, shard, config)
     if isinstance(task.loss, nn.Module):  # it may hold a large teacher
         memo |= {id(p): p for p in task.loss.parameters() if not p.requires_grad}
-    _add_functions(copied, UserObjects(model, functions, shared, [*moved]), memo)
+    _add_functions(copied, UserObjects(functions, shared, [*moved]), memo)
     task = copy.copy(task)
     task.model = copied
     task.loss = task.loss_for(copied)
     return task
+
+
+def copy_with_functions(given: nn.Module, trained: nn.Module) -> nn.Module:
+    """Copy the user's model `given` as it is now, and the functions that `trained` holds."""
+    memo: dict[int, Any] = {}
+    module = memo[id(given)] = copy_with_memo(original(given), memo)
+    if (functions := functions_of(trained)) is not None:
+        _add_functions(module, functions.originals, memo)
+    return module
+
+
+def _affected_by_hooks(task: Task) -> dict[str, Any]:
+    """Return the loss of a task with hooks, and the metrics that share an object with these."""
+    if not task.hooks:
+        return {}
+    rebinder = Rebinder({id(part): part for part in walk([task.loss, *task.hooks.values()])})
+    metrics = {name: metric for name, metric in task.all_metrics.items() if not is_stateful(metric)}
+    sharing = {
+        name: metric for name, metric in metrics.items() if rebinder.parts_reached_by(metric)
+    }
+    return {"loss": task.loss, **sharing}
 
 
 def _uncopied_parts(task: Task, functions: Mapping[str, Metric], memo: dict[int, Any]) -> list[Any]:
@@ -92,7 +120,7 @@ def _failing_on_gpu(
     }
     if not functions:
         return {}
-    originals = UserObjects(original(task.model), own, _uncopied_parts(task, own, memo))
+    originals = UserObjects(own, _uncopied_parts(task, own, memo))
     samples = torch.arange(config.task.batch_size)
     samples = shard[samples % len(shard)] if len(shard) else samples
     for name in [*functions]:
@@ -120,7 +148,7 @@ def _add_functions(model: nn.Module, originals: UserObjects, memo: dict[int, Any
     holder = nn.Module()
     vars(holder)[OWN_FUNCTIONS] = dict(originals.functions)
     originals.share_in(memo)
-    own = vars(model)[OWN_FUNCTIONS] = OwnFunctions(model, originals)
+    own = vars(model)[OWN_FUNCTIONS] = OwnFunctions(originals)
     own.update(vars(copy_with_memo(holder, memo))[OWN_FUNCTIONS])
 
 
@@ -165,7 +193,7 @@ def _constant_parts(
 def _pass_changes_parts(task: Task, function: Metric, shard: Tensor, config: Config) -> bool:
     """Return whether a pass changes an object that `function` shares with the model.
 
-    Other shared objects, such as settings, stay the user's, so that a callback can change them.
+    Other shared objects, such as settings, need no copies.
     """
     with trials.optional(task):
         memo: dict[int, Any] = {}

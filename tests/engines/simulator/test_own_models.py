@@ -238,33 +238,15 @@ def test_a_task_need_not_seed_itself_and_a_run_leaves_the_generators_alone():
     assert ends[0] == ends[1] != ends[2]
 
 
-def smooth(loss, targets):
-    loss.label_smoothing = 0.5
-
-
-def weigh(loss, targets):
-    loss.weight.data[0] = 3.0
-
-
-def hook(loss, targets):
-    loss.register_forward_hook(lambda module, inputs, output: 2 * output)
-
-
-def unlabel(loss, targets):
-    targets[::5] = -100
-
-
-@pytest.mark.parametrize("change", [smooth, weigh, hook, unlabel])
-def test_what_a_callback_changes_counts_also_after_passes_were_recorded(change, monkeypatch):
+def test_targets_that_a_callback_changes_count_also_after_passes_were_recorded(monkeypatch):
     def losses(changes=True):
-        weight = torch.ones(CLASSES, dtype=torch.float64) if change is weigh else None
-        loss, targets = nn.CrossEntropyLoss(weight), Y.clone()
+        targets = Y.clone()
 
         def callback(progress):
             if changes and progress.step == 6:
-                change(loss, targets)
+                targets[::5] = -100
 
-        task = decentral.Task(model_of([]), loss, (X, targets))
+        task = decentral.Task(model_of([]), nn.CrossEntropyLoss(), (X, targets))
         return decentral.run(config_of(task, steps=12), callbacks=[callback]).metrics.loss
 
     expected = losses()
@@ -283,9 +265,11 @@ def test_a_loss_that_stops_being_stackable_goes_on_in_modules_of_its_own(later, 
         def loss(output, target):
             return F.cross_entropy(output, target) * (later(target) if is_late else 1)
 
-        task = decentral.Task(model_of(layers), loss, (X, Y))
-        callbacks = [lambda progress: is_late.append(True) if progress.step == 3 else None]
-        result = decentral.run(config_of(task), callbacks=callbacks)
+        def before_step(model, now):
+            is_late[:] = [True] * (now.step >= 3)
+
+        task = decentral.Task(model_of(layers), loss, (X, Y), before_step=before_step)
+        result = decentral.run(config_of(task))
         assert result.model[1].num_batches_tracked == 6
         return result.metrics.loss
 

@@ -1,6 +1,4 @@
-"""A run warns of a parameter that is unfrozen after its start, and of nothing else."""
-
-import json
+"""A run stops if it cannot train a parameter that is unfrozen after its start, and only then."""
 
 import pytest
 import torch
@@ -59,41 +57,43 @@ def by_attribute(model, batch):
     return plain(model, batch)
 
 
-def run(model, loss, **keys):
+def run(model, loss, before_step=None, **keys):
     x = torch.randn(60, 4, generator=torch.Generator().manual_seed(0))
-    task = decentral.Task(model, loss, (x, x[:, :3].argmax(1)))
+    task = decentral.Task(model, loss, (x, x[:, :3].argmax(1)), before_step=before_step)
     return decentral.run(CONFIG, task={"name": task, "batch_size": 4}, **keys)
 
 
-def warnings_in(summary):
-    return [text for text in summary.get("warnings", ()) if "unfrozen" in text]
-
-
-def assert_warns_once(directory, model, loss, **keys):
-    run(model, loss, out=directory, **keys)
-    (warning,) = warnings_in(json.loads((directory / "summary.json").read_text()))
-    assert " backbone.0.weight was unfrozen" in warning
+def refused():
+    return pytest.raises(decentral.RunError, match=r"(?s) backbone\.0\.weight.*before_step")
 
 
 @pytest.mark.parametrize("workers", [1, 3])
-@pytest.mark.parametrize("loss", [gradually, in_odd_steps, by_attribute])
-def test_a_loss_that_unfreezes_a_parameter_gets_one_warning(loss, workers, tmp_path):
-    assert_warns_once(tmp_path, Model(), loss, workers=workers)
+@pytest.mark.parametrize("loss", [gradually, in_odd_steps])
+def test_a_loss_that_unfreezes_a_parameter_stops_the_run(loss, workers):
+    with refused():
+        run(Model(), loss, workers=workers)
 
 
-def test_a_model_that_unfreezes_a_parameter_gets_one_warning(tmp_path):
-    assert_warns_once(tmp_path, Model(unfreezes=True), plain)
+def test_a_parameter_that_the_first_pass_unfreezes_is_refused():
+    with pytest.raises(decentral.UserError, match=r"(?s) backbone\.0\.weight.*before_step"):
+        run(Model(), by_attribute)
 
 
-def test_stacked_workers_warn_if_a_callback_makes_the_loss_unfreeze_a_parameter(tmp_path):
-    steps = [0]
+def test_a_model_that_unfreezes_a_parameter_stops_the_run():
+    with refused():
+        run(Model(unfreezes=True), plain)
 
+
+def test_stacked_workers_stop_if_a_hook_makes_the_loss_unfreeze_a_parameter():
     def loss(model, batch):
-        model.backbone[0].weight.requires_grad = steps[-1] > 3
+        model.backbone[0].weight.requires_grad = model.is_late
         return plain(model, batch)
 
-    callbacks = [lambda progress: steps.append(progress.step)]
-    assert_warns_once(tmp_path, Model(), loss, callbacks=callbacks)
+    def before_step(model, now):
+        model.is_late = now.step > 3
+
+    with refused():
+        run(Model(), loss, before_step)
 
 
 def unfreezing(model, step):
@@ -105,11 +105,6 @@ def unfreezing(model, step):
     return [unfreeze]
 
 
-def test_a_callback_that_unfreezes_a_parameter_gets_one_warning(tmp_path):
-    model = Model()
-    assert_warns_once(tmp_path, model, plain, callbacks=unfreezing(model, 4))
-
-
 ON_RAY = {"engine": "ray", "workers": 2, "ray.cpus_per_worker": 0}
 FSDP = ON_RAY | {"ray.processes_per_worker": 2, "ray.fsdp": True}
 
@@ -117,12 +112,13 @@ FSDP = ON_RAY | {"ray.processes_per_worker": 2, "ray.fsdp": True}
 @pytest.mark.system
 @pytest.mark.parametrize("case", ["loss", "callback", "model", "model with fsdp"])
 @pytest.mark.nightly_except("loss")
-def test_a_run_on_ray_warns_once(cluster, case, tmp_path):
+def test_a_run_on_ray_stops(cluster, case):
     model = Model(unfreezes="model" in case)
     keys = FSDP if "fsdp" in case else ON_RAY
     callbacks = unfreezing(model, 4) if case == "callback" else []
     loss = gradually if case == "loss" else F.cross_entropy
-    assert_warns_once(tmp_path, model, loss, callbacks=callbacks, **keys)
+    with refused():
+        run(model, loss, callbacks=callbacks, **keys)
 
 
 def like_a_gan(model, batch):
@@ -147,8 +143,8 @@ def under_no_grad(model, batch):
 
 
 @pytest.mark.parametrize("loss", [plain, like_a_gan, temporarily, under_no_grad])
-def test_a_loss_that_does_not_try_to_train_frozen_parameters_gets_no_warning(loss):
-    assert not warnings_in(run(Model(), loss).summary)
+def test_a_loss_that_does_not_try_to_train_frozen_parameters_runs(loss):
+    assert run(Model(), loss).summary["status"] == "done"
 
 
 def test_callbacks_may_unfreeze_their_copy_and_prepare_the_model_for_a_later_run():
@@ -157,7 +153,7 @@ def test_callbacks_may_unfreeze_their_copy_and_prepare_the_model_for_a_later_run
 
     model = Model()
     callbacks = [unfreeze_copy, *unfreezing(model, CONFIG["steps"])]
-    assert not warnings_in(run(model, plain, callbacks=callbacks).summary)
+    assert run(model, plain, callbacks=callbacks).summary["status"] == "done"
 
 
 def test_a_group_whose_rate_starts_at_0_trains_from_the_chosen_step():
@@ -173,6 +169,5 @@ def test_a_group_whose_rate_starts_at_0_trains_from_the_chosen_step():
 
     groups = {"backbone": {"params": "backbone", "lr": 0.005}}
     keys = {"optimizer.param_groups": groups, "lr_schedule.name": schedule}
-    result = run(model, plain, callbacks=[measure], **keys)
+    run(model, plain, callbacks=[measure], **keys)
     assert [moved[step] for step in (2, 4, 6, 8)] == [False, False, True, True]
-    assert not warnings_in(result.summary)

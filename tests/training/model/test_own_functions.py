@@ -1,11 +1,8 @@
 """A loss or a metric that refers to the model is copied together with it."""
 
-import copy
 import pickle
 import queue
 from argparse import Namespace
-from dataclasses import dataclass
-from functools import partial
 
 import numpy as np
 import pytest
@@ -16,12 +13,11 @@ from torch import nn
 import decentral
 from decentral.training.model import own_functions
 from decentral.training.model.changed_tensors import ChangedTensors
-from tests.helpers.programs import Saver, Trainer, Variational, mlp, points
+from tests.helpers.programs import Saver, Trainer, mlp, points
 
 pytestmark = pytest.mark.slow
 
 SAVER = None
-WEIGHT = 1.0
 
 
 def run(model, loss, callbacks=(), overrides=None, **keys):
@@ -46,7 +42,7 @@ def new_model():
 
 
 def penalty():
-    return WEIGHT * SAVER.output.square().mean()
+    return SAVER.output.square().mean()
 
 
 def reads_globals(output, target):
@@ -54,42 +50,17 @@ def reads_globals(output, target):
 
 
 def takes_model(model, batch):
-    return F.cross_entropy(model(batch[0]), batch[1]) + WEIGHT * model[:2](batch[0]).square().mean()
+    return F.cross_entropy(model(batch[0]), batch[1]) + model[:2](batch[0]).square().mean()
 
 
 @pytest.mark.parametrize("is_compiled", [False, True])
-def test_a_loss_reaches_a_hook_through_globals_which_a_callback_still_changes(
-    is_compiled, monkeypatch
-):
-    def anneal(progress):
-        globals()["WEIGHT"] = 1 / progress.step
-
+def test_a_loss_reaches_a_hook_through_globals(is_compiled, monkeypatch):
     model = new_model()
     monkeypatch.setitem(globals(), "SAVER", Saver(model[1]))
-    monkeypatch.setitem(globals(), "WEIGHT", 1.0)
-    result = run(
-        torch.compile(model, backend="eager") if is_compiled else model, reads_globals, [anneal]
-    )
-    globals()["WEIGHT"] = 1.0
-    expected = run(new_model(), takes_model, [anneal])
+    result = run(torch.compile(model, backend="eager") if is_compiled else model, reads_globals)
+    expected = run(new_model(), takes_model)
     assert [*result.metrics.loss] == pytest.approx([*expected.metrics.loss], rel=1e-12)
     assert SAVER.output is None
-
-
-class Weighted(nn.Module):
-    def __init__(self, args):
-        super().__init__()
-        self.args = args
-
-    def forward(self, output, target):
-        return self.args.weight * F.cross_entropy(output, target)
-
-
-def test_a_callback_changes_settings_that_the_loss_shares_with_the_model():
-    model = new_model()
-    model.args = args = Namespace(weight=1.0)
-    losses = run(model, Weighted(args), [lambda _: setattr(args, "weight", 0.0)]).metrics.loss
-    assert (losses[0] > 0, losses.iloc[-1]) == (True, 0)
 
 
 def test_only_a_metric_that_reads_the_pass_is_averaged_over_batches():
@@ -195,325 +166,6 @@ def test_the_state_of_a_loss_loads_under_the_names_of_earlier_releases(name):
     assert trainer.center.tolist() == [1, 1, 1]
 
 
-# What callbacks and streams change.
-
-
-def variational():
-    torch.manual_seed(0)
-    return Variational()
-
-
-def annealed(**overrides):
-    """Run `takes_model`, whose weight is a global variable, with a callback that anneals it."""
-    try:
-        anneal = lambda progress: globals().update(WEIGHT=progress.step / 4)  # noqa: E731
-        return run(new_model(), takes_model, [anneal], overrides)
-    finally:
-        globals()["WEIGHT"] = 1.0
-
-
-def sample_from(model, progress):
-    model.load_state_dict(progress.model.state_dict())
-    model.eval()(torch.randn(5, 4))
-
-
-def fill(tensor, value):
-    tensor.fill_(value)
-
-
-CHANGES = {
-    "number": lambda model, value: setattr(model, "beta", value),
-    "new tensor": lambda model, value: setattr(model, "beta", torch.tensor(value)),
-    "buffer": lambda model, value: fill(model.gamma, value),
-    "new buffer": lambda model, value: setattr(model, "gamma", torch.tensor(value)),
-    "array": lambda model, value: model.array.fill(value),
-}
-
-
-@pytest.mark.parametrize("change", CHANGES.values(), ids=CHANGES)
-@pytest.mark.parametrize("samples", [False, True])
-def test_a_callback_anneals_the_loss_of_a_model(change, samples):
-    def callback(progress):
-        if samples:
-            sample_from(model, progress)
-        change(model, progress.step / 4)
-
-    model = variational()
-    assert_same_losses(run(model, model.loss, [callback]), annealed())
-
-
-@pytest.mark.parametrize(
-    "overrides",
-    [
-        {"algorithm": "ad_psgd", "topology": "ring", "network": {"compute_ms": 1}},
-        {"workers": 3, "faults": [{"kind": "kill", "worker": 0, "step": 2}]},
-    ],
-    ids=["asynchronous", "replaced worker"],
-)
-@pytest.mark.parametrize("name", ["number", "buffer"])
-def test_annealing_reaches_all_kinds_of_workers(name, overrides):
-    model = variational()
-    result = run(model, model.loss, [lambda p: CHANGES[name](model, p.step / 4)], overrides)
-    assert_same_losses(result, annealed(**overrides))
-
-
-@pytest.mark.parametrize("name", ["buffer", "new buffer"])
-def test_annealing_continues_after_a_resume(name, tmp_path):
-    def callback(progress):
-        CHANGES[name](model, progress.step / 4)
-        if progress.step == 3:
-            progress.stop()
-
-    for _ in range(2):
-        model = variational()
-        result = run(model, model.loss, [callback], {"out": tmp_path, "auto_resume": True})
-    assert [*result.metrics.loss] == pytest.approx([*annealed().metrics.loss], rel=1e-12)
-
-
-@dataclass(slots=True)
-class Slots:
-    weight: float
-
-
-def penalized(output, target, model, weight):
-    return F.cross_entropy(output, target) + weight() * model[0].weight.square().sum()
-
-
-class Holder:
-    def __init__(self, model, settings, read):
-        self.model, self.settings, self.read = model, settings, read
-
-    def loss(self, output, target):
-        return penalized(output, target, self.model, partial(self.read, self.settings))
-
-
-def swap(settings, _):
-    settings.now, settings.next = settings.next, settings.now
-
-
-def advance(settings, _):
-    settings.now = settings.stages.pop(0)
-
-
-def take_last(settings, _):
-    settings.now = settings.stages.pop().eval()
-
-
-SETTINGS = {
-    "namespace": (Namespace(weight=1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
-    "slots": (Slots(1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
-    "dict": ({}, lambda s: s.get("weight", 1.0), lambda s, v: s.update(weight=v)),
-    "long dict": (dict.fromkeys(range(2000), 1.0), lambda s: s[7], lambda s, v: s.update({7: v})),
-    "list": ([1.0], lambda s: s[-1], lambda s, v: s.append(v)),
-    "large array": (np.ones(2**18), lambda s: float(s[77]), lambda s, v: s.put(77, v)),
-    "big-endian array": (np.ones(3, ">g"), lambda s: float(s[1]), lambda s, v: s.put(1, v)),
-    "swapped arrays": (Namespace(now=np.ones(1), next=np.zeros(1)), lambda s: s.now.item(), swap),
-    "swapped objects": (Namespace(now=Slots(1.0), next=Slots(0.0)), lambda s: s.now.weight, swap),
-    "stages": (
-        Namespace(now=Slots(1.0), stages=[Slots(k / 8) for k in range(8)]),
-        lambda s: s.now.weight,
-        advance,
-    ),
-    "last stage, edited": (
-        Namespace(now=nn.Dropout(), stages=[nn.Dropout() for _ in range(8)]),
-        lambda s: float(s.now.training),
-        take_last,
-    ),
-    "teacher": (
-        nn.Linear(1, 1).requires_grad_(False),
-        lambda s: s.bias.sum(),
-        lambda s, v: fill(s.bias, v),
-    ),
-}
-
-
-@pytest.mark.parametrize("name", SETTINGS)
-def test_a_callback_changes_the_settings_of_an_object_that_holds_the_model(name):
-    settings, read, write = SETTINGS[name]
-    results = []
-    for holds_model in True, False:
-        own, model = copy.deepcopy(settings), new_model()
-
-        def separate(model, batch, own=own):
-            return penalized(model(batch[0]), batch[1], model, partial(read, own))
-
-        loss = Holder(model, own, read).loss if holds_model else separate
-        results.append(run(model, loss, [lambda p, own=own: write(own, p.step / 4)]))
-    assert_same_losses(*results)
-
-
-def test_a_run_warns_that_an_array_cannot_change_its_shape_in_place(capsys):
-    holder = Holder(new_model(), np.ones(1), lambda array: float(array[-1]))
-    run(holder.model, holder.loss, [lambda _: holder.settings.resize(2, refcheck=False)])
-    assert "assign a new array" in capsys.readouterr().err
-
-
-class Cached(nn.Module):
-    """Its table grows with the batch, as that of rotary embeddings grows with the sequence."""
-
-    def __init__(self):
-        super().__init__()
-        self.size = 4
-        self.register_buffer("table", torch.ones(4, 1), persistent=False)
-
-    def forward(self, x):
-        if len(x) > self.size:
-            self.size, self.table = len(x), torch.ones(len(x), 1)
-        assert len(self.table) == self.size
-        return x * self.table[: len(x)]
-
-
-class Merging(nn.Identity):
-    """Changes its state with its mode, as a layer that merges LoRA's weights does."""
-
-    factor = 1
-
-    def train(self, mode=True):
-        self.factor = 1 if mode else 2
-        return super().train(mode)
-
-    def forward(self, x):
-        return self.factor * x
-
-
-def test_sampling_from_the_users_model_leaves_the_state_of_the_workers_unchanged():
-    def train(callbacks):
-        torch.manual_seed(0)
-        model = nn.Sequential(nn.Linear(4, 4), Cached(), Merging(), nn.BatchNorm1d(4), *mlp())
-        model[3].weight.requires_grad_(False)
-        trainer = Holder(model, None, lambda _: 1.0)
-        overrides = {"algorithm": {"name": "local_sgd", "period": 4}, "buffers": "local"}
-        return run(model, trainer.loss, [partial(each, model) for each in callbacks], overrides)
-
-    result, expected = train([sample_from]), train([])
-    assert_same_losses(result, expected)
-    torch.testing.assert_close(result.model.state_dict(), expected.model.state_dict())
-    assert "warnings" not in result.summary
-
-
-class Generating(Variational):
-    def __init__(self):
-        super().__init__()
-        self.cache, self.gain = None, 1.0
-        self.gamma.fill_(0.3)
-        self[0].bias.requires_grad_(False)
-
-    def train(self, mode=True):
-        self.gain = 1.0 if mode else 0.5
-        return super().train(mode)
-
-    def forward(self, x):
-        return self.gain * super().forward(x if self.cache is None else x + self.cache)
-
-
-USES = {
-    "mode": lambda trainer: trainer.model.eval(),
-    "cache": lambda trainer: setattr(trainer.model, "cache", torch.ones(4)),
-    "export": lambda trainer: trainer.model.bfloat16(),
-    "merge": lambda trainer: trainer.model[0].bias.add_(1),
-    "swap": lambda trainer: setattr(trainer, "model", Generating()),
-}
-
-
-@pytest.mark.parametrize("use", USES.values(), ids=USES)
-def test_inference_with_the_users_model_does_not_change_the_training(use):
-    class Owner:
-        def __init__(self):
-            torch.manual_seed(0)
-            self.model = Generating()
-
-        def loss(self, output, target):
-            return self.model.loss(output, target) + self.model[0].bias.sum() * output.mean()
-
-    def callback(progress):
-        trainer.model.load_state_dict(progress.model.state_dict())
-        use(trainer)
-
-    trainer, plain = Owner(), Owner()
-    assert_same_losses(run(trainer.model, trainer.loss, [callback]), run(plain.model, plain.loss))
-
-
-def test_a_run_resumes_if_its_stream_stores_tensors_of_several_sizes_in_the_loss(tmp_path):
-    class Reading(Holder):
-        def samples(self, worker, epoch):
-            self.order = torch.randperm(9 + 3 * worker)
-            yield from (self.settings[index] for index in self.order)
-
-    def train(**overrides):
-        trainer = Reading(variational(), points(), lambda _: 1.0)
-        stream = decentral.Stream(trainer.samples)
-        return run(trainer.model, trainer.loss, overrides=overrides, train=stream)
-
-    train(out=tmp_path, steps=3, checkpoint={"every": 3})
-    resumed = train(out=tmp_path, auto_resume=True, checkpoint={"every": 3})
-    torch.testing.assert_close(resumed.model.state_dict(), train().model.state_dict())
-
-
-def test_a_callback_may_give_the_model_an_object_that_cannot_be_copied():
-    def callback(progress):
-        model[0].messages = messages
-        assert progress.model is not None
-
-    model, messages = variational(), queue.Queue()
-    assert run(model, model.loss, [callback]).model[0].messages is messages
-
-
-def test_a_callback_that_replaces_a_layer_gets_a_warning():
-    model = variational()
-    result = run(model, model.loss, [lambda _: setattr(model, "1", nn.ReLU())])
-    assert "has replaced the model, a layer" in result.summary["warnings"][0]
-
-
-class Tempered(nn.Module):
-    def __init__(self, model=None):
-        super().__init__()
-        self.models, self.number = [model], 1.0
-        self.register_buffer("temperature", torch.tensor(1.0))
-
-    def forward(self, output, target):
-        return F.cross_entropy(output / (self.temperature * self.number), target)
-
-
-def tempered(workers, seed, holds_model: bool, change: str):
-    model = new_model()
-    loss = Tempered(model if holds_model else None)
-    data = points()[:8]
-
-    def samples(worker, epoch):
-        if change == "in place":
-            loss.temperature.fill_(1 + epoch)
-        else:
-            loss.number = 1.0 + epoch
-        yield from data
-
-    return decentral.Task(model, loss, decentral.Stream(samples), data)
-
-
-@pytest.mark.parametrize("engine", ["sim", "ray"])
-@pytest.mark.parametrize("change", ["in place", "number"])
-@pytest.mark.parametrize("holds_model", [False, True])
-@pytest.mark.nightly_except(
-    *(f"{a}-{b}-sim" for a in (False, True) for b in ("in place", "number")), "True-number-ray"
-)
-def test_a_stream_sets_the_temperature_of_the_loss(holds_model, change, engine, request):
-    if engine == "ray":
-        request.getfixturevalue("cluster")
-    config = {"workers": 2, "steps": 6, "dtype": "float64", "record": {"every": 3}}
-    config |= {"optimizer": {"name": "sgd", "lr": 0.1}, "algorithm": "parallel_sgd"}
-    task = {"name": tempered, "batch_size": 4, "holds_model": holds_model, "change": change}
-    result = decentral.run(config, task=task, engine=engine)
-
-    plain = tempered(2, 0, False, "number")
-    model = plain.model.double()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    for step in range(6):
-        x, y = (torch.stack(each)[step % 2 * 4 :][:4] for each in zip(*plain.test, strict=True))
-        optimizer.zero_grad()
-        F.cross_entropy(model(x) / (1 + step // 2), y).backward()
-        optimizer.step()
-    torch.testing.assert_close(result.model.state_dict(), model.state_dict())
-
-
 # What the copies share.
 
 
@@ -539,6 +191,18 @@ class Owner:
 SEEN = set()
 
 
+def seen_in_third_step(owner):
+    seen = {}
+
+    class Noting(decentral.Watcher):
+        def advance(self, step, record):
+            seen[step] = {*SEEN}
+            SEEN.clear()
+
+    run(owner.model, owner.loss, overrides={"watcher": Noting()}, train=owner.data)
+    return seen[3]
+
+
 @pytest.fixture
 def little_room(monkeypatch):
     """Let more than 6 MiB be too much to copy."""
@@ -548,20 +212,14 @@ def little_room(monkeypatch):
 @pytest.mark.usefixtures("little_room")
 def test_copies_share_the_data_and_large_tensors_that_stay_constant():
     owner = Owner(points(), changes="never")
-    run(
-        owner.model, owner.loss, [lambda p: SEEN.clear() if p.step == 1 else None], train=owner.data
-    )
-    assert {(owner.large.data_ptr(), id(owner.data))} == SEEN
+    assert seen_in_third_step(owner) == {(owner.large.data_ptr(), id(owner.data))}
 
 
 @pytest.mark.usefixtures("little_room")
 @pytest.mark.parametrize("changes", ["at once", "later"])
 def test_each_worker_has_its_own_large_tensor_if_training_changes_it(changes):
     owner = Owner(points(), changes)
-    run(
-        owner.model, owner.loss, [lambda p: SEEN.clear() if p.step == 1 else None], train=owner.data
-    )
-    assert (len(SEEN), owner.large.any()) == (2, False)
+    assert (len(seen_in_third_step(owner)), owner.large.any()) == (2, False)
 
 
 class Following:
@@ -597,15 +255,22 @@ def test_a_large_bank_that_the_first_pass_leaves_unchanged_trains_like_a_small_o
 
 
 def test_the_owner_of_the_loss_may_be_the_data_set():
+    class Holder:
+        def __init__(self, model, samples):
+            self.model, self.samples = model, samples
+
+        def loss(self, output, target):
+            return F.cross_entropy(output, target) + self.model[0].weight.square().sum()
+
     class Problem(Holder):
         def __len__(self):
-            return len(self.settings)
+            return len(self.samples)
 
         def __getitem__(self, index):
-            return self.settings[index]
+            return self.samples[index]
 
     data = points()
-    problem, plain = (kind(new_model(), data, lambda _: 1.0) for kind in (Problem, Holder))
+    problem, plain = (kind(new_model(), data) for kind in (Problem, Holder))
     result = run(problem.model, problem.loss, train=problem)
     assert_same_losses(result, run(plain.model, plain.loss, train=data))
 

@@ -1,0 +1,187 @@
+"""Finds out whether a callback or a stream has changed what the model or the loss reads.
+
+Workers train copies, so such a change would be lost, or would hold only in the simulator and only
+until a resume. The check repeats one pass through the user's objects, with fixed weights.
+"""
+
+import copy
+import math
+from collections.abc import Callable, Collection, Mapping
+from functools import partial
+from itertools import chain
+
+import torch
+from torch import Tensor, nn
+
+from decentral.engines.checks.trial_loss import MAX_PARAMETERS, MAX_SAMPLES
+from decentral.engines.evaluation.single_process import single_process
+from decentral.engines.experiment import Experiment
+from decentral.errors import RunError
+from decentral.network.comm import accumulation_dtype
+from decentral.tasks import Stream, fetch
+from decentral.tasks.batches.collation import Batch
+from decentral.tasks.task import model_and_loss
+from decentral.training.model import trials
+from decentral.training.model.flat_model import FlatModel, dense_buffers
+from decentral.training.model.own_functions import copy_with_functions
+from decentral.training.model.user_objects import functions_of
+from decentral.utils.generators import seed_generators
+
+TOLERANCE = 1e-5  # relative; merging and unmerging adapters rounds the weights
+NOISE = 0.01  # added to the weights, because a layer of zeros would hide changes
+REMEDY = (
+    "Workers train their own copies, so make that change in the task's before_step(model, now)."
+    " It finds the numbers that callbacks have returned in now.values. For inference, change"
+    " progress.model instead (docs/own_task.md)"
+)
+
+
+def has_stream_beside_copies(experiment: Experiment) -> bool:
+    """Return whether a stream could change the user's loss, while workers call copies of it."""
+    task = experiment.task
+    return isinstance(task.train, Stream) and "loss" in (functions_of(task.model) or ())
+
+
+class LostChanges:
+    """Compares the user's model and loss with their state at the last call of `accept`.
+
+    The user's model may serve for inference. So its mode and its weights do not count, and neither
+    do the other tensors that training changes. Once other weights are loaded, neither do its frozen
+    parameters, into which adapters may be merged, or attributes that were None, such as caches.
+
+    Args:
+        experiment: The experiment, whose `given` task has these objects.
+        trained_model: Returns the current mean of the workers' models.
+        restore_loss: Undoes what the workers' passes have changed in the user's loss.
+    """
+
+    def __init__(
+        self,
+        experiment: Experiment,
+        trained_model: Callable[[], nn.Module],
+        restore_loss: Callable[[], None] = lambda: None,
+    ):
+        self._experiment = experiment
+        self._task = experiment.given
+        self._trained_model = trained_model
+        self._restore_loss = restore_loss
+        model = self._task.model
+        self._trains = {name: p.requires_grad for name, p in model.named_parameters()}
+        self._modes = {name: layer.training for name, layer in model.named_modules()}
+        self._empty = {
+            name: [key for key, value in vars(layer).items() if value is None]
+            for name, layer in model.named_modules()
+        }
+        self._initial: dict[str, Tensor] = {}
+        self._batch: Batch | None = None
+        self._expected: tuple[float, ...] = ()
+        if sum(parameter.numel() for parameter in model.parameters()) > MAX_PARAMETERS:
+            return
+        self._initial = {
+            name: t.detach().to("cpu", copy=True) for name, t in _tensors(model).items()
+        }
+        with trials.optional(self._task):
+            seed_generators(0)
+            samples = trials.MIN_SAMPLES if experiment.is_large else MAX_SAMPLES
+            indices = experiment.data.sampler([0]).indices(0)[0, :samples]
+            self._batch = fetch(self._task.train, indices)
+        self.accept()
+        if not self._expected or self._differs():  # the pass fails, or is not repeatable
+            self._batch = None
+
+    def accept(self) -> None:
+        """Take the current state of the user's objects as the expected one."""
+        self._expected = self._measure()
+
+    def check(self, suspect: str, step: int) -> None:
+        """Raise RunError if something has changed by `step`. The message blames `suspect`."""
+        change = self._switched_part()
+        if change is None and self._differs():
+            change = "changed a value that the model or the loss reads"
+        if change is not None:
+            raise RunError(f"by step {step}, {suspect} has {change}. {REMEDY}")
+
+    def _switched_part(self) -> str | None:
+        """Describe a parameter or layer that has been frozen or unfrozen, or return None."""
+        model = self._task.model
+        parameters = {n: p for n, p in model.named_parameters() if n in self._trains}
+        switched = [name for name, p in parameters.items() if p.requires_grad != self._trains[name]]
+        if unfrozen := [name for name in switched if not self._trains[name]]:
+            return f"unfrozen {unfrozen[0]}"
+        modes = {n: layer.training for n, layer in model.named_modules() if n in self._modes}
+        layers = [name for name, mode in modes.items() if mode != self._modes[name]]
+        if not (switched or layers) or self._has_other_weights():
+            return None
+        if switched:
+            return f"frozen {switched[0]}"
+        is_one_mode = len({*modes.values()}) == 1  # as after `model.eval()` for inference
+        return None if is_one_mode else f"switched the mode of {layers[0]}"
+
+    def _differs(self) -> bool:
+        pairs = zip(self._measure(), self._expected, strict=False)
+        return any(abs(value - expected) > TOLERANCE * abs(expected) for value, expected in pairs)
+
+    def _measure(self) -> tuple[float, ...]:
+        """Return the loss and the gradient norm of the fixed batch, or nothing if that fails."""
+        if (batch := self._batch) is None:
+            return ()
+        kept = self._tensors_to_keep()  # first, because `optional` would hide a failed worker
+        dtype = accumulation_dtype(self._experiment.dtype)
+        with trials.optional(self._task), single_process(), trials.bounded(trials.MAX_PART_BYTES):
+            self._restore_loss()
+            model = FlatModel(self._comparable_copy(kept), dtype, with_x=False)
+            read = partial(copy.deepcopy, batch)  # a model may change its input
+            result = trials.run_pass(model, partial(trials.seeded_loss, self._task, model, read))
+            return result.loss.item(), math.hypot(*result.norms.values())
+        return ()
+
+    def _comparable_copy(self, kept: Collection[str]) -> nn.Module:
+        """Copy the user's model, and give it the initial tensors, except for those in `kept`."""
+        trained = self._experiment.task.model
+        module = copy_with_functions(self._task.model, trained)
+        module.train()
+        if self._has_other_weights():
+            for name, layer in module.named_modules():
+                vars(layer).update(dict.fromkeys(self._empty.get(name, ())))
+        generator = torch.Generator().manual_seed(0)
+        for name, tensor in _tensors(module).items():
+            if name in self._initial and name not in kept:
+                tensor.data = self._initial[name].clone()
+            if self._trains.get(name):
+                tensor.data += NOISE * torch.rand(tensor.shape, generator=generator)
+            tensor.requires_grad = self._trains.get(name, False)
+        if self._task.before_step is not None:  # add the attributes that it creates
+            for name, prepared in model_and_loss(trained)[0].named_modules():
+                attributes = vars(module.get_submodule(name))
+                attributes |= {k: v for k, v in vars(prepared).items() if attributes.get(k) is None}
+        return module
+
+    def _tensors_to_keep(self) -> set[str]:
+        """Return the untrained tensors that the user has changed, and that training has not."""
+        tensors = _tensors(self._task.model).items()
+        names = {n for n, t in tensors if not self._trains.get(n) and self._has_changed(n, t)}
+        if names and self._has_other_weights():
+            names -= self._trains.keys()
+        if not names:
+            return names
+        trained = _tensors(model_and_loss(self._trained_model())[0])
+        return {n for n in names & trained.keys() if not self._has_changed(n, trained[n])}
+
+    def _has_other_weights(self) -> bool:
+        """Return whether trained weights have been loaded into the user's model."""
+        parameters = self._task.model.named_parameters()
+        return any(self._trains.get(n) and self._has_changed(n, p) for n, p in parameters)
+
+    def _has_changed(self, name: str, tensor: Tensor) -> bool:
+        """Return whether `tensor` differs from the initial one by more than a cast explains."""
+        if (initial := self._initial.get(name)) is None or tensor.shape != initial.shape:
+            return False
+        value = tensor.detach().cpu()
+        if not value.is_floating_point():
+            return not value.equal(initial)
+        rounding = max(torch.finfo(dtype).eps for dtype in (value.dtype, self._experiment.dtype))
+        return not value.to(initial.dtype).allclose(initial, rounding, 0.0, equal_nan=True)
+
+
+def _tensors(model: nn.Module) -> Mapping[str, Tensor]:
+    return dict(chain(model.named_parameters(), dense_buffers(model).items()))

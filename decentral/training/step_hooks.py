@@ -1,0 +1,180 @@
+"""Calls a task's `before_step` and `after_step` with the model of each worker.
+
+Outside of hooks and passes, every parameter that ever trains has `requires_grad`, so that it is
+part of the flat vector. Those that are frozen for a while are named in `FlatModel.paused`.
+"""
+
+import copy
+from collections.abc import Callable, Collection
+from dataclasses import dataclass
+from functools import partial
+
+import torch
+from torch import Tensor, nn
+
+from decentral.config.user_code import error_with_frames
+from decentral.errors import RunError, UserError
+from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Now
+from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.task import Task, model_and_loss, own_functions
+from decentral.training.model import trials
+from decentral.training.model.flat_model import FlatModel, dense_buffers
+from decentral.training.model.module_copies import copy_module
+from decentral.training.segment import Segment
+from decentral.utils.counter_random import hash64
+from decentral.utils.generators import seed_generators
+
+_STREAM = int.from_bytes(b"hooks", "little")  # separates this from other uses of the run's seed
+
+Edit = Callable[[FlatModel], None]
+
+
+@dataclass
+class StepHooks:
+    """The hooks of a replica's workers.
+
+    Attributes:
+        names: The hooks that the task has.
+        edit: Calls a function with each worker's model, and keeps what it changes.
+        steps: The number of steps in the config.
+        epoch_steps: The number of steps of an epoch, or None if it is unknown.
+        seed: The seed of the run.
+        paused: The names of the trained parameters that are frozen now.
+    """
+
+    names: Collection[str]
+    edit: Callable[[Edit], None]
+    steps: int
+    epoch_steps: int | None
+    seed: int
+    paused: frozenset[str]
+
+    def call(self, name: str, segment: Segment, step: int) -> None:
+        """Call the hook `name` for `step`, if the task has it."""
+        if name not in self.names:
+            return
+        steps = self.steps
+        if segment.plan is not None and segment.order is not None:  # workers may have changed
+            steps = segment.plan.step_at(segment.order, steps)
+        position = segment.schedule_position(step)
+        now = Now(step, steps, _epoch_at(position, self.epoch_steps), segment.values)
+        # Equal random numbers keep equal models equal, also among the processes of a worker.
+        seed = int(hash64(_STREAM, self.seed, step, name == AFTER_STEP)) % 2**63
+        self.edit(partial(self._call, name, now, seed, self.paused))
+
+    def _call(
+        self, name: str, now: Now, seed: int, paused: frozenset[str], model: FlatModel
+    ) -> None:
+        parameters = dict(model.module.named_parameters())
+        trained = {key: parameters[key] for key in model.parameters.shapes}
+        for key in paused:
+            trained[key].requires_grad = False
+        seed_generators(seed, model.device)
+        try:
+            _call_hook(name, model.module, now)
+            frozen = (key for key, parameter in trained.items() if not parameter.requires_grad)
+            self.paused = model.paused = frozenset(frozen)
+        finally:
+            for parameter in trained.values():
+                parameter.requires_grad = True
+        _check_parameters(name, parameters, model.module)
+        model.frozen.check_flags()
+
+
+def _epoch_at(position: int, epoch_steps: int | None) -> int | None:
+    return None if epoch_steps is None else position // epoch_steps
+
+
+@torch.no_grad()
+def _call_hook(name: str, module: nn.Module, now: Now) -> None:
+    own_functions(module)[name](model_and_loss(module)[0], now)
+
+
+def _check_parameters(name: str, before: dict[str, nn.Parameter], module: nn.Module) -> None:
+    """Raise RunError unless `module` still has the parameters `before`, after the hook `name`."""
+    after = dict(module.named_parameters())
+    for key in before | after:
+        if before.get(key) is not after.get(key):
+            raise RunError(
+                f"{name} must keep the model's parameters, but it adds, removes or replaces {key};"
+                " create all layers beforehand, and change their values in place"
+            )
+
+
+def with_hooks(
+    task: Task, given: Task, steps: int, epoch_steps: int | None
+) -> tuple[Task, set[Tensor]]:
+    """Prepare the model of `task` for its hooks, by trying them for the first and the last step.
+
+    The new model has the attributes that `before_step` creates, which the loss may need in trials.
+
+    Args:
+        task: The task, whose model holds the hooks.
+        given: The task with the user's own objects.
+        steps: The number of steps of the run.
+        epoch_steps: The number of steps of an epoch, or None if it is unknown.
+
+    Returns:
+        A task in which each parameter that ever trains has `requires_grad`, and those of these
+        parameters that the user has frozen.
+
+    Raises:
+        UserError: If `before_step` fails, or if a hook changes the objects in `given`.
+    """
+    first, last = (Now(step, steps, _epoch_at(step, epoch_steps), {}) for step in (0, steps - 1))
+    unfrozen = _try_hooks(task, given, first, last)
+    if task.before_step is None:
+        return task, set()
+    module = copy_module(task.model)
+    with trials.isolated(given):
+        before = Snapshot(module.parameters(), model=module, loss=task.loss_for(module))
+        parameters = dict(module.named_parameters())
+        try:
+            _call_hook(BEFORE_STEP, module, first)
+            _check_parameters(BEFORE_STEP, parameters, module)
+        except Exception as error:
+            message = f"before_step fails in the first step: {error_with_frames(error)}"
+            raise UserError(message, "task.name") from error
+        before.restore({*before.changes()} - {*before.created()})
+    paused: set[Tensor] = set()
+    for key, original in task.model.named_parameters():
+        parameter = parameters[key]
+        parameter.data = original.data  # frees the copy
+        parameter.requires_grad = original.requires_grad or key in unfrozen
+        if parameter.requires_grad and not original.requires_grad:
+            paused.add(parameter)
+    for key, original in dense_buffers(task.model).items():
+        module.get_buffer(key).data = original.data
+    task = copy.copy(task)
+    task.model, task.loss = module, task.loss_for(module)
+    return task, paused
+
+
+def _try_hooks(task: Task, given: Task, first: Now, last: Now) -> set[str]:
+    """Call the hooks with a copy of the model, and return the parameters that they leave trainable.
+
+    Errors are ignored, because a hook may need what passes and callbacks have stored.
+    """
+    module = copy_module(task.model)
+    flags = {key: (p, p.requires_grad) for key, p in given.model.named_parameters()}
+    unfrozen: set[str] = set()
+    changes: list[str] = []
+    for now in first, last:
+        for name in task.hooks:
+            with trials.optional(given):
+                originals = Snapshot(model=given.model, loss=given.loss)
+                _call_hook(name, module, now)
+                changes = originals.changes()
+            for key, (parameter, flag) in flags.items():
+                if parameter.requires_grad != flag:
+                    parameter.requires_grad = flag
+                    changes.append(f"model.{key}")
+            if changes:
+                raise UserError(
+                    f"each worker has its own copy of the model and the loss, but {name} changes"
+                    f" {changes[0]} of your original, through an outer variable; change only the"
+                    " argument `model`, and let the loss read from that",
+                    "task.name",
+                )
+            unfrozen |= {key for key, p in module.named_parameters() if p.requires_grad}
+    return unfrozen
