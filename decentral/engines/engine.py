@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Protocol
+from typing import Any, Protocol
 
 import numpy as np
 from torch import Tensor, nn
@@ -166,8 +166,8 @@ class Engine(Protocol):
         """
         ...
 
-    def changed_attributes(self) -> dict[str, Tensor]:
-        """Return the first worker's changed tensors that `average_model` lacks, on the CPU."""
+    def changed_attributes(self) -> dict[str, Any]:
+        """Return the first worker's changed attributes that `average_model` lacks, on the CPU."""
         return {}
 
     def not_finite_tensors(self) -> dict[int, set[str]]:

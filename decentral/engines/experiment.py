@@ -61,7 +61,7 @@ from decentral.training.ema import Ema
 from decentral.training.interfaces import EditableGradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
-from decentral.training.model.changed_tensors import WorkerTensors, attribute_tensors, load_tensors
+from decentral.training.model.changed_tensors import WorkerTensors, load_attributes
 from decentral.training.model.flat_model import FlatModel, Layout, dense_buffers, trained_parts
 from decentral.training.model.loss_parameters import with_trained_loss
 from decentral.training.model.loss_scaling import LossScaling
@@ -182,18 +182,17 @@ class Experiment:
         autocast = self.config.gradient.autocast
         return FlatModel(module, self.dtype, autocast=autocast, with_x=not self.is_large)
 
-    def module_for_user(self, attributes: Mapping[str, Tensor] | None = None) -> torch.nn.Module:
+    def module_for_user(self, attributes: Mapping[str, Any] | None = None) -> torch.nn.Module:
         """Return a copy of the task's model, in the precision in which the user gets it.
 
-        `attributes` are changed tensors to load, which the model's state_dict lacks.
+        `attributes` are changed values to load, which the model's state_dict lacks.
         """
         model = copy_module(self.task.model)
         vars(model_and_loss(model)[0]).pop(OWN_FUNCTIONS, None)
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
         cast_module(model, self.dtype, base)
         if attributes:
-            names = attribute_tensors(model).keys() & attributes.keys()
-            load_tensors(model, None, {name: attributes[name] for name in sorted(names)})
+            load_attributes(model, attributes)
         return model
 
     @property

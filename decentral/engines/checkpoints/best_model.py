@@ -16,7 +16,12 @@ import torch
 from torch import nn
 
 from decentral.config.options import allowed
-from decentral.engines.checkpoints.model_files import read_module, states_by_file
+from decentral.engines.checkpoints.model_files import (
+    ATTRIBUTES,
+    holds_attributes,
+    read_module,
+    states_by_file,
+)
 from decentral.engines.evaluation.averaged_model import evaluate_module
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.evaluation.single_process import retry_in_group
@@ -184,11 +189,15 @@ class BestModel:
         assert self.module is not None
         assert self.info is not None
         assert self._experiment is not None
-        for name, state in states_by_file(self._experiment, self.module).items():
+        states = states_by_file(self._experiment, self.module)
+        for name, state in states.items():
             with run_directory.atomic(directory / f".{PREFIX}{name}.{self.info['step']}") as file:
                 torch.save(state, file)
         run_directory.write_atomically(directory / INFO, json.dumps(self.info).encode())
         _rename_committed(directory, self.info["step"])
+        attributes = directory / f"{PREFIX}{ATTRIBUTES}"
+        if ATTRIBUTES not in states and holds_attributes(attributes):
+            attributes.unlink()  # all attributes have their initial values again
         self._is_saved = True
 
     def _load(self, experiment: Experiment, directory: Path) -> None:

@@ -1,7 +1,7 @@
 """Converts between a trained module and the files of a run directory.
 
 `model.pt` loads into the user's model, as does `ema.pt`. A loss module that was trained too is in
-`loss.pt`. `attributes.pt` has the tensors that training has changed but a state_dict lacks, if any.
+`loss.pt`. `attributes.pt` has the values that training has changed but a state_dict lacks, if any.
 Only some runs write these three files, so a script may have its own files of the same names.
 """
 
@@ -61,7 +61,8 @@ def read_ema(experiment: Experiment, directory: Path) -> nn.Module:
 
 
 def _with_attributes(experiment: Experiment, path: Path) -> nn.Module:
-    if not path.exists() or not attribute_tensors(experiment.task.model):
+    may_need_file = path.exists() and attribute_tensors(experiment.task.model)
+    if not (may_need_file or holds_attributes(path)):
         return experiment.module_for_user()
     with suppress(pickle.UnpicklingError):  # for other objects than tensors; damage raises others
         if _are_attributes(state := _load(path)):
@@ -74,10 +75,10 @@ def _with_attributes(experiment: Experiment, path: Path) -> nn.Module:
 
 
 def _are_attributes(state: Any) -> bool:
-    """Return whether `state` has the form of `changed_attributes`: tensors by their paths."""
+    """Return whether `state` has the form of `changed_attributes`: values by their paths."""
     if not isinstance(state, dict) or not state:
         return False
-    return all(str(key).startswith("model.") and isinstance(state[key], Tensor) for key in state)
+    return all(str(key).startswith("model.") for key in state)
 
 
 def holds_attributes(path: Path) -> bool:

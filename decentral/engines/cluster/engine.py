@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, TypeVar
 
 import numpy as np
 import ray
@@ -386,7 +386,7 @@ class RayEngine(Engine):
         nearby = [worker for worker, machine in self.machines.items() if machine == here]
         return self._evaluation.average_model(into, nearby, ema)
 
-    def changed_attributes(self) -> dict[str, Tensor]:
+    def changed_attributes(self) -> dict[str, Any]:
         while True:
             first = self.members[0]
             answers = self._call_members(ClusterWorker.changed_attributes, only=first)

@@ -252,8 +252,8 @@ class ClusterWorker:
     def bytes_sent(self) -> int:
         return self._replica.comm.bytes_sent
 
-    def changed_attributes(self) -> dict[str, torch.Tensor]:
-        """Return copies of the changed tensors that the model's state_dict lacks."""
+    def changed_attributes(self) -> dict[str, Any]:
+        """Return copies of the changed attributes that the model's state_dict lacks."""
         return copy_to_host(self._changed.attributes(self._model.module))
 
     def not_finite_tensors(self) -> set[str]:

@@ -32,7 +32,6 @@ from decentral.records.failures import Failure
 from decentral.records.run_directory import TRAIN_LOSS, Record
 from decentral.records.time_split import TimeSplit
 from decentral.training.measurements import deviation_of, mean_of_finite
-from decentral.training.model.changed_tensors import attribute_tensors
 from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
 from decentral.utils.messages import say, warn
@@ -321,9 +320,7 @@ class Coordinator:
 
     def average_model(self, ema: bool = False) -> nn.Module:
         """Return a new module that holds the mean of the workers' models, or of their `ema`."""
-        has_attributes = attribute_tensors(self._experiment.task.model)
-        attributes = self._engine.changed_attributes() if has_attributes else None
-        module = self._experiment.module_for_user(attributes)
+        module = self._experiment.module_for_user(self._engine.changed_attributes())
         module.load_state_dict(self._engine.average_model(module, ema))
         return module
 

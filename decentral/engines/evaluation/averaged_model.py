@@ -1,12 +1,11 @@
 """Loss, accuracy and metrics of the averaged model."""
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from functools import partial
 
 import torch
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
-from torch.optim.swa_utils import update_bn
 
 from decentral.engines.evaluation.scoring import BeforeBatch, Scores, Scoring, named_total
 from decentral.engines.evaluation.single_process import single_process
@@ -18,7 +17,7 @@ from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Task, fetch, length
 from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousReplica
-from decentral.training.model.changed_tensors import changed_attributes, load_tensors
+from decentral.training.model.changed_tensors import changed_attributes, load_attributes
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.model.trials import restoring_module
@@ -132,7 +131,7 @@ def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> d
     # Unlike `module`, the task's model holds the loss and the metrics that refer to it.
     copied = copy_module(task.model)
     cast_module(copied, experiment.dtype, frozen_base(copied, autocast))
-    load_tensors(copied, None, changed_attributes(module, task.model))
+    load_attributes(copied, changed_attributes(module, task.model))
     copied.load_state_dict(module.state_dict())
     model = FlatModel(copied, experiment.dtype, device, autocast)
     scoring = Scoring(task, experiment.evaluation, *experiment.evaluation_data.held_out[prefix])
@@ -176,14 +175,14 @@ def recalibrated(
     """Return `buffers` [B] with BatchNorm statistics recomputed for the parameters `x` [D].
 
     Each running mean and variance becomes the mean over `batches`, which index the training data.
-    Other buffers and the module itself do not change.
+    Layers in evaluation mode, other buffers and the module itself do not change.
     """
-    names = [
-        f"{name}.{statistic}".lstrip(".")
-        for name, module in model.module.named_modules()
-        if isinstance(module, _BatchNorm) and module.running_mean is not None
-        for statistic in ("running_mean", "running_var")
-    ]
+    norms = {
+        name: layer
+        for name, layer in model.module.named_modules()
+        if isinstance(layer, _BatchNorm) and layer.running_mean is not None and layer.training
+    }
+    names = [f"{name}.running_{kind}".lstrip(".") for name in norms for kind in ("mean", "var")]
     if not names:
         return buffers
     if not len(batches):
@@ -192,16 +191,20 @@ def recalibrated(
     views, result_views = model.buffers.views(fresh), model.buffers.views(result)
     counters = {name: counter.clone() for name, counter in model.counters().items()}
 
-    def losses() -> Iterator[Callable[[nn.Module], object]]:
+    @torch.enable_grad()  # a loss may need it
+    def update_statistics(module: nn.Module) -> None:
+        for layer in norms.values():
+            layer.reset_running_stats()
+            layer.momentum = None  # all batches have the same weight
         for number, indices in enumerate(batches):
             seed_generators(number, model.device)  # the data may be augmented at random
             batch = model.cast(fetch(task.train, indices))
             seed_generators(number, model.device)
-            yield partial(torch.enable_grad()(task.compute), batch=batch)  # a loss may need it
+            task.compute(module, batch)
 
     tensors = model.parameters.views(x), views | counters
     with model.precision(), restoring_module(model, task):
-        model(*tensors, lambda module: update_bn(losses(), model.caller))
+        model(*tensors, update_statistics)
     for name in names:
         result_views[name].copy_(views[name])
     return result

@@ -20,6 +20,7 @@ from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Sampler
 from decentral.training.measurements import squared_norm
 from decentral.training.model.changed_tensors import untrained_tensors
+from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_copies import copy_module, is_expanded
 from decentral.training.model.trials import restoring_module
@@ -113,7 +114,10 @@ class Diagnostics:
 
     @torch.no_grad()
     def _copy_state_of(self, worker: FlatModel) -> None:
-        """Copy the integer buffers and untrained tensors of `worker`, in this model's precision."""
+        """Copy the state of `worker` that is not averaged, in this model's precision."""
+        changed = ChangedValues(self._model.module, None).state_dict(worker.module, None)
+        load_values(self._model.module, None, changed)
+        self._model.module.eval()
         values, own = (
             model.counters() | untrained_tensors(model.module, self._task.loss_for(model.module))
             for model in (worker, self._model)

@@ -73,7 +73,9 @@ from decentral.tasks.task import (
 from decentral.tasks.weights import Alignment, Compared, find_alignment
 from decentral.training.model import trials
 from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
+from decentral.training.model.changed_values import ChangedValues
 from decentral.training.model.flat_model import FlatModel, local
+from decentral.training.model.modes import evaluating
 from decentral.utils.generators import seed_generators
 
 # A small model gets batches of up to BATCH samples while no activation exceeds MAX_TENSOR_BYTES,
@@ -101,7 +103,7 @@ def plan_evaluation(experiment: Experiment, model: FlatModel | None = None) -> E
     model = model or experiment.trial_model()
     with trials.isolated(experiment.task), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # such as a class that is missing from this batch
-        with model.precision():
+        with model.precision(), evaluating(model.module):
             return _probe(experiment, model)
 
 
@@ -170,6 +172,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     )
     counters = [*map(digest, model.counters().values())]
     untrained = _untrained_state(model, task)
+    values = ChangedValues(model.module, None)
     with checking_collectives(), single_process():
         with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
             seed_generators(0)
@@ -187,12 +190,18 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         is_in_batch = trial.try_joining(
             lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
         )
+        counts_passes = False
+        if values.state_dict(model.module, None):  # unlike a counter, a cache changes only once
+            trial.loss_of(data, samples)
+            values = ChangedValues(model.module, None)
+            trial.loss_of(data, samples)
+            counts_passes = bool(values.state_dict(model.module, None))
     changes_counters = counters != [*map(digest, model.counters().values())]
     # New attributes do not count, because they are caches, or outputs that a hook has stored.
     now = _untrained_state(model, task)
     changes_untrained = any(now.get(name, value) != value for name, value in untrained.items())
     needs_copies = changes_counters or _has_changed_parameters(model, task)
-    changes_state = needs_copies or changes_untrained
+    changes_state = needs_copies or changes_untrained or counts_passes
     plan = replace(trial.plan(size), changes_state=changes_state, needs_copies=needs_copies)
     check_distinct(plan.names)
     if config.ema is not None and (taken := {name + EMA for name in plan.names} & {*plan.names}):
@@ -225,7 +234,6 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
     may_resize = not (chosen or is_in_batch or of_batches)
     plan = with_last_batches(plan, loss_of, experiment, may_resize)
-    model.module.train()
     messages = []
     notes = [*of_batches, *trial.notes]
     for name, reason in trial.averaged.items() if count > plan.batch_size else ():
@@ -347,7 +355,6 @@ class _MetricTrial:
         self._model = model
         self._task = experiment.task
         self._module = model.module
-        self._module.eval()
         self._device = model.device
         self._on_cpu: list[str] = []
         self.batch = batch
@@ -494,7 +501,6 @@ class _MetricTrial:
         """Compute the loss of another batch."""
         seed_generators(0)
         batch = self._model.cast(fetch(data, samples))
-        self._module.eval()
         with torch.set_grad_enabled(self._needs_grad):
             result = self._task.evaluate(
                 self._module, batch, ["loss"], loss_trains=self._loss_trains, follows_count=True

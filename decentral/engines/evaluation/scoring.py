@@ -33,10 +33,11 @@ from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import is_collated
 from decentral.tasks.loaders import batch_sizes
 from decentral.tasks.metrics import numbers_of
-from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.snapshot import restoring
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
 from decentral.training.model.flat_model import FlatModel, is_misaligned_pair
+from decentral.training.model.modes import evaluating
 from decentral.training.model.trials import restoring_module
 from decentral.utils.generators import seed_generators
 from decentral.utils.messages import receiver, say_once, warn_once
@@ -176,9 +177,7 @@ class Scoring:
         is_shared = samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
         values = x.new_empty(len(batches), 2, len(averaged), len(x), dtype=torch.float64)
-        loss_state = Snapshot(loss=self._task.loss_for(model.module))
-        model.module.eval()
-        try:
+        with restoring(loss=self._task.loss_for(model.module)), evaluating(model.module):
             for place, number in enumerate(batches):
                 indices = samples[..., self._starts[number] : self._starts[number + 1]]
                 at_once = max(1, capacity // indices.shape[-1])
@@ -196,9 +195,6 @@ class Scoring:
                     values[place, ..., rows] = self._pass(
                         model, partial(evaluate, size=count), *models, batch, is_shared, skip_metric
                     )
-        finally:
-            model.module.train()
-            loss_state.restore()
         states = {name: to_cpu(state) for name, state in states.items()}
         return Scores(names, averaged, self._gathered, values.cpu(), predictions, states, errors)
 

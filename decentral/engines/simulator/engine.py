@@ -258,7 +258,7 @@ class Simulator(Engine):
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
         return self._gradient.model_of(0).state_dict(*self._mean(ema), first)
 
-    def changed_attributes(self) -> dict[str, Tensor]:
+    def changed_attributes(self) -> dict[str, Any]:
         modules = self._gradient.modules
         return {} if modules is None else modules.attributes(self.members[0])
 

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -92,15 +93,24 @@ class WorkerModules:
         function(module.model)
         module.store(values)
 
-    def attributes(self, worker: int) -> dict[str, Tensor]:
-        """Return copies of the tensors in the model's attributes that `worker` has changed."""
+    def attributes(self, worker: int) -> dict[str, Any]:
+        """Return copies of the values in the model's attributes that `worker` has changed."""
         return copy_to_host(self._changed.attributes(self.model_of(worker).module))
 
-    def changed_tensors(self, worker: int) -> dict[str, Tensor]:
-        """Return copies of the tensors that the passes of `worker` have changed."""
-        return copy_to_host(self._changed.state_dict(*self._with_loss(self.model_of(worker))))
+    def changed_tensors(self, worker: int) -> dict[str, Any]:
+        """Return copies of the tensors and values that the passes of `worker` have changed."""
+        state = self._changed.state_dict(*self._with_loss(self.model_of(worker)))
+        return copy_to_host(
+            {n: v for n, v in state.items() if isinstance(v, Tensor) or not self._is_common(n)}
+        )
 
-    def load_tensors(self, worker: int, tensors: Mapping[str, Tensor]) -> None:
+    def _is_common(self, name: str) -> bool:
+        """Return whether `name` is a value of the shared loss that only callbacks have changed."""
+        if self._loss is None or not name.startswith("loss."):
+            return False
+        return not any(f"{each}.".startswith(f"{name}.") for each in self._per_worker_names)
+
+    def load_tensors(self, worker: int, tensors: Mapping[str, Any]) -> None:
         """Load the result of `changed_tensors`."""
         with self._changing_loss(worker):
             self._changed.load_state_dict(*self._with_loss(self.model_of(worker)), tensors)

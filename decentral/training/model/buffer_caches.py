@@ -14,6 +14,9 @@ from decentral.tasks.snapshot import PLAIN
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.messages import say_once, warn_once
 
+# The attribute of a layer that names its attributes which have changed together with a cache.
+CACHE_KEYS = "_decentral_cache_keys"
+
 
 class BufferCaches:
     """Watches the float buffers of `model` that are not persistent, during a worker's passes."""
@@ -46,7 +49,9 @@ class BufferCaches:
             if current is not buffer and name in model.caches:
                 continue
             initial = model.buffers.views(model.b)[name].to(current.dtype)
-            if _plain_attributes(layer) != attributes:
+            if (now := _plain_attributes(layer)) != attributes:
+                keys = frozenset(key for key, _ in now.items() ^ attributes.items())
+                vars(layer)[CACHE_KEYS] = keys.union(vars(layer).get(CACHE_KEYS, ()))
                 self._separate(name, buffer, initial)
             elif not torch.equal(current, initial):
                 del self._watched[name]

@@ -3,7 +3,8 @@
 Examples are a momentum teacher in frozen parameters, and the buffers of a loss. Such a tensor
 belongs to one worker, only training changes it, and it goes wherever the weights go: into
 checkpoints, to new and repaired workers, and into each model that the user gets. Unchanged
-tensors, such as the frozen base of a fine-tuned model, stay where they are.
+tensors, such as the frozen base of a fine-tuned model, stay where they are. The Python values of
+changed_values.py travel in the same states.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,6 +18,7 @@ from decentral.network.checksums import digest
 from decentral.network.comm import all_finite
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import OWN_FUNCTIONS
+from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import local
 from decentral.training.model.module_copies import is_expanded
 from decentral.training.model.user_objects import functions_of
@@ -31,8 +33,8 @@ MAX_PART_BYTES = 2**23  # for the smallest tensors of a larger model
 class WorkerTensors(NamedTuple):
     """Reads and loads the changed tensors of the worker in a given row of a replica."""
 
-    read: Callable[[int], dict[str, Tensor]]
-    load: Callable[[int, Mapping[str, Tensor]], None]
+    read: Callable[[int], dict[str, Any]]
+    load: Callable[[int, Mapping[str, Any]], None]
 
 
 class ChangedTensors:
@@ -44,23 +46,23 @@ class ChangedTensors:
         self._aliases = held.aliases()
         # torch's version counter would miss changes through `.data`.
         self._sums = {n: digest(t) for n, t in held.dense().items() if n not in self._aliases}
+        self._values = ChangedValues(model, loss)
 
-    def of_worker(self, model: nn.Module, loss: Any) -> WorkerTensors | None:
-        """Return access to the tensors of a process's only worker, or None if it has none."""
-        if not self._shapes:
-            return None
+    def of_worker(self, model: nn.Module, loss: Any) -> WorkerTensors:
+        """Return access to the tensors of a process's only worker."""
         return WorkerTensors(
             read=lambda row: self.state_dict(model, loss),
             load=lambda row, state: self.load_state_dict(model, loss, state),
         )
 
-    def state_dict(self, model: nn.Module, loss: Any) -> dict[str, Tensor]:
-        """Return the changed tensors. Those that are new or have another shape count as caches."""
-        return self._changed_in(_HeldTensors(model, loss))
+    def state_dict(self, model: nn.Module, loss: Any) -> dict[str, Any]:
+        """Return the changed tensors and Python values. A new or reshaped tensor is a cache."""
+        return self._changed_in(_HeldTensors(model, loss)) | self._values.state_dict(model, loss)
 
-    def attributes(self, model: nn.Module) -> dict[str, Tensor]:
+    def attributes(self, model: nn.Module) -> dict[str, Any]:
         """Return the part of `state_dict` that the model's own state_dict lacks."""
-        return self._changed_in(_HeldTensors(model, None, with_parameters=False))
+        held = _HeldTensors(model, None, with_parameters=False)
+        return self._changed_in(held) | self._values.state_dict(model, None)
 
     def _changed_in(self, held: "_HeldTensors") -> dict[str, Tensor]:
         still_aliases = dict(held.aliases().items() & self._aliases.items())
@@ -71,12 +73,27 @@ class ChangedTensors:
             if digest(tensor) != self._sums.get(name)
         }
 
-    def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
-        """Call `load_tensors`, and count the loaded tensors as changed from now on."""
-        state = _with_current_names(model, loss, state)
-        load_tensors(model, loss, state)
-        for name in state:
+    def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Any]) -> None:
+        """Load the result of `state_dict`, and count its tensors as changed from now on."""
+        tensors, values = _tensors_and_values(state)
+        tensors = _with_current_names(model, loss, tensors)
+        load_tensors(model, loss, tensors)
+        load_values(model, loss, values)
+        for name in tensors:
             self._sums.pop(name, None)
+
+
+def load_attributes(model: nn.Module, state: Mapping[str, Any]) -> None:
+    """Load the result of `ChangedTensors.attributes`, except for the parts that `model` lacks."""
+    tensors, values = _tensors_and_values(state)
+    names = attribute_tensors(model).keys() & tensors.keys()
+    load_tensors(model, None, {name: tensors[name] for name in sorted(names)})
+    load_values(model, None, values)
+
+
+def _tensors_and_values(state: Mapping[str, Any]) -> tuple[dict[str, Tensor], dict[str, Any]]:
+    tensors = {name: value for name, value in state.items() if isinstance(value, Tensor)}
+    return tensors, {name: value for name, value in state.items() if name not in tensors}
 
 
 def load_tensors(model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> None:
@@ -153,14 +170,15 @@ def attribute_tensors(model: nn.Module) -> dict[str, Tensor]:
     return _HeldTensors(model, None, with_parameters=False).dense()
 
 
-def changed_attributes(model: nn.Module, initial: nn.Module) -> dict[str, Tensor]:
-    """Return the `attribute_tensors` of `model` that differ from those of its `initial` copy."""
+def changed_attributes(model: nn.Module, initial: nn.Module) -> dict[str, Any]:
+    """Return the `attribute_tensors` and Python values that differ from the `initial` model's."""
     before = attribute_tensors(initial)
-    return {
+    tensors = {
         name: tensor.contiguous()
         for name, tensor in attribute_tensors(model).items()
         if name in before and digest(tensor) != digest(before[name])
     }
+    return tensors | ChangedValues(initial, None).differences(model)
 
 
 def not_finite_names(model: nn.Module, loss: Any) -> set[str]:

@@ -17,6 +17,7 @@ from decentral.tasks.batches.nests import map_leaves, moved
 from decentral.tasks.task import model_and_loss
 from decentral.training.model.frozen_parameters import FrozenParameters
 from decentral.training.model.function_devices import move_function_
+from decentral.training.model.modes import start_training
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.model.user_objects import functions_of
 from decentral.utils.dtypes import by_dtype
@@ -101,7 +102,7 @@ class FlatModel:
         base = frozen_base(module, autocast)
         self.base_dtype = base[0].dtype if base else None
         self.module = cast_module(module, dtype, base).to(device)
-        self.module.train()  # an override may return None
+        start_training(self.module)
         if device != "cpu" and (functions := functions_of(module)) is not None:
             for name in functions.originals.moved:
                 move_function_(functions[name], device, functions.originals.shared)
@@ -125,7 +126,7 @@ class FlatModel:
         self.not_persistent = [
             name
             for name in floating
-            if name.rpartition(".")[2] in self.layer_of(name)._non_persistent_buffers_set
+            if not is_persistent(self.layer_of(name), name.rpartition(".")[2])
         ]
         self._base_buffers = {name for name, b in floating.items() if b.dtype == self.base_dtype}
         if with_x:
@@ -270,6 +271,11 @@ def distinct_values(state: Mapping[str, Any]) -> list[tuple[list[str], Any]]:
 def dense_buffers(module: nn.Module) -> dict[str, Tensor]:
     """Return the buffers by name, except sparse ones."""
     return {name: b for name, b in module.named_buffers() if b.layout is torch.strided}
+
+
+def is_persistent(layer: nn.Module, name: str) -> bool:
+    """Return whether the state_dict includes the buffer `name` of `layer` itself."""
+    return name not in layer._non_persistent_buffers_set
 
 
 def trained_parts(module: nn.Module) -> dict[str, Tensor]:
