@@ -4,11 +4,12 @@ Parameters and buffers are stored in flat tensors. This module covers all other 
 lists, cached tensors, frozen parameters and private random number generators.
 """
 
+import gc
 import pickle
 import random
 import sys
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -30,23 +31,35 @@ TINY_SIZE = 16
 _ABSENT = object()
 
 
+class _Entries(dict[Any, Any]):
+    """A snapshot's shallow copy of a dictionary."""
+
+
+class _Content(NamedTuple):
+    """An object with its name, and the result of `_content` for it."""
+
+    name: str
+    obj: Any
+    saved: Any
+
+
 class Snapshot:
     """Saves the state of some objects, recursively, so that changes can be detected and undone.
 
     Args:
-        ignored: Tensors whose in-place changes are not tracked.
+        ignored: Tensors and lists whose in-place changes are not tracked.
         copied: Tensors whose values are saved even if they are large, or on a GPU.
         **roots: The objects. Each keyword, such as `model`, is the prefix of the reported names.
     """
 
     def __init__(
-        self, ignored: Iterable[Tensor] = (), copied: Iterable[Tensor] = (), **roots: object
+        self, ignored: Iterable[object] = (), copied: Iterable[Tensor] = (), **roots: object
     ):
-        self._seen = {id(tensor) for tensor in ignored}
+        self._seen = {*map(id, ignored)}
         self._copied = {id(tensor) for tensor in copied}
-        # (name, dictionary, shallow copy) and (name, object, result of `_content`)
+        # (name, dictionary, shallow copy)
         self._mappings: list[tuple[str, dict[Any, Any], dict[Any, Any]]] = []
-        self._contents: list[tuple[str, Any, Any]] = []
+        self._contents: list[_Content] = []
         for name, root in roots.items():
             self._visit(root.__self__ if isinstance(root, MethodType) else root, name)
 
@@ -66,8 +79,25 @@ class Snapshot:
             name: value for name, value in values.items() if isinstance(value, bool | str | None)
         }
 
-    def restore(self, only: Collection[str] | None = None) -> None:
-        """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone."""
+    def grown_lists(self) -> list[_Content]:
+        """Return the entries of the lists that have become longer."""
+        lists = [content for content in self._contents if type(content.obj) is list]
+        return [content for content in lists if len(content.obj) > len(content.saved)]
+
+    def is_only_in_attribute(self, content: _Content) -> bool:
+        """Return whether one saved attribute refers to an object, and otherwise only snapshots.
+
+        This searches all objects of the process, which takes tens of milliseconds.
+        """
+        referrers = gc.get_referrers(content.obj)
+        others = [each for each in referrers if type(each) not in (_Entries, _Content)]
+        return len(others) == sum(value is content.obj for value in self.values()) == 1
+
+    def restore(self, only: Collection[str] | None = None, taken: Container[int] = ()) -> None:
+        """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone.
+
+        A list whose id is in `taken` stays as it is, and its attribute gets a new list instead.
+        """
         for name, mapping, key, old in [*self._assigned()]:
             if only is None or name in only:
                 if old is _ABSENT:
@@ -75,7 +105,10 @@ class Snapshot:
                 else:
                     mapping[key] = old
         for name, obj, old in self._contents:
-            if (only is None or name in only) and _differs(obj, old):
+            if id(obj) in taken:
+                for _, mapping, _ in self._mappings:
+                    mapping.update({key: [*old] for key, value in mapping.items() if value is obj})
+            elif (only is None or name in only) and _differs(obj, old):
                 _restore_content(obj, old)
 
     def values(self) -> Iterator[object]:
@@ -96,14 +129,14 @@ class Snapshot:
             return
         self._seen.add(id(obj))
         if isinstance(obj, dict):
-            self._mappings.append((name, obj, copied := dict(obj)))
+            self._mappings.append((name, obj, copied := _Entries(obj)))
             for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
                 self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
         elif isinstance(obj, (Tensor, np.ndarray, *RANDOM_STATES)):
-            self._contents.append((name, obj, _content(obj, id(obj) in self._copied)))
+            self._contents.append(_Content(name, obj, _content(obj, id(obj) in self._copied)))
         elif isinstance(obj, list | deque | set | tuple):
             if not isinstance(obj, tuple):
-                self._contents.append((name, obj, _content(obj)))
+                self._contents.append(_Content(name, obj, _content(obj)))
             for number, value in enumerate(obj if len(obj) <= MAX_ITEMS else ()):
                 self._visit(value, f"{name}.{number}")
         elif self._has_state(obj):

@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from decentral.tasks import Task
-from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.snapshot import PLAIN, Snapshot
 from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
     ChangedTensors,
@@ -64,6 +64,9 @@ class WorkerModules:
         self._changed = ChangedTensors(*self._with_loss(model))
         self._initial_loss = Snapshot(copied=self._of_loss.values(), loss=self._loss)
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
+        # Lists that belong to one worker, by id. They are swapped instead of copied in each pass.
+        self._histories: dict[int, list[Any]] = {}
+        self._may_swap: dict[str, bool] = {}  # by the name of a list
 
     def __call__(
         self,
@@ -126,18 +129,33 @@ class WorkerModules:
     def _changing_loss(self, worker: int) -> Iterator[None]:
         """Give the shared loss the state of `worker`, and keep its changes for that worker."""
         self._restore_loss_state(worker)
-        before = Snapshot(loss=self._loss)
+        before = Snapshot(self._histories.values(), loss=self._loss)
         yield
         self._per_worker_names.update(before.changes())
+        for grown in before.grown_lists():
+            if grown.name not in self._may_swap:
+                # Workers would share the items with which the list has begun.
+                is_flat = all(isinstance(item, (*PLAIN, Tensor)) for item in grown.saved)
+                is_flat &= not any(name.startswith(f"{grown.name}.") for name in self._of_loss)
+                self._may_swap[grown.name] = is_flat and before.is_only_in_attribute(grown)
+            if self._may_swap[grown.name]:
+                self._histories[id(grown.obj)] = grown.obj
         if self._per_worker_names:
             names = self._per_worker_names & self._of_loss.keys()
             copied = [self._of_loss[name] for name in names]
-            self._losses[worker] = Snapshot(copied=copied, loss=self._loss), names
+            self._losses[worker] = (
+                Snapshot(self._histories.values(), copied, loss=self._loss),
+                names,
+            )
 
     def model_of(self, worker: int) -> FlatModel:
         """Return the model of `worker`, and load that worker's state into the shared loss."""
         self._restore_loss_state(worker)
         return self._pass_of(worker).model
+
+    def module_of(self, worker: int) -> nn.Module:
+        """Return the module of `worker`, and leave the shared loss as it is."""
+        return self._pass_of(worker).model.module
 
     def keep(self, workers: Sequence[int]) -> None:
         """Discard the state of all but `workers`. A worker that rejoins starts afresh."""
@@ -163,7 +181,7 @@ class WorkerModules:
         if not self._per_worker_names:
             return
         state, copied = self._losses.get(worker, (self._initial_loss, {*self._of_loss}))
-        state.restore(self._per_worker_names)
+        state.restore(self._per_worker_names, self._histories)
         # Other workers have begun to change these tensors after this worker's last pass.
         if later := (self._per_worker_names & self._of_loss.keys()) - copied:
             self._initial_loss.restore(later)
