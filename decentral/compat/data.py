@@ -244,6 +244,39 @@ def schedule_state(state: Mapping[str, float]) -> dict[str, float]:
 # Workers
 
 
+def split_queues_(state: State, model: Any) -> dict[str, Tensor]:
+    """Remove the queues from the flat buffers in a replica's saved `state`, and return them.
+
+    Earlier releases averaged queues. The result names them as changed tensors of the flat
+    `model`, and keeps the axis of simulated workers.
+    """
+    dense = [(n, b) for n, b in model.module.named_buffers() if b.layout is torch.strided]
+    shapes = {name: b.shape for name, b in dense if b.is_floating_point()} | model.buffers.shapes
+    sizes = [shape.numel() for shape in shapes.values()]
+    size = sum(sizes)
+    if size == model.buffers.size or state["buffers"].shape[-1] != size:
+        return {}
+    parts = dict(zip(shapes, state["buffers"].split(sizes, -1), strict=True))
+    is_kept = torch.cat(
+        [
+            torch.full([n], name in model.buffers.shapes)
+            for name, n in zip(shapes, sizes, strict=True)
+        ]
+    )
+    in_flight = state.get("under_way", {})
+    for holder in state, state.get("overlap", {}), in_flight:
+        for key in holder.keys() & {"buffers", "ema_buffers", "overlap_buffers", "before"}:
+            holder[key] = holder[key][..., is_kept]
+    for past in state.get("history", {}).values():
+        past[:] = [(step, v[..., is_kept] if v.shape[-1] == size else v) for step, v in past]
+    differences, parameters = in_flight.get("differences", {}), state["x"].shape[-1]
+    for worker, v in differences.items():
+        if len(v) > parameters:
+            differences[worker] = torch.cat([v[:parameters], v[parameters:][is_kept]])
+    queues = shapes.keys() - model.buffers.shapes.keys()
+    return {f"model.{name}": parts[name].unflatten(-1, shapes[name]) for name in queues}
+
+
 def under_way(state: State, replica: Any) -> State:
     """Return the in-flight gradients and exchanges in the saved `state` of asynchronous workers.
 

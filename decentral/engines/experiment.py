@@ -62,11 +62,18 @@ from decentral.training.interfaces import EditableGradient
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.model.changed_tensors import WorkerTensors, load_attributes
-from decentral.training.model.flat_model import FlatModel, Layout, dense_buffers, trained_parts
+from decentral.training.model.flat_model import (
+    FlatModel,
+    Layout,
+    float_buffers,
+    trained_parts,
+    with_queues,
+)
 from decentral.training.model.loss_parameters import with_trained_loss
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
 from decentral.training.model.own_functions import with_own_functions
+from decentral.training.model.shared_memory import check_shared_memory
 from decentral.training.optim.elastic_schedule import with_fitted_schedule
 from decentral.training.optim.lr_schedules import MakeScheduler, lr_schedule
 from decentral.training.optim.optimizers import MakeOptimizer, factories
@@ -170,11 +177,15 @@ class Experiment:
     def dtype(self) -> torch.dtype:
         return DTYPES[self.config.dtype]
 
+    @property
+    def queues(self) -> tuple[str, ...]:
+        """The names of the float buffers that stay with their worker. The `trial` finds them."""
+        return () if self.trial is None else self.trial.evaluation.queues
+
     def flat_model(self, device: str = "cpu") -> FlatModel:
         """Return a copy of the task's model, in the run's precision."""
-        return FlatModel(
-            copy_module(self.task.model), self.dtype, device, self.config.gradient.autocast
-        )
+        module = with_queues(copy_module(self.task.model), self.queues)
+        return FlatModel(module, self.dtype, device, self.config.gradient.autocast)
 
     def trial_model(self) -> FlatModel:
         """Return a `flat_model` on the CPU. It lacks `x` if it is large: no trial needs it then."""
@@ -201,7 +212,7 @@ class Experiment:
         model = self.task.model
         tensors = [p for p in model.parameters() if p.requires_grad]
         if self.config.buffers == "average":
-            tensors += [b for b in dense_buffers(model).values() if b.is_floating_point()]
+            tensors += [b for name, b in float_buffers(model).items() if name not in self.queues]
         return sum(tensor.numel() for tensor in tensors) * self.dtype.itemsize
 
     @property
@@ -447,6 +458,8 @@ def build(
         task, split = task_and_split
     unread_data = task.data_snapshot()
     was_compiled = is_compiled(task.model)
+    if check:
+        check_shared_memory(task, split.shards[0], config)
     given = task
     task, paused = _task_to_train(given, split, config, initial_workers)
     if check:

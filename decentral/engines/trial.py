@@ -33,6 +33,7 @@ class EvaluationPlan:
             last. It applies to several targets per sample, if there is no `alignment`.
         scores_positions: Whether the default accuracy counts several targets per sample.
         has_doubtful_accuracy: Whether the loss does not confirm the default accuracy.
+        queues: The float buffers that are not averaged. The averaged model has the first worker's.
         warnings: Messages about results that may not be what the user expects.
         notes: Messages about the evaluation that require no action.
     """
@@ -56,6 +57,7 @@ class EvaluationPlan:
     head: int = 0
     scores_positions: bool = False
     has_doubtful_accuracy: bool = False
+    queues: tuple[str, ...] = ()
     warnings: tuple[str, ...] = ()
     notes: tuple[str, ...] = ()
 

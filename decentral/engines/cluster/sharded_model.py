@@ -74,6 +74,9 @@ class ShardedModel(FlatModel):
         unsharded = []
         for names, value in distinct_values(self.module.state_dict(keep_vars=True)):
             if isinstance(value, DTensor):
+                if given := counters.keys() & {*names}:  # a shard of the mean teacher
+                    value = value.clone()
+                    local(value).copy_(counters[given.pop()])
                 yield names, value.full_tensor()
             else:
                 unsharded.append((names, value))

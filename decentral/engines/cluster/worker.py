@@ -15,6 +15,7 @@ import torch
 import torch.distributed as dist
 
 from decentral.algorithms.early_sending import LEAVE_LATE
+from decentral.compat import data
 from decentral.config.user_code import user_traceback
 from decentral.engines.checkpoints.shared_tensors import Digests, digests, file_bytes
 from decentral.engines.checkpoints.state_files import CHANGED, failing_only_the_checkpoint
@@ -23,10 +24,10 @@ from decentral.engines.cluster.asynchronous_peer import PeerReplica
 from decentral.engines.cluster.model_pieces import Checksums
 from decentral.engines.cluster.pieces import Piece
 from decentral.engines.cluster.stream_replay import NEXT_BATCH, catch_up
-from decentral.engines.cluster.worker_evaluation import Request, Share, WorkerEvaluation
+from decentral.engines.cluster.worker_evaluation import Mean, Request, Share, WorkerEvaluation
 from decentral.engines.cluster.worker_files import Route, WorkerFiles, stored_workers
 from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
-from decentral.engines.evaluation.averaged_model import mean_ema, mean_of_workers
+from decentral.engines.evaluation.averaged_model import mean_ema, mean_of_workers, weighted_mean
 from decentral.engines.evaluation.diagnostics import diagnostics_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import (
@@ -53,6 +54,7 @@ from decentral.tasks.snapshot import Snapshot
 from decentral.training.ema import plan_merges
 from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
 from decentral.training.model.module_pass import ModulePass
+from decentral.training.model.teachers import differing_on_cluster, mean_teacher
 from decentral.training.recovery import blank_state, change_workers, with_zeros
 from decentral.training.segment import Report, Segment, combine_reports
 from decentral.training.synchronous import SynchronousReplica
@@ -234,7 +236,7 @@ class ClusterWorker:
         """Start loading the state that this worker's entry in `sources` has saved to `folder`."""
 
         def apply(state: dict[str, Any]) -> None:
-            changed = state.pop(CHANGED, {})
+            changed = state.pop(CHANGED, {}) | data.split_queues_(state, self._model)
             self._changed.load_state_dict(self._model.module, self._loss, changed)
             self._replica.load_state_dict(state)
             self.has_begun = True
@@ -319,10 +321,14 @@ class ClusterWorker:
         self._evaluation.hold(None)
         self._free_gradient()
 
-        def exchange() -> tuple[torch.Tensor, torch.Tensor]:
+        def exchange() -> Mean:
+            replica, step = self._replica, self.steps
+            own = differing_on_cluster(self._model.module, replica.comm, step)
+            mean = partial(weighted_mean, replica, step)
+            teacher = mean_teacher(own, replica.x, mean, replica.comm.n)
             if ema:
-                return mean_ema(self._replica, self.steps)
-            return mean_of_workers(self._replica, self.steps, self._experiment.parameters)
+                return Mean(*mean_ema(replica, step), teacher)
+            return Mean(*mean_of_workers(replica, step, self._experiment.parameters), teacher)
 
         mean = self._collective("evaluation", exchange)
         self._evaluation.hold(mean)
@@ -354,7 +360,8 @@ class ClusterWorker:
         assert self._diagnostics is not None, "called only if diagnostics are configured"
         mean = self._evaluation.averaged()
         try:
-            return self._diagnostics.measure(step, *mean, self._members, self._model)
+            with self._evaluation.holding_teacher():
+                return self._diagnostics.measure(step, *mean, self._members, self._model)
         except Exception as error:
             if is_device_fault(error):
                 raise

@@ -3,7 +3,7 @@
 import math
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, NamedTuple
 
 import torch
@@ -24,7 +24,8 @@ from decentral.network.rendezvous.rendezvous import RendezvousClient
 from decentral.tasks import Data
 from decentral.tasks.data import samples_at, tensors_of
 from decentral.tasks.snapshot import Snapshot
-from decentral.training.model.flat_model import FlatModel, local
+from decentral.training.model.flat_model import FlatModel, local, queues_of
+from decentral.training.model.teachers import holding_teacher
 from decentral.utils.activity import note_activity
 
 CLAIMS_PER_WORKER = 8  # of each set. More balance the load better, but each costs a round trip.
@@ -66,6 +67,14 @@ class Share(NamedTuple):
     own: dict[str, list[float]]
 
 
+class Mean(NamedTuple):
+    """A process's part of the averaged model. `teacher` is the result of `mean_teacher`."""
+
+    x: Tensor
+    buffers: Tensor
+    teacher: dict[str, Tensor]
+
+
 class WorkerEvaluation:
     """Holds the averaged model while training pauses, and evaluates it.
 
@@ -82,6 +91,7 @@ class WorkerEvaluation:
         self._model = model
         self._initial = initial
         self._mean: tuple[Tensor, Tensor] | None = None
+        self._teacher: dict[str, Tensor] = {}
         self._is_recalibrated = False
         self._pieces: Iterator[Piece] = iter(())  # of the mean, which the driver has yet to fetch
         self._changed_by_trial: dict[str, Any] = {}
@@ -91,17 +101,24 @@ class WorkerEvaluation:
         try_batch(self._experiment, self._experiment.evaluation, self._model)
         self._changed_by_trial = self._changed_attributes()
 
-    def hold(self, mean: tuple[Tensor, Tensor] | None) -> None:
+    def hold(self, mean: Mean | None) -> None:
         """Keep `mean`, the workers' mean parameters and buffers, or release them."""
-        self._mean = mean and (self._model.gather(mean[0]), mean[1])
+        self._mean = mean and (self._model.gather(mean.x), mean.buffers)
+        self._teacher = mean.teacher if mean else {}
         self._is_recalibrated = False
         self._pieces = iter(())
+
+    def holding_teacher(self) -> AbstractContextManager[None]:
+        """Give the module the frozen parameters of the averaged model within the context."""
+        return holding_teacher(self._model.module, self._teacher)
 
     def averaged(self) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model."""
         assert self._mean is not None, "`hold` comes first"
         if not self._is_recalibrated:
-            self._mean = self._mean[0], averaged_buffers(self._model, self._experiment, *self._mean)
+            with self.holding_teacher():
+                buffers = averaged_buffers(self._model, self._experiment, *self._mean)
+            self._mean = self._mean[0], buffers
             self._is_recalibrated = True
         return self._mean
 
@@ -113,7 +130,7 @@ class WorkerEvaluation:
             counters: The integer buffers of the model.
         """
         if known is not None:
-            entries = self._model.state_entries(*self.averaged(), counters)
+            entries = self._model.state_entries(*self.averaged(), counters | self._teacher)
             self._pieces = model_pieces(entries, known)
         piece = next(self._pieces, None)
         if piece is not None and piece.is_last:
@@ -122,10 +139,12 @@ class WorkerEvaluation:
 
     def private_state(self) -> dict[str, Any]:
         """Summarize what affects an evaluation but is not averaged, by name, for comparison."""
-        frozen = [local(p) for p in self._model.module.parameters() if not p.requires_grad]
+        parameters = self._model.module.named_parameters()
+        frozen = [self._teacher.get(n, local(p)) for n, p in parameters if not p.requires_grad]
         samples = tuple(digest(p, every=1 + p.numel() // BLOCK_SIZE) for p in frozen)
         state: dict[str, Any] = {"the frozen parameters": hash(samples)}
-        state |= {name: digest(counter) for name, counter in self._model.counters().items()}
+        own = self._model.counters() | queues_of(self._model.module)
+        state |= {name: digest(buffer) for name, buffer in own.items()}
         if not self._experiment.has_common_data:
             state["the data"] = self._number
         return state | self._changed_by_trial | self._changed_attributes()
@@ -135,7 +154,9 @@ class WorkerEvaluation:
         flags = self._initial.changed_flags()
         # FSDP registers these hooks in its first pass. They cannot affect an evaluation.
         names = [name for name in self._initial.changes() if "state_dict_pre_hooks." not in name]
-        return {name: flags.get(name, [self._number, self._process]) for name in names}
+        averaged = {f"model.{name}" for name in self._teacher}
+        own = [self._number, self._process]
+        return {name: flags.get(name, own) for name in names if name not in averaged}
 
     def evaluate(
         self, request: Request, model: tuple[Tensor, Tensor] | None, driver: RendezvousClient
@@ -186,10 +207,11 @@ class WorkerEvaluation:
         if self._number in request.evaluators and (is_claiming or uses_fsdp):
             averaged = self.averaged()
             claims = _claims(request, scorings_of(self._experiment, before_batch))
-            while (index := claim()) < len(claims):
-                name, scoring, batches = claims[index]
-                with reporter.reading(name):
-                    scores[index] = name, scoring.run(self._model, *averaged, batches)
+            with self.holding_teacher():
+                while (index := claim()) < len(claims):
+                    name, scoring, batches = claims[index]
+                    with reporter.reading(name):
+                        scores[index] = name, scoring.run(self._model, *averaged, batches)
         return Share(scores, own)
 
 

@@ -28,7 +28,7 @@ from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.task import own_functions
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.model.changed_tensors import WorkerTensors
-from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.flat_model import FlatModel, with_queues
 from decentral.training.model.function_devices import move_function_, moves_on_worker
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.model.module_gradient import ModuleGradient
@@ -50,7 +50,9 @@ def build_model(
         kind = ShardedModel
     elif processes > 1:
         kind = ReplicatedModel
-    model = kind(module, experiment.dtype, device, config.gradient.autocast)
+    model = kind(
+        with_queues(module, experiment.queues), experiment.dtype, device, config.gradient.autocast
+    )
     task = experiment.task
     if device != "cpu":  # `model` has moved the functions that it holds
         for name, function in {"loss": task.loss, **task.all_metrics}.items():

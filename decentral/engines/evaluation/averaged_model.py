@@ -46,14 +46,7 @@ def mean_of_workers(
     and the result is then `replica.x` itself. `size` is the number of parameters of all shards.
     """
     comm = replica.comm
-    weighting = replica.weighting if isinstance(replica, SynchronousReplica) else None
-
-    def mean(v: Tensor) -> Tensor:
-        if weighting is None:
-            return comm.mean(v, step, counted=False)
-        weights = weighting.weights(replica.step)  # of the round that was trained last
-        return start_weighted_mean(comm, v, weights, step, counted=False)()
-
+    mean = partial(weighted_mean, replica, step)
     x = replica.x
     if size < MIN_COSTLY_SIZE or not x.numel():
         x = mean(x)
@@ -64,6 +57,17 @@ def mean_of_workers(
         else:
             x = mean(x)
     return x, replica.buffer_averages.mean(replica.buffers, mean, comm.n)
+
+
+def weighted_mean(
+    replica: SynchronousReplica | AsynchronousReplica, step: int, v: Tensor
+) -> Tensor:
+    """Return the mean of `v`, [..., M], with the workers weighted as in the mean model."""
+    weighting = replica.weighting if isinstance(replica, SynchronousReplica) else None
+    if weighting is None:
+        return replica.comm.mean(v, step, counted=False)
+    weights = weighting.weights(replica.step)  # of the round that was trained last
+    return start_weighted_mean(replica.comm, v, weights, step, counted=False)()
 
 
 def mean_ema(replica: SynchronousReplica | AsynchronousReplica, step: int) -> tuple[Tensor, Tensor]:

@@ -21,7 +21,7 @@ from decentral.tasks import Sampler
 from decentral.training.measurements import squared_norm
 from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.changed_values import ChangedValues, load_values
-from decentral.training.model.flat_model import FlatModel
+from decentral.training.model.flat_model import FlatModel, with_queues
 from decentral.training.model.module_copies import copy_module, is_expanded
 from decentral.training.model.trials import restoring_module
 from decentral.utils.counter_random import hash64, normal, signs
@@ -46,7 +46,8 @@ class Diagnostics:
         self._task = experiment.task
         self._seed = config.seed
         dtype = accumulation_dtype(experiment.dtype)
-        self._model = FlatModel(copy_module(experiment.task.model), dtype, device)
+        module = with_queues(copy_module(experiment.task.model), experiment.queues)
+        self._model = FlatModel(module, dtype, device)
         self._model.module.eval()
         self._experiment = experiment
         self._use_shards(experiment.data.shards)

@@ -38,6 +38,7 @@ from decentral.engines.evaluation.outputs import (
     prediction_of,
     small_leaves,
 )
+from decentral.engines.evaluation.queues import find_queues
 from decentral.engines.evaluation.scoring import (
     MAX_PASS_SIZE,
     EvaluationPlan,
@@ -103,8 +104,11 @@ def plan_evaluation(experiment: Experiment, model: FlatModel | None = None) -> E
     model = model or experiment.trial_model()
     with trials.isolated(experiment.task), warnings.catch_warnings():
         warnings.simplefilter("ignore")  # such as a class that is missing from this batch
+        queues = find_queues(experiment, model)
         with model.precision(), evaluating(model.module):
-            return _probe(experiment, model)
+            plan = _probe(experiment, model)
+    # A model may fill its queue in evaluation mode too.
+    return replace(plan, queues=queues, changes_state=plan.changes_state or bool(queues))
 
 
 def try_batch(experiment: Experiment, plan: EvaluationPlan, model: FlatModel) -> None:

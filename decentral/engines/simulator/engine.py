@@ -6,7 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from decentral.compat import data
 from decentral.engines.checkpoints.state_files import (
     CHANGED,
     apply_state,
@@ -29,6 +30,7 @@ from decentral.engines.evaluation.averaged_model import (
     averaged_metrics,
     mean_ema,
     mean_of_workers,
+    weighted_mean,
 )
 from decentral.engines.evaluation.diagnostics import diagnostics_of
 from decentral.engines.evaluation.own_models import own_metrics
@@ -47,6 +49,7 @@ from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
 from decentral.training.model import trials
 from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.module_gradient import ModuleGradient
+from decentral.training.model.teachers import differing_in_simulator, holding_teacher, mean_teacher
 from decentral.training.recovery import change_workers, rows_of
 from decentral.training.segment import Report, Segment
 from decentral.training.synchronous import SynchronousReplica
@@ -217,7 +220,7 @@ class Simulator(Engine):
         return self._averaged_metrics(self._stop_check(grace_s), ema=True)
 
     def _averaged_metrics(self, check_stop: BeforeBatch, ema: bool = False) -> dict[str, float]:
-        with self._using_threads():
+        with self._using_threads(), self._holding_mean_teacher():
             mean = self._mean(ema)
             return averaged_metrics(self._gradient.model_of(0), self.experiment, *mean, check_stop)
 
@@ -250,13 +253,24 @@ class Simulator(Engine):
 
     def diagnose(self, step: int) -> dict[str, float]:
         assert self._diagnostics is not None, "the config enables diagnostics"
-        with self._using_threads():
+        with self._using_threads(), self._holding_mean_teacher():
             mean = self._mean()
             return self._diagnostics.measure(step, *mean, self.members, self._gradient.model_of(0))
 
     def average_model(self, into: nn.Module | None = None, ema: bool = False) -> dict[str, Tensor]:
         first = {name: counter[0] for name, counter in self.replica.counters.items()}
-        return self._gradient.model_of(0).state_dict(*self._mean(ema), first)
+        with self._holding_mean_teacher():
+            return self._gradient.model_of(0).state_dict(*self._mean(ema), first)
+
+    def _holding_mean_teacher(self) -> AbstractContextManager[None]:
+        """Give the first worker's module the mean of the frozen parameters within the context."""
+        if (modules := self._gradient.modules) is None:
+            return nullcontext()
+        replica = self.replica
+        own = [modules.module_of(worker) for worker in self.members]
+        mean = partial(weighted_mean, replica, replica.step)
+        teacher = mean_teacher(differing_in_simulator(own), replica.x, mean, len(own))
+        return holding_teacher(own[0], teacher)
 
     def changed_attributes(self) -> dict[str, Any]:
         modules = self._gradient.modules
@@ -295,8 +309,11 @@ class Simulator(Engine):
     def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:
         """Load a checkpoint's `state`, keeping only the rows of the workers' `sources`."""
         saved, changed = state.pop("members"), state.pop(CHANGED, {})
+        queues = data.split_queues_(state, self._model)
         for row, worker in enumerate(self.members):
-            self._gradient.load_changed_tensors(row, changed.get(sources[worker], {}))
+            source = sources[worker]
+            own = {name: rows[saved.index(source)] for name, rows in queues.items()}
+            self._gradient.load_changed_tensors(row, changed.get(source, {}) | own)
         if saved != (wanted := [sources[worker] for worker in self.members]):
             if self.experiment.config.ema is not None:
                 _merge_emas_(state, wanted, saved)

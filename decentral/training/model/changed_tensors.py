@@ -19,7 +19,7 @@ from decentral.network.comm import all_finite
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.changed_values import ChangedValues, load_values
-from decentral.training.model.flat_model import local
+from decentral.training.model.flat_model import local, queues_of
 from decentral.training.model.module_copies import is_expanded
 from decentral.training.model.user_objects import functions_of
 
@@ -210,7 +210,7 @@ def without_large_base(
 class _HeldTensors(Snapshot):
     """The tensors of a model and its loss, except trained ones and the model's buffers.
 
-    `with_parameters` says whether the model's frozen parameters are included.
+    `with_parameters` says whether the model's frozen parameters and queues are included.
 
     Attributes:
         by_name: The tensors, each under all of its names.
@@ -218,7 +218,8 @@ class _HeldTensors(Snapshot):
 
     def __init__(self, model: nn.Module, loss: Any, with_parameters: bool = True):
         parameters = [p for p in model.parameters() if p.requires_grad or not with_parameters]
-        ignored = [*parameters, *model.buffers()]
+        queues = {*queues_of(model).values()} if with_parameters else set()
+        ignored = [*parameters, *(buffer for buffer in model.buffers() if buffer not in queues)]
         self.by_name: dict[str, Tensor] = {}
         self._ignored = {*map(id, ignored)}
         self._path: list[tuple[str, Any]] = []  # from the root to the object that is visited

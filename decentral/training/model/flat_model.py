@@ -25,6 +25,7 @@ from decentral.utils.states import copy_to_host
 
 T = TypeVar("T")
 Tensors: TypeAlias = tuple[Tensor, ...]
+QUEUES = "_decentral_queues"  # the attribute of a model that names its queues
 
 
 class Layout:
@@ -68,6 +69,7 @@ class FlatModel:
     """A module whose trainable parameters and float buffers can be replaced by flat vectors.
 
     Integer buffers, which are mostly counters, are never averaged. Sparse buffers are constants.
+    Queues stay in the module, like the other tensors of changed_tensors.py.
 
     Args:
         module: The module, which is cast and moved in place.
@@ -118,7 +120,7 @@ class FlatModel:
         self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
         self.free_bytes = sys.maxsize  # of the device, once the simulator's workers exist
         trainable = trained_parts(module)
-        floating = {name: b for name, b in dense_buffers(module).items() if b.is_floating_point()}
+        floating = float_buffers(module)
         self.parameters = self.shard = Layout(trainable)
         self.frozen = FrozenParameters(self.module)
         self.paused: frozenset[str] = frozenset()
@@ -245,7 +247,10 @@ class FlatModel:
     def state_entries(
         self, x: Tensor, buffers: Tensor, counters: dict[str, Tensor]
     ) -> Iterator[tuple[list[str], Any]]:
-        """Yield each value of `state_dict` with all its names, on its device and without a copy."""
+        """Yield each value of `state_dict` with all its names, on its device and without a copy.
+
+        `counters` may also hold values for frozen parameters.
+        """
         views = self.parameters.views(x) | self.buffers.views(buffers) | counters
         named = *self.module.named_parameters(), *self.module.named_buffers()
         tied = {id(tensor): views[name] for name, tensor in named if name in views}
@@ -271,6 +276,25 @@ def distinct_values(state: Mapping[str, Any]) -> list[tuple[list[str], Any]]:
 def dense_buffers(module: nn.Module) -> dict[str, Tensor]:
     """Return the buffers by name, except sparse ones."""
     return {name: b for name, b in module.named_buffers() if b.layout is torch.strided}
+
+
+def float_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the dense float buffers by name, except queues."""
+    queues = queues_of(module)
+    buffers = dense_buffers(module).items()
+    return {name: b for name, b in buffers if b.is_floating_point() and name not in queues}
+
+
+def queues_of(module: nn.Module) -> dict[str, Tensor]:
+    """Return the float buffers that stay with their worker, by name."""
+    return {name: module.get_buffer(name) for name in vars(module).get(QUEUES, ())}
+
+
+def with_queues(module: nn.Module, names: tuple[str, ...]) -> nn.Module:
+    """Mark the buffers `names` as queues, in `module` and its later copies, and return it."""
+    if names:
+        vars(module)[QUEUES] = names
+    return module
 
 
 def is_persistent(layer: nn.Module, name: str) -> bool:
