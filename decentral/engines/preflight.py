@@ -17,7 +17,6 @@ from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.engines.checkpoints.best_model import criterion_of
 from decentral.engines.checks.memory_check import check_memory
 from decentral.engines.checks.sample_form import form_hint
-from decentral.engines.checks.unused_parameters import decay_warning, unused_names
 from decentral.engines.data.batch_size import processes_of
 from decentral.engines.evaluation.objective import Objective, split
 from decentral.engines.evaluation.probe import plan_evaluation
@@ -117,14 +116,13 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
         with warnings.catch_warnings():
             for pattern in MIXED_SAMPLES:
                 warnings.filterwarnings("error", pattern)
-            loss, norms, outside = trials.run_pass(model, forward)
+            loss, _, outside = trials.run_pass(model, forward)
             module.store(())
     except Exception as error:
         reason = error_with_frames(error) + _signature_hint(experiment.task)
         reason += form_hint(experiment.task, batch, error)
         raise UserError(f"{name} fails on its first batch: {reason}", "task.name") from error
     batch = ()  # free its memory for the trial of the evaluation
-    unused = unused_names(model, norms)
     originals = experiment.task.model.named_parameters()
     reached = [key for key, p in originals if p in outside or p.grad is not None]
     if reached and experiment.config.engine == "sim":
@@ -156,8 +154,6 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
             " Freeze them, or put them into the model or a loss module in training mode"
         )
-    if warning := decay_warning(experiment, model, unused, processes):
-        found.append(warning)
     # With one target for each sample, all batches are equal.
     may_differ = count is not None and not count == counts.positions == samples
     if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):

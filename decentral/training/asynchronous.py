@@ -7,8 +7,10 @@ and both engines run it: `StackedReplicas` in the simulator, and `PeerReplica`
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -20,6 +22,8 @@ from decentral.network.stacked import StackedComm
 from decentral.training.interfaces import Gradient, GradientOfSome
 from decentral.training.local_optimizer import load_optimizer
 from decentral.training.measurements import Measurements, sketch
+from decentral.training.model.flat_model import Layout
+from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.rule import Rule
 from decentral.training.segment import AsyncEvent, Report, Segment
 from decentral.training.weighting import scaled_step
@@ -73,15 +77,28 @@ class OwnModel:
     buffers: Tensor
     state: dict[str, Tensor]
     optimizer: torch.optim.Optimizer
+    layout: Layout
     loss_scale: Tensor | None = None  # [1], as in Replica
 
+    def __post_init__(self) -> None:
+        self.steps = ParameterSteps(self.optimizer, self.x, self.layout)
+        self.unused = np.zeros(len(self.layout.shapes), dtype=bool)  # by the gradient being applied
+
     def descend(self, direction: Tensor) -> None:
-        """Take a step of the local optimizer on x, with `direction` as the gradient."""
+        """Take a step of the local optimizer on x, with `direction` as the gradient.
+
+        A parameter that has got no gradient is skipped, unless `direction` is nonzero for it.
+        """
         self.x.grad = direction.contiguous()
+        step = self.optimizer.step
+        if self.steps.is_separate or np.count_nonzero(self.unused):
+            self.steps.separate()
+            moved = nonzero_parameters(direction, self.layout, self.unused)
+            step = partial(self.steps.step, self.unused & ~moved)
         if self.loss_scale is None:
-            self.optimizer.step()
+            step()
         else:
-            scaled_step(self.x, self.optimizer.step, self.loss_scale)
+            scaled_step(self.x, step, self.loss_scale)
 
 
 class Settings:
@@ -165,7 +182,9 @@ class AsynchronousReplica:
                 (x, buffers, {name: value[i] for name, value in self.state.items()})
                 for i, (x, buffers) in enumerate(zip(self.x, self.buffers, strict=True))
             ]
-        self._local_models = [OwnModel(*row, make_optimizer([row[0]])) for row in rows]
+        self._local_models = [
+            OwnModel(*row, make_optimizer([row[0]]), gradient.layout) for row in rows
+        ]
         if loss_scale is not None:
             for own, scale in zip(self._local_models, loss_scale.reshape(-1, 1), strict=True):
                 own.loss_scale = scale
@@ -195,6 +214,10 @@ class AsynchronousReplica:
         options = self._settings.at(number // self.comm.n)
         for group, values in zip(own.optimizer.param_groups, options, strict=True):
             group.update(values)
+        unused = self._gradient.reduction.unused
+        own.unused.fill(False)
+        if unused is not None:
+            own.unused |= np.atleast_2d(unused)[worker]
         self._rule.adapt(own, gradient, time)
         if own.buffers.numel():
             own.buffers.copy_(with_change(own.buffers, *buffers))
@@ -263,6 +286,7 @@ class AsynchronousReplica:
             "state": self.state,
             "finished": self._finished,
             "optimizers": [own.optimizer.state_dict() for own in self._local_models],
+            "parameter_steps": [own.steps.state_dict() for own in self._local_models],
             "bytes_sent": self.comm.bytes_sent,
         }
 
@@ -279,6 +303,8 @@ class AsynchronousReplica:
             tensor.copy_(saved)
         for own, saved in zip(self._local_models, state["optimizers"], strict=True):
             load_optimizer(own.optimizer, saved)
+        for own, saved in zip(self._local_models, state.get("parameter_steps", ()), strict=False):
+            own.steps.load_state_dict(saved)
         self.comm.continue_from(state["bytes_sent"])
 
 
@@ -363,12 +389,16 @@ class StackedReplicas(AsynchronousReplica):
             # For each worker its gradient, or the parameters at which it is still to be computed.
             "gradient": torch.where(waiting, gradient.parameters, gradient.value),
         }
+        if gradient.reduction.unused is not None:
+            under_way["unused"] = torch.tensor(gradient.reduction.unused)
         return super().state_dict() | {"under_way": under_way}
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
         under_way = data.under_way(state, self)
         self._waiting = list(under_way["waiting"])
+        unused = under_way.get("unused")
+        self._gradient.reduction.unused = None if unused is None else unused.numpy().copy()
         self._differences = {i: t.to(self.x.device) for i, t in under_way["differences"].items()}
         for tensor, saved in (
             (self._losses, under_way["losses"]),

@@ -29,6 +29,7 @@ from decentral.network.mixing import Mixing
 from decentral.topology.theory import effective_neighbours_of_method
 from decentral.training.model.gradients import Reduction, clip_coefficient
 from decentral.training.norms import norm
+from decentral.training.parameter_steps import ParameterSteps
 from decentral.training.rule import StepRule
 from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.utils.messages import say_once
@@ -130,7 +131,11 @@ class DdpRecipe:
 
     @contextmanager
     def converted(
-        self, workers: int, k: float, steps_taken: Tensor | None = None
+        self,
+        workers: int,
+        k: float,
+        steps_taken: Tensor | None = None,
+        separate: ParameterSteps | None = None,
     ) -> Iterator[None]:
         """Let Adam take a step after the warm-up. Outside the context it has the user's options.
 
@@ -140,6 +145,7 @@ class DdpRecipe:
             workers: The number of present workers, n.
             k: The result of `mixing_workers`.
             steps_taken: The steps of stacked workers, [n], if Adam's common counter is not valid.
+            separate: Has the step counts instead, if they differ between parameters.
         """
         originals = []
         converted_for = workers if self._counts_all_workers else (workers, k)
@@ -149,8 +155,11 @@ class DdpRecipe:
             if not is_adam(group):
                 continue
             if before != workers:
-                for state in self._states(index):
-                    _convert_state(state, float(group["betas"][1]), before, workers, steps_taken)
+                states, taken = self._states(index), steps_taken
+                if separate is not None:
+                    states, taken = separate.states_of_group(index), None
+                for state in states:
+                    _convert_state(state, float(group["betas"][1]), before, workers, taken)
             options = _converted_options(group, workers, k)
             originals.append((group, {key: group[key] for key in options}))
             group.update(options)

@@ -4,6 +4,7 @@ They do so with `participation` or `pace`, and when their gradient overflows in 
 Each worker must step as its own optimizer would. Adam's bias correction depends on the number of
 steps that this worker has taken, but the optimizer of stacked workers has one counter for all.
 A `ShapedOptimizer` has an instance for each worker, so it simply leaves out those that skip.
+Once a parameter has had no gradient, parameter_steps.py takes all steps.
 """
 
 import warnings
@@ -12,6 +13,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
@@ -20,6 +22,7 @@ from decentral.config.scaling import Rescale
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
 from decentral.training.model.loss_scaling import LossScaling
+from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.passes import Passes
 from decentral.training.segment import Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer
@@ -40,6 +43,9 @@ class LocalOptimizer:
         rescale: Adapts the options to the number of present workers, in an elastic run.
 
     Attributes:
+        steps: Steps the optimizer if parameters have no gradient.
+        decays_unused: Whether a parameter without a gradient gets weight decay, in a step that it
+            takes because the direction of a step rule is nonzero for it.
         steps_taken: Number of steps of each worker, int64 [...], or None while none has skipped.
         schedule_lead: The position of the schedule minus the number of finished steps.
     """
@@ -63,6 +69,8 @@ class LocalOptimizer:
         self.schedule_lead = 0
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
         self.steps_taken: Tensor | None = None
+        self.steps = ParameterSteps(self.optimizer, gradient.parameters, gradient.layout)
+        self.decays_unused = True
         self._x = gradient.parameters
         self._buffers = [gradient.buffers, *gradient.counters.values()]
         self._make_optimizer = make_optimizer
@@ -73,11 +81,17 @@ class LocalOptimizer:
 
     def descend(self, direction: Tensor) -> None:
         """Step the optimizer with `direction` as the gradient, unless that has overflowed."""
+        unused = self.skipped_parameters()
         if self.scaling is None:
-            self._step(direction)
+            if unused is None:
+                self._step(direction)
+            else:
+                self._step_separately(direction, unused)
             return
         skips, taken, x = self.scaling.overflowed, self._step_counts(), self._x
-        if isinstance(self.optimizer, ShapedOptimizer):
+        if unused is not None:
+            self._step_separately(direction, unused, skips)
+        elif isinstance(self.optimizer, ShapedOptimizer):
             self._step_without(skips, direction)
         elif not any(self.optimizer.state.values()) and skips.any():
             self._create_state(skips, direction)
@@ -90,6 +104,30 @@ class LocalOptimizer:
         taken.add_(~skips)
         self.scaling.update()
 
+    def skipped_parameters(self) -> np.ndarray | None:
+        """Return the parameters without a gradient, bool [..., P], or None for a plain step."""
+        gradient = self.passes.gradient
+        unused = gradient.reduction.unused
+        if unused is not None and unused.any():
+            return unused
+        if self.steps.is_separate:
+            return np.zeros((*self._x.shape[:-1], len(gradient.layout.shapes)), dtype=bool)
+        return None
+
+    def _step_separately(
+        self, direction: Tensor, unused: np.ndarray, skips: Tensor | None = None
+    ) -> None:
+        """Step without the workers in `skips`, and the `unused` parameters whose direction is 0."""
+        gradient = self.passes.gradient
+        moved = nonzero_parameters(direction, gradient.layout, unused)
+        moved = gradient.reduction.on_any_process(moved) if unused.any() else moved
+        skipped = unused & ~moved
+        if skips is not None:
+            skipped |= skips.unsqueeze(-1).cpu().numpy()
+        self._x.grad = direction.contiguous()
+        self.steps.separate(self.steps_taken)
+        self.steps.step(skipped, None if self.decays_unused else moved)
+
     def _step(self, direction: Tensor) -> None:
         self._x.grad = direction.contiguous()
         self.optimizer.step()
@@ -97,7 +135,7 @@ class LocalOptimizer:
     def _step_without(self, skips: Tensor, direction: Tensor) -> None:
         assert isinstance(self.optimizer, ShapedOptimizer), "others step all workers at once"
         self._x.grad = direction.contiguous()
-        self.optimizer.step_without(skips)
+        self.optimizer.step_without(skips.unsqueeze(-1).cpu().numpy())
 
     def _create_state(self, skips: Tensor, direction: Tensor) -> None:
         """Take the first step, after which all workers need a state, and undo it for `skips`."""
@@ -198,11 +236,17 @@ class LocalOptimizer:
         taken = self._step_counts() if counts_steps else None
         if skips:
             return self._start_skipped_step(step, comm, skips)
-        if taken is not None:
-            if not taken:
-                _forget_blank_state(self.optimizer)
+        if taken is None:
+            return self._start_plain_step(step, comm, correction)
+        if not taken:
+            _forget_blank_state(self.optimizer)
+        apply = self._start_plain_step(step, comm, correction)
+
+        def finish() -> None:
+            apply()
             taken.add_(1)
-        return self._start_plain_step(step, comm, correction)
+
+        return finish
 
     def _start_plain_step(
         self, step: int, comm: Comm, correction: Tensor | None
@@ -212,7 +256,7 @@ class LocalOptimizer:
         `correction`, if given, is added to the gradient.
         """
         self.passes.compute_gradient(step, comm)
-        if correction is None and self.scaling is None:
+        if correction is None and self.scaling is None and self.skipped_parameters() is None:
             return self.optimizer.step
         gradient = self.passes.gradient.value
         return partial(self.descend, gradient if correction is None else gradient + correction)
@@ -227,19 +271,23 @@ class LocalOptimizer:
         taken = self._step_counts()
         trains = ~skips
         is_shaped = isinstance(self.optimizer, ShapedOptimizer)
-        if not is_shaped and _can_step_together(self.optimizer, taken, trains):
+        is_together = not is_shaped and _can_step_together(self.optimizer, taken, trains)
+        if is_together:
             undo = _prepare_undo(skips, [self._x, *self._buffers], self.optimizer.state)
-            apply = self._start_plain_step(step, comm, correction)
         else:
             undo = _prepare_undo(skips, self._buffers, {})
-            self.passes.compute_gradient(step, comm)
-            gradient = self.passes.gradient.value
-            direction = gradient if correction is None else gradient + correction
-            if is_shaped:
-                apply = partial(self._step_without, skips, direction)
-            else:
-                parts = self.optimizer, self._make_optimizer, self._x
-                apply = partial(_step_each, *parts, direction, taken, trains)
+        self.passes.compute_gradient(step, comm)
+        gradient = self.passes.gradient.value
+        direction = gradient if correction is None else gradient + correction
+        if (unused := self.skipped_parameters()) is not None:
+            apply = partial(self._step_separately, direction, unused, skips)
+        elif is_together:
+            apply = partial(self.descend, direction)
+        elif is_shaped:
+            apply = partial(self._step_without, skips, direction)
+        else:
+            parts = self.optimizer, self._make_optimizer, self._x
+            apply = partial(_step_each, *parts, direction, taken, trains)
 
         def finish() -> None:
             apply()

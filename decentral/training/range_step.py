@@ -5,8 +5,11 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
+import numpy as np
 from torch import Tensor
 from torch.optim import Optimizer
+
+from decentral.training.parameter_steps import ParameterSteps, Part, offset_in, step_parts
 
 # A first step creates the state of at most this share of x at a time, which is then copied.
 FIRST_STEP_SHARE = 1 / 64
@@ -43,12 +46,23 @@ class RangeStep:
         # Counters, and tensors that this step creates. Later ranges must not see them yet.
         self._new_state: dict[Tensor, dict[str, Any]] = defaultdict(dict)
 
+    def step_without(self, unused: np.ndarray, steps: ParameterSteps, place: slice) -> None:
+        """Step `x[place]` except the `unused` parameters, bool [P], and likewise all later ranges.
+
+        Ranges must go from the end of x to its beginning. `steps` belongs to the optimizer.
+        """
+        if not steps.is_separate:
+            steps.separate()
+            self.finish()
+            steps.copy_scalars(slice(place.stop, None))  # these ranges have taken their step
+        steps.step(unused, place=place)
+
     def __call__(self, place: slice) -> None:
         """Step the parameters `x[place]`."""
         pieces = []
         for number, group in enumerate(self._optimizer.param_groups):
             for whole in group["params"]:
-                offset = self._offset_of(whole)
+                offset = offset_in(self._x, whole)
                 start, stop = max(place.start, offset), min(place.stop, offset + whole.numel())
                 if start < stop or not whole.numel():  # an empty view needs its state too
                     pieces.append(_Piece(number, whole, start, stop))
@@ -62,43 +76,32 @@ class RangeStep:
 
     def _step(self, pieces: Sequence[_Piece]) -> None:
         """Step the optimizer with `pieces` in place of its parameters."""
-        optimizer = self._optimizer
-        groups, state = optimizer.param_groups, optimizer.state
-        part_groups = [group | {"params": []} for group in groups]
-        part_state: Any = defaultdict(dict)
-        parts = []
+        parts, places = [], []
         for group, whole, start, stop in pieces:
-            offset = self._offset_of(whole)
+            offset = offset_in(self._x, whole)
             part, within = self._x[start:stop], slice(start - offset, stop - offset)
             part.grad = self._gradient[start:stop]
-            given = {name: _part(v, within) for name, v in state.get(whole, {}).items()}
-            part_groups[group]["params"].append(part)
-            part_state[part] = dict(given)
-            parts.append((whole, within, given, part_state[part]))
-        optimizer.param_groups, optimizer.state = part_groups, part_state
-        try:
-            optimizer.step()
-        finally:
-            optimizer.param_groups, optimizer.state = groups, state
-        for whole, within, given, stepped in parts:
-            for name, value in stepped.items():
+            state = self._optimizer.state.get(whole, {})
+            given = {name: _part(value, within) for name, value in state.items()}
+            parts.append(Part(group, part, dict(given)))
+            places.append((whole, within, given))
+        step_parts(self._optimizer, parts)
+        for (whole, within, given), stepped in zip(places, parts, strict=True):
+            for name, value in stepped.state.items():
                 new = self._new_state[whole]
                 if not (isinstance(value, Tensor) and value.dim()):
                     new[name] = value
                 elif value is not given.get(name):
                     if name not in new:
-                        new[name] = value.new_empty(whole.shape)
+                        new[name] = value.new_zeros(whole.shape)
                     new[name][within] = value
-
-    def _offset_of(self, whole: Tensor) -> int:
-        return int(whole.storage_offset() - self._x.storage_offset())
 
     def finish(self) -> None:
         """Store the step counters and the newly created tensors in the optimizer's state."""
         # Workers pair their states by order, which must be the same as after a plain step.
         for whole in (each for group in self._optimizer.param_groups for each in group["params"]):
             if whole in self._new_state:
-                self._optimizer.state[whole].update(self._new_state[whole])
+                self._optimizer.state[whole].update(self._new_state.pop(whole))
 
 
 def _part(value: Any, within: slice) -> Any:

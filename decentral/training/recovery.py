@@ -107,6 +107,21 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
         for state in replica.optimizer.state.values():
             if isinstance(count := state.get("step"), Tensor):
                 count.copy_(comm.mean_of_others(count.view(1), is_new)[0].round())
+    if replica.rule.one_model and isinstance(comm, PeerComm):
+        _equalize_parameter_steps(replica, comm, is_new)
+
+
+def _equalize_parameter_steps(replica: SynchronousReplica, comm: PeerComm, new: Tensor) -> None:
+    """Give all workers equal step counts, since disconnected ones skip different parameters."""
+    if not replica.passes.gradient.reduction.finds_unused:
+        return
+    steps = replica.parameter_steps
+    is_common = torch.tensor([not steps.is_separate], dtype=torch.float32, device=new.device)
+    if not comm.minimum(is_common, 0, counted=False):
+        steps.separate()
+        received = _state_of_first(comm, new, steps.state_dict, takes=True)
+        if received is not None:
+            steps.load_state_dict(received)
 
 
 def take_mean_of_others(replica: SynchronousReplica, new: Tensor) -> None:
@@ -247,11 +262,11 @@ def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
     """Return a placeholder state_dict for a joining worker, which then takes the others' mean.
 
     Its tensors are on the "meta" device, so they have a shape and a dtype but no values. Only
-    scalars and buffers keep their values, because a mean cannot restore integer buffers, and does
-    not reproduce constants exactly.
+    scalars, step counts and buffers keep their values, because a mean cannot restore integers, and
+    does not reproduce constants exactly.
     """
     state = replica.state_dict() | {"bytes_sent": 0, "overlap": {}}
-    kept = state.keys() & {"buffers", "ema_buffers", "counters"}
+    kept = state.keys() & {"buffers", "ema_buffers", "counters", "parameter_steps"}
     return _without_values(state) | {name: state[name] for name in kept}
 
 

@@ -47,7 +47,7 @@ class Sender(Protocol):
     sends_models: bool
 
     def step_and_send(
-        self, replica: "Replica", optimizer: torch.optim.Optimizer, encoded: ModelAverage | None
+        self, replica: "Replica", optimizer: LocalOptimizer, encoded: ModelAverage | None
     ) -> PendingAverage: ...
 
     def send_gradient(
@@ -211,7 +211,10 @@ class Replica:
         return gradient
 
     def descend(self, direction: Tensor) -> None:
-        """Take a step of the local optimizer on x, with `direction`, [..., D], as the gradient."""
+        """Take a step of the local optimizer on x, with `direction`, [..., D], as the gradient.
+
+        A parameter that has got no gradient is skipped, unless `direction` is nonzero for it.
+        """
         self._local_optimizer.descend(direction)
 
     def local_step(
@@ -230,7 +233,7 @@ class Replica:
         averages = self.averaging is not Averaging.NOBODY and self.comm.n > 1 and self.x.numel() > 0
         if sends and averages and correction is None and sender is not None and sender.sends_models:
             encoded = self._averages.get(self.averaging)
-            self._started = sender.step_and_send(self, self._local_optimizer.optimizer, encoded)
+            self._started = sender.step_and_send(self, self._local_optimizer, encoded)
             return self._started
         self.start_local_step(correction)()
         return None

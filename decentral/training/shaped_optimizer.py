@@ -8,6 +8,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
@@ -35,7 +36,7 @@ class ShapedOptimizer(Optimizer):
 
     def __init__(self, x: Tensor, shapes: Mapping[str, torch.Size], create: Create):
         self._x = x
-        self._skips: list[bool] = []
+        self._skipped = np.zeros((len(torch.atleast_2d(x)), len(shapes)), dtype=bool)
         fits = x.shape[-1] == sum(shape.numel() for shape in shapes.values())
         self._workers = [_Worker(row, shapes, create) for row in torch.atleast_2d(x) if fits]
         if self._workers:
@@ -52,16 +53,16 @@ class ShapedOptimizer(Optimizer):
             return
         self._apply_options()
         for row, gradient in enumerate(torch.atleast_2d(self._x.grad)):
-            if not (self._skips and self._skips[row]):
-                self._workers[row].step(gradient)
+            if not self._skipped[row].all():
+                self._workers[row].step(gradient, self._skipped[row].tolist())
 
-    def step_without(self, skips: Tensor) -> None:
-        """Step all workers except those in `skips`, bool [...], which stay as they are."""
-        self._skips = skips.flatten().tolist()
+    def step_without(self, skipped: np.ndarray) -> None:
+        """Step all but the `skipped` workers, bool [..., 1], or parameters, bool [..., P]."""
+        self._skipped[:] = skipped
         try:
             self.step()
         finally:
-            self._skips = []
+            self._skipped[:] = False
 
     def state_dict(self) -> State:
         """Return the shared options, and each worker's state. Tensors are not copied."""
@@ -125,11 +126,12 @@ class _Worker:
         """Create the instance in its initial state."""
         self.instance = self._create(self._parameters)
 
-    def step(self, gradient: Tensor) -> None:
-        """Step the instance with the flat `gradient`, [D]."""
+    def step(self, gradient: Tensor, skipped: Sequence[bool]) -> None:
+        """Step the instance with the flat `gradient`, [D], except for the `skipped` parameters."""
         parameters = self._parameters.values()
-        for parameter, part in zip(parameters, gradient.split(self._sizes), strict=True):
-            parameter.grad = part.view_as(parameter)
+        parts = gradient.split(self._sizes)
+        for parameter, part, is_skipped in zip(parameters, parts, skipped, strict=True):
+            parameter.grad = None if is_skipped else part.view_as(parameter)
         try:
             with torch.no_grad():
                 self.instance.step()

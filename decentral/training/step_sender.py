@@ -9,7 +9,6 @@ from collections.abc import Callable
 from functools import partial
 
 from torch import Tensor
-from torch.optim import Optimizer
 
 from decentral.network.averaging.in_parts import GossipInParts, MeanInParts
 from decentral.network.averaging.models import ModelAverage, QuantizedGossip, QuantizedMean
@@ -20,6 +19,7 @@ from decentral.network.gossip import InPlaceGossip
 from decentral.network.peer import PeerComm
 from decentral.network.stream_gossip import StreamGossip
 from decentral.training.interfaces import PendingAverage
+from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.model.gradient_buckets import merge_buckets
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.range_step import RangeStep
@@ -50,7 +50,7 @@ class StepSender:
         self._has_stepped = False
 
     def step_and_send(
-        self, replica: Replica, optimizer: Optimizer, encoded: ModelAverage | None
+        self, replica: Replica, optimizer: LocalOptimizer, encoded: ModelAverage | None
     ) -> PendingAverage:
         """Take a local step, and send the new x. The average overwrites the gradient.
 
@@ -64,8 +64,9 @@ class StepSender:
             replica.local_step()
             average.send(average.parts[0])
         else:
-            step = RangeStep(optimizer, replica.x, self._gradient.value, not self._has_stepped)
-            self._compute_and_send(replica, average, step)
+            is_first = not self._has_stepped
+            step = RangeStep(optimizer.optimizer, replica.x, self._gradient.value, is_first)
+            self._compute_and_send(replica, average, partial(_step_range, optimizer, step))
             step.finish()
         self._has_stepped = True
 
@@ -143,7 +144,7 @@ class StepSender:
         return ranges
 
     def _compute_and_send(
-        self, replica: Replica, average: PendingAverage, step: RangeStep | None = None
+        self, replica: Replica, average: PendingAverage, step: Callable[[slice], None] | None = None
     ) -> None:
         """Compute the gradient. Take `step` in each range once it is final, and send the parts."""
         by_start = {part.start: part for part in average.parts}
@@ -157,6 +158,15 @@ class StepSender:
         waits = _comm_of(replica).transport.stopwatch
         with self._gradient.releasing(on_range, waits, changes_parameters=step is not None):
             replica.gradient()
+
+
+def _step_range(optimizer: LocalOptimizer, step: RangeStep, place: slice) -> None:
+    """Take `step` in the range `place`, whose gradient is final."""
+    unused = optimizer.skipped_parameters()
+    if unused is None:
+        step(place)
+    else:
+        step.step_without(unused, optimizer.steps, place)
 
 
 def _finish_mean(replica: Replica, exchange: MeanExchange) -> None:

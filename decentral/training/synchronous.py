@@ -33,6 +33,7 @@ from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.training.step_hooks import StepHooks
+from decentral.training.unused_by_all import UnusedByAll
 
 
 class Periods(NamedTuple):
@@ -98,6 +99,12 @@ class SynchronousReplica(Replica):
         self.ema = ema
         self._hooks = hooks
         self.optimizer = optimizer.optimizer
+        self.parameter_steps = optimizer.steps
+        # A tracker or a correction is no reason for weight decay. The direction of other rules may
+        # be a mean gradient, with which all workers must take the same step.
+        optimizer.decays_unused = not rule.plain_sgd and rule.requires is None
+        gradient = self.passes.gradient
+        self._unused_by_all = UnusedByAll(gradient) if gradient.reduction.finds_unused else None
         self.scaling = optimizer.scaling
         self.counters = self.passes.gradient.counters
         self.periods = periods
@@ -238,10 +245,11 @@ class SynchronousReplica(Replica):
             clipping = DelayedClipping(reduction, self.state[COEFFICIENT], self.shapes)
         has_one_counter = self.x.dim() > 1 and not isinstance(self.optimizer, ShapedOptimizer)
         steps_taken = self._local_optimizer.steps_taken if has_one_counter else None
+        steps = self.parameter_steps if self.parameter_steps.is_separate else None
         k = recipe.mixing_workers(self.comm)
         reduction.delayed_clipping = clipping
         try:
-            with recipe.converted(self.comm.n, k, steps_taken):
+            with recipe.converted(self.comm.n, k, steps_taken, steps):
                 yield
         finally:
             reduction.delayed_clipping = None
@@ -263,7 +271,10 @@ class SynchronousReplica(Replica):
         wait_for_targets = self._start_mean_of_targets(gradient)
         with self.averaging_buffers(Averaging.EVERYONE if with_buffers else Averaging.NOBODY):
             finish_mean()
-        reduction.finish_mean_(gradient, wait_for_targets())
+        targets = wait_for_targets()
+        if self._unused_by_all is not None and self.rule.one_model:
+            self._unused_by_all(gradient, self.comm, self.step)
+        reduction.finish_mean_(gradient, targets)
         return gradient
 
     def _start_mean_of_targets(self, gradient: Tensor) -> Callable[[], Tensor | None]:
@@ -339,6 +350,8 @@ class SynchronousReplica(Replica):
             state["step"] = self.step  # determines which workers are drawn
         if self._local_optimizer.steps_taken is not None:
             state["steps_taken"] = self._local_optimizer.steps_taken
+        if self.parameter_steps.is_separate:
+            state["parameter_steps"] = self.parameter_steps.state_dict()
         if self._local_optimizer.schedule_lead:
             state["schedule_lead"] = self._local_optimizer.schedule_lead
         if self.scaling is not None:
@@ -365,6 +378,7 @@ class SynchronousReplica(Replica):
         method_state = data.method_state(state["state"], state["x"], self)
         self.state = {name: t.to(device, copy=True) for name, t in method_state.items()}
         load_optimizer(self.optimizer, state["optimizer"])
+        self.parameter_steps.load_state_dict(state.get("parameter_steps", {}))
         if self.scaling is not None:
             self.scaling.load_state_dict(state["loss_scaling"])
         if self.ema is not None:

@@ -35,16 +35,21 @@ class HandWrittenAdam:
         self.m, self.v, self.top = ([torch.zeros_like(p) for p in parameters] for _ in range(3))
         self.beta2 = options["betas"][1]
         self.ratio = 1  # n / k
+        self.steps = dict.fromkeys(parameters, 0)
 
     @torch.no_grad()
-    def step(self, t, lr, n, k):
+    def step(self, lr, n, k):
         (beta1, given), decay = self.options["betas"], self.options["weight_decay"]
         beta2 = min(given ** (1 / n), max(given, 0.999))
         for p, m, v, top in zip(self.parameters, self.m, self.v, self.top, strict=True):
+            t = self.steps[p] + 1
             if t > 1:  # the bias-corrected moment stays when beta2 changes
                 for moment in (v, top):
                     moment *= (1 - beta2 ** (t - 1)) / (1 - self.beta2 ** (t - 1))
                     moment *= n / k / self.ratio
+            if p.grad is None:
+                continue
+            self.steps[p] = t
             is_coupled = self.options["name"] == "adam"
             g = p.grad + decay * p * is_coupled
             p *= 1 - lr * decay * (not is_coupled)
@@ -98,15 +103,16 @@ def by_hand(config):
             matrices = experiment.topology_of(members).matrices if config.topology else ()
             k = min(n, 1.5 * effective_neighbours_by_hand(n, matrices, period))
         is_warmup = step < options["ddp_warmup"]
-        for model, own, rows in zip(models, weights, sampler.indices(step), strict=True):
+        for model, rows in zip(models, sampler.indices(step), strict=True):
             loss = experiment.task.loss(model(x[rows].double()), y[rows])
-            gradients = torch.autograd.grad(loss, own, materialize_grads=True)
-            for parameter, gradient in zip(own, gradients, strict=True):
-                # In torch 2.9, the zero gradient of an unused parameter has requires_grad=True.
-                parameter.grad = gradient.detach()
-        if is_warmup:
-            mix([[p.grad for p in own] for own in weights], torch.full((n, n), 1 / n, dtype=float))
+            model.zero_grad()
+            loss.backward()
+        for same in zip(*weights, strict=True) if is_warmup else ():
+            if gradients := [p.grad for p in same if p.grad is not None]:
+                for parameter in same:
+                    parameter.grad = sum(gradients) / n
         for i, own in enumerate(weights if clip_norm else ()):
+            own = [p for p in own if p.grad is not None]
             norm = get_total_norm([p.grad for p in own]).item()
             if is_warmup:
                 clip_grad_norm_(own, clip_norm)
@@ -118,7 +124,7 @@ def by_hand(config):
             coefficients[i] = min(1, clip_norm / (norm + 1e-6))
         lr = settings["lr"] * 0.9**step
         for optimizer in optimizers:
-            optimizer.step(step + 1, lr, *((1, 1) if is_warmup else (n, k)))
+            optimizer.step(lr, *((1, 1) if is_warmup else (n, k)))
         for own in () if is_adam else weights:
             torch.optim.SGD(own, lr).step()
         if (step + 1) % (period or math.inf) == 0 or step + 1 == config.steps:

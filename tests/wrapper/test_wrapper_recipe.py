@@ -35,8 +35,7 @@ class Loop:
         for step in range(self.optimizer.steps, stop):
             x, y = task.train[sampler.indices(step)[0]]
             self.optimizer.zero_grad()
-            unused = 0 * sum(p.sum() for p in self.model.rare.parameters())  # as in a run
-            (task.loss(self.model(x.double()), y) + unused).backward()
+            task.loss(self.model(x.double()), y).backward()
             self.optimizer.average_gradients()
             self.optimizer.step()
             (group,) = self.optimizer.param_groups

@@ -10,7 +10,7 @@ in the same order.
 import math
 from collections.abc import Callable, Sequence
 from functools import cache, cached_property
-from itertools import chain
+from itertools import chain, compress
 
 import torch
 import torch.distributed as dist
@@ -25,6 +25,7 @@ from decentral.training.model.flat_model import FlatModel, Layout, copy_tensors,
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES, split_buckets
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.optim.optimizers import MakeOptimizer
+from decentral.training.parameter_steps import WHOLE_MODEL
 
 
 class ReplicatedModel(FlatModel):
@@ -65,6 +66,9 @@ class ReplicatedGradient(ModuleGradient):
         # This must not depend on `releasing`: a process with a small shard sends it as a whole.
         return self.reduction.delayed_clipping is not None and self.scaling is None
 
+    def _watch_parameters(self) -> None:
+        """Watch nothing, because the reductions say which parameters any process has used."""
+
     def _load(self) -> None:
         _gather_into(self.parameters, self._module.parameters)
         self._module.load(self._views, first=self._all.stop)
@@ -84,17 +88,26 @@ class ReplicatedGradient(ModuleGradient):
 
     def _start_reduction(self, bucket: slice) -> Callable[[], None]:
         """Start a reduce-scatter of a bucket. Return a function that adds the mean to `value`."""
-        gradients = []
+        gradients, has_gradient = [], []
         for parameter in self._module.parameters[bucket]:
             gradient, parameter.grad = parameter.grad, None
             gradients.append(torch.zeros_like(parameter) if gradient is None else gradient)
-        sent = torch.cat(_by_process([gradient.to_dense() for gradient in gradients]))
+            has_gradient.append(gradient is not None)
+        flags = self.value.new_ones(len(gradients))
+        if not all(has_gradient):
+            flags.copy_(torch.tensor(has_gradient))
+        sent = torch.cat(_by_process([gradient.to_dense() for gradient in gradients], flags))
         # gloo's reduce-scatter is an all-reduce, which sends twice as much in many more rounds.
         wait = _start_all_to_all(sent.view(dist.get_world_size(), -1))
 
         def finish() -> None:
             value = self.value[self._range_of(bucket)]
-            value += wait()[:, : len(value)].mean(dim=0, dtype=accumulation_dtype(value.dtype))
+            received = wait()
+            value += received[:, : len(value)].mean(dim=0, dtype=accumulation_dtype(value.dtype))
+            is_used = has_gradient
+            if not all(is_used):  # reading the flags waits for the GPU
+                is_used = received[:, -len(is_used) :].any(dim=0).tolist()
+            self._usage.used.update(compress(range(bucket.start, bucket.stop), is_used))
 
         return finish
 
@@ -157,6 +170,7 @@ def stepping_whole_model(make: MakeOptimizer, model: ReplicatedModel) -> MakeOpt
 
         whole.grad = gradient
         optimizer = make([whole])
+        setattr(optimizer, WHOLE_MODEL, (whole, model.parameters))
         optimizer.register_step_pre_hook(gather)
         optimizer.register_step_post_hook(keep_shard)
         return optimizer
@@ -187,14 +201,16 @@ def _sizes(shapes: tuple[torch.Size, ...], processes: int) -> tuple[list[list[in
     return sizes, [*map(sum, zip(*sizes, strict=True))]
 
 
-def _by_process(tensors: Sequence[Tensor]) -> list[Tensor]:
+def _by_process(tensors: Sequence[Tensor], suffix: Tensor | None = None) -> list[Tensor]:
     """Return the flat shards of `tensors`, ordered by process, with padding to equal totals.
 
-    The shards of contiguous tensors are views.
+    The shards of contiguous tensors are views. A flat `suffix` follows each process's padding.
     """
     sizes, totals = _sizes(tuple(tensor.shape for tensor in tensors), dist.get_world_size())
     shards = [t.reshape(-1).split_with_sizes(each) for t, each in zip(tensors, sizes, strict=True)]
     shards.append(tuple(tensors[0].new_empty(max(totals) - total) for total in totals))
+    if suffix is not None:
+        shards.append((suffix,) * len(totals))
     return [*chain.from_iterable(zip(*shards, strict=True))]
 
 

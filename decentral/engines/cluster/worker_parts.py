@@ -115,6 +115,10 @@ class WorkerParts:
                 "ray.compile",
             )
         kind = ReplicatedGradient if isinstance(self.model, ReplicatedModel) else ModuleGradient
+        if self.model.has_collective_passes:
+            from decentral.engines.cluster.sharded_gradient import ShardedGradient  # slow to import
+
+            kind = ShardedGradient
         return kind(
             self.model,
             self.experiment.task,

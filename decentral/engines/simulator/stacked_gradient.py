@@ -3,11 +3,13 @@
 import functools
 import logging
 import math
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -45,7 +47,7 @@ from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.model.module_pass import ModulePass
+from decentral.training.model.module_pass import ModulePass, PassResults
 from decentral.training.segment import Batches
 from decentral.training.step_hooks import Edit
 from decentral.utils.generators import seed_torch
@@ -125,6 +127,8 @@ class StackedGradient:
         self._graphs: CudaGraphs | None = None
         self._parallel: ParallelPasses | None = None
         self._recorded: RecordedPasses | None = None
+        self._unused_by_recorded: Sequence[int] = ()  # a replay does not report them
+        self._lock = threading.Lock()  # of `reduction`, for parallel passes
         self._check_next_pass = False
         self.modules = modules
         self.chunk = 1  # workers per pass
@@ -527,7 +531,7 @@ class StackedGradient:
 
     def _results(
         self, batch: Tensors, mode: Mode, workers: int | Sequence[int], model: FlatModel
-    ) -> tuple[Tensors, slice | Sequence[int], Mode, bool]:
+    ) -> tuple[PassResults, slice | Sequence[int], Mode, bool]:
         """Run the pass of one chunk, and return the arguments for `_store_results`.
 
         `workers` holds their indices, or the first index of a consecutive chunk. `model` is the
@@ -539,27 +543,35 @@ class StackedGradient:
         else:
             where, others = workers, (*_rows(self._models, workers), *batch)
             fixed = NOTHING_FIXED
-        compute = functools.partial(self._compute, model, mode != "none")
+        unused = self._unused_by_recorded
+
+        def compute(*tensors: Tensor) -> Tensors:
+            nonlocal unused
+            results, unused = self._compute(model, mode != "none", *tensors)
+            return results
+
         if self._recorded is None or mode == "none":
-            results = fixed.call(compute, others)
+            tensors = fixed.call(compute, others)
         else:
-            results = self._recorded(compute, fixed, others)
-        return results, where, mode, bool(fixed.places)
+            tensors = self._recorded(compute, fixed, others)
+            self._unused_by_recorded = unused
+        return PassResults(tensors, unused), where, mode, bool(fixed.places)
 
     def _store_results(
         self,
-        results: Tensors,
+        results: PassResults,
         where: slice | Sequence[int],
         mode: Mode,
         has_gradients: bool = False,
     ) -> Tensor:
         """Store a pass's buffers and gradients for the workers in `where`; return the losses.
 
-        `results` is `(losses, *buffers, *gradients)`. `has_gradients` means that the pass has
-        already set the gradients.
+        `has_gradients` means that the pass has already set the gradients.
         """
-        loss, first = results[0], 1 + len(self.buffers_by_name)
-        after, parts = results[1:first], results[first:]
+        loss, first = results.tensors[0], 1 + len(self.buffers_by_name)
+        after, parts = results.tensors[1:first], results.tensors[first:]
+        if mode != "none" and (results.unused or self.reduction.unused is not None):
+            self._store_unused(results.unused, where, mode)
         targets = self.reduction.targets
         if targets is not None and mode != "none":
             targets[where] = loss[:, 1] if mode == "set" else targets[where] + loss[:, 1]
@@ -577,6 +589,18 @@ class StackedGradient:
             view[where] = buffer
         return loss.clone()
 
+    def _store_unused(
+        self, indices: Sequence[int], where: slice | Sequence[int], mode: Mode
+    ) -> None:
+        """Mark the parameters that no micro-batch has used so far, for the workers in `where`."""
+        flags = np.zeros(len(self._gradients), dtype=bool)
+        flags[[*indices]] = True
+        with self._lock:
+            if self.reduction.unused is None:
+                self.reduction.unused = np.zeros((len(self.parameters), len(flags)), dtype=bool)
+        unused = self.reduction.unused
+        unused[where] = flags if mode == "set" else unused[where] & flags
+
     def _fixed_of(self, where: slice, mode: Mode) -> Fixed:
         """Return cached views of the parameters and buffers of the workers in `where`.
 
@@ -588,11 +612,10 @@ class StackedGradient:
             self._fixed[key] = Fixed(_rows(self._models, where), places)
         return self._fixed[key]
 
-    def _compute(self, model: FlatModel, differentiates: bool, *tensors: Tensor) -> Tensors:
+    def _compute(self, model: FlatModel, differentiates: bool, *tensors: Tensor) -> PassResults:
         """Run one pass on `tensors`, which are `(*parameters, *buffers, *batch)`.
 
-        Return `(losses, *new_buffers, *gradients)`. Gradients are included only if
-        `differentiates`.
+        The results include gradients only if `differentiates`.
         """
         models, batch = tensors[: len(self._models)], tensors[len(self._models) :]
         return self._stacked(model, models, self._samples(batch), self.chunk > 1, differentiates)

@@ -4,7 +4,7 @@ import functools
 import math
 import warnings
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any, Literal
@@ -20,6 +20,7 @@ from decentral.tasks import Task
 from decentral.tasks.target_counts import loss_and_count
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.gradients import lower_precision
+from decentral.training.model.module_pass import PassResults
 
 Named = dict[str, Tensor]
 
@@ -64,11 +65,11 @@ class StackedPass:
 
     def __call__(
         self, model: FlatModel, models: Tensors, batch: Tensors, vmaps: bool, differentiates: bool
-    ) -> Tensors:
+    ) -> PassResults:
         """Run a forward pass, and optionally a backward pass, for several workers at once.
 
-        Return `(losses, *new_buffers, *gradients)`. `models` is `(*parameters, *buffers)`. All
-        tensors are stacked over the workers. Without `vmaps`, there must be a single worker.
+        `models` is `(*parameters, *buffers)`. All tensors are stacked over the workers. Without
+        `vmaps`, there must be a single worker.
         """
         parameters, buffers = self._split_by_name(model, models, differentiates)
         with torch.set_grad_enabled(differentiates):
@@ -76,11 +77,19 @@ class StackedPass:
             loss, assigned = losses(model, parameters, buffers, batch)
             total = (loss[:, 0] if self.counts_targets else loss).sum()
         model.frozen.check_pass(total)
-        gradients = ()
-        if differentiates:
-            gradients = torch.autograd.grad(total, [*parameters.values()], materialize_grads=True)
-        # In torch 2.9, the zeros for an unused parameter require a gradient.
-        return tuple(each.detach() for each in (loss, *(buffers | assigned).values(), *gradients))
+        found: Mapping[str, Tensor | None] = {}
+        if differentiates and (total.requires_grad or not model.paused):
+            leaves = {name: leaf for name, leaf in parameters.items() if leaf.requires_grad}
+            results = torch.autograd.grad(total, [*leaves.values()], allow_unused=True)
+            found = dict(zip(leaves, results, strict=True))
+        gradients, unused = [], []
+        for index, (name, leaf) in enumerate(parameters.items() if differentiates else ()):
+            if (gradient := found.get(name)) is None:
+                gradient = torch.zeros_like(leaf)
+                unused.append(index)
+            gradients.append(gradient)
+        tensors = loss, *(buffers | assigned).values(), *gradients
+        return PassResults(tuple(each.detach() for each in tensors), unused)
 
     def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
         """Run a vmapped forward pass, and return the bytes of each storage that autograd saves.
@@ -142,10 +151,13 @@ class StackedPass:
     ) -> tuple[Named, Named]:
         """Split the tuple `models` into a dict of parameters and a dict of cloned buffers.
 
-        The parameters are detached, and require gradients if `differentiates` is true.
+        The parameters are detached, and require gradients if `differentiates` and not paused.
         """
         names = model.parameters.shapes
-        leaves = (t.detach().requires_grad_(differentiates) for t in models[: len(names)])
+        leaves = (
+            tensor.detach().requires_grad_(differentiates and name not in model.paused)
+            for name, tensor in zip(names, models, strict=False)
+        )
         # Copy, because under vmap BatchNorm does not update non-contiguous buffers.
         copies = (tensor.clone() for tensor in models[len(names) :])
         return dict(zip(names, leaves, strict=True)), dict(zip(self.buffers, copies, strict=True))

@@ -24,7 +24,7 @@ from decentral.tasks.snapshot import Snapshot
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_copies import copy_module, hooks_of
-from decentral.training.model.module_pass import ModulePass
+from decentral.training.model.module_pass import ModulePass, PassResults
 from decentral.utils.generators import drawn_since, generator_states, seed_generators
 
 log = logging.getLogger(__name__)
@@ -170,6 +170,7 @@ class _Trial:
             "loss",
             *(f"buffer {name}" for name in buffers),
             *(f"gradient of {name}" for name in model.parameters.shapes),
+            "set of used parameters",
         ]
 
     def in_float64(self) -> "_Trial":
@@ -183,7 +184,7 @@ class _Trial:
         Each pass runs in the context `draws()`, by default `_SameDraws`.
 
         Returns:
-            `(losses, *buffers, *gradients)` and None. If a pass has a side effect that rules out
+            The tensors of `_flat`, and None. If a pass has a side effect that rules out
             vmap, an empty tuple and a description of the side effect.
         """
         task = self._stacked.task
@@ -196,7 +197,7 @@ class _Trial:
         for worker in range(len(self._batch[0])):
             models, batch = self._copy_inputs(slice(worker, worker + 1))
             with (draws or _SameDraws)():
-                results.append(module.of_row(models, batch, SEED, True))
+                results.append(self._flat(module.of_row(models, batch, SEED, True)))
             if obstacle := watch.obstacle():
                 return (), obstacle
             after = zip(model.parameters.shapes, self._parameters, models, strict=False)
@@ -213,7 +214,7 @@ class _Trial:
         model.sample_bytes = -(-sum(kept) // batch[0].shape[1])
 
     def stacked(self, vmaps: bool) -> Tensors:
-        """Return `(losses, *buffers, *gradients)` as the simulator's stacked pass computes them.
+        """Return the tensors of `_flat` as the simulator's stacked pass computes them.
 
         If `vmaps` is true, all workers run in one vmapped pass. Otherwise they run one by one.
         """
@@ -223,8 +224,14 @@ class _Trial:
         for rows in [slice(workers)] if vmaps else [slice(i, i + 1) for i in range(workers)]:
             seed_generators(SEED, self.model.device)
             with _SameDraws():
-                results.append(stacked(self.model, *self._copy_inputs(rows), vmaps, True))
+                found = stacked(self.model, *self._copy_inputs(rows), vmaps, True)
+            results.append(self._flat(found))
         return tuple(map(torch.cat, zip(*results, strict=True)))
+
+    def _flat(self, results: PassResults) -> Tensors:
+        """Return `(losses, *buffers, *gradients, unused)`, where `unused` is bool [workers, P]."""
+        unused = [k in results.unused for k in range(len(self._parameters))]
+        return *results.tensors, torch.tensor([unused] * len(results.tensors[0]))
 
     def first_difference(self, results: Tensors, expected: Tensors, tolerance: float) -> str | None:
         """Return the name of the first result that differs by more than rounding, or None."""

@@ -12,6 +12,7 @@ Both classes (module_gradient.py, simulator/stacked_gradient.py) take these opti
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
@@ -109,6 +110,9 @@ class Reduction:
     Attributes:
         targets: Each worker's number of targets in its latest step, float64 [...]. None with
             `mean_over="batches"`.
+        unused: Which of the P parameters got no gradient in each worker's latest step, bool
+            [..., P], or None if all got one. Their gradient in the flat tensor is 0.
+        finds_unused: Whether `unused` is maintained. A user's own loop steps its own optimizer.
         measures_norm: Whether to compute `square` even without clipping.
         square: The squared norm of this process's shard before clipping, float64 [...], if known.
         length: The norm of the whole gradient that was last clipped, [..., 1].
@@ -126,10 +130,13 @@ class Reduction:
         self.clip_norm = clip_norm
         self._clips_mean = clip_norm is None or not clip_before_average
         self.sum_shards = sum_shards
+        self._device = None if x is None else x.device
         self._awaits_mean = False
         self.targets: Tensor | None = None
         if x is not None and mean_over == "targets":
             self.targets = x.new_zeros(x.shape[:-1], dtype=torch.float64)
+        self.unused: np.ndarray | None = None
+        self.finds_unused = x is not None
         self.measures_norm = False
         self.square: Tensor | None = None
         self.length: Tensor | None = None
@@ -146,6 +153,13 @@ class Reduction:
             yield
         finally:
             self._awaits_mean = False
+
+    def on_any_process(self, flags: np.ndarray) -> np.ndarray:
+        """Return the logical OR of `flags` over the worker's processes, which must all call it."""
+        if self.sum_shards is None:
+            return flags
+        counts = torch.tensor(flags, dtype=torch.float32, device=self._device)
+        return self.sum_shards(counts).cpu().numpy() > 0
 
     def mean_loss(self, losses: list[Tensor]) -> Tensor:
         """Return the mean of the micro-batches' `losses`."""

@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.autograd.graph import Node
@@ -22,6 +23,7 @@ from decentral.training.measurements import squared_norm
 from decentral.training.model.background import Background
 from decentral.training.model.flat_model import FlatModel, copy_gradients, local
 from decentral.training.model.gradient_buckets import GradientBuckets
+from decentral.training.model.gradient_usage import GradientUsage
 from decentral.training.model.gradients import Reduction, gradient_variance
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_pass import ModulePass
@@ -132,6 +134,14 @@ class ModuleGradient:
         self._on_range: Callable[[slice], None] | None = None
         self._waits: Stopwatch | None = None
         self._background = Background()
+        self._usage = GradientUsage()  # of the current step
+        self._watch_parameters()
+
+    def _watch_parameters(self) -> None:
+        """Let backward passes report to `_usage`."""
+        for index, parameter in enumerate(self._module.parameters):
+            if type(parameter) is nn.Parameter and parameter.requires_grad:
+                self._usage.watch(index, parameter)
 
     @property
     def sampler(self) -> Sampler:
@@ -193,7 +203,7 @@ class ModuleGradient:
 
     def __call__(self, step: int) -> Tensor:
         """Compute the gradient for `step` into `value`, time the work, and return the loss."""
-        with self.stopwatch, self._slowed(step):
+        with self.stopwatch, self._slowed(step), self._module.freezing():
             return self._gradient(step)
 
     @contextlib.contextmanager
@@ -227,14 +237,18 @@ class ModuleGradient:
         square = 0.0
         self._load()
         self._prepare_gradients()
+        self._usage.used.clear()
+        self.reduction.unused = None
         targets = self.reduction.targets
         if targets is not None:
             targets.zero_()
         for micro in (micros := self.batches.of(step)):
             before = self.value.clone() if self.measures else None
             with torch.enable_grad():
-                earlier = self._take_gradients()
+                earlier, used = self._take_gradients(), self._usage.used.copy()
                 loss = self._loss(micro)
+                # Of the loss's own backward passes, only the gradients that it leaves count.
+                self._usage.used &= used
                 losses.append(loss.detach())
                 if targets is not None:
                     loss = self._weighted(loss, targets, earlier if len(losses) > 1 else ())
@@ -251,6 +265,7 @@ class ModuleGradient:
         if self._on_range is not None or self._clips_buckets_together:
             return loss
         self._store_parameters(self._all)
+        self._find_unused(self._all)
         if self.scaling is not None:
             self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
@@ -276,11 +291,33 @@ class ModuleGradient:
 
     def _add_gradients(self, earlier: Sequence[Tensor | None]) -> None:
         """Restore the result of `_take_gradients`, and add what the loss has left since."""
-        for parameter, gradient in zip(self._module.parameters, earlier, strict=True):
-            if gradient is not None and (left := parameter.grad) is not None:
+        for k, (parameter, gradient) in enumerate(
+            zip(self._module.parameters, earlier, strict=True)
+        ):
+            if (left := parameter.grad) is not None:
+                self._usage.used.add(k)
+            if gradient is not None and left is not None:
                 parameter.grad = left + gradient if gradient.is_sparse else gradient.add_(left)
             elif gradient is not None:
                 parameter.grad = gradient
+
+    def _find_unused(self, bucket: slice) -> None:
+        """Mark the parameters without a gradient in `reduction`, once `bucket` is in `value`."""
+        if len(self._usage.used) == self._all.stop:
+            return
+        for k in range(bucket.start, bucket.stop):
+            if k not in self._usage.used and not self._has_unnoticed_gradient(k):
+                if self.reduction.unused is None:
+                    self.reduction.unused = np.zeros(self._all.stop, dtype=bool)
+                self.reduction.unused[k] = True
+
+    def _has_unnoticed_gradient(self, k: int) -> bool:
+        """Return whether parameter `k` has a gradient that a hook of the user has written, say."""
+        parameter = self._module.parameters[k]
+        if parameter.grad is None:
+            return False
+        is_watched = type(parameter) is nn.Parameter or self._model.has_collective_passes
+        return not is_watched or bool(self._memory.views[k].any())
 
     def _weighted(
         self, counted: Tensor, targets: Tensor, earlier: Sequence[Tensor | None]
@@ -399,6 +436,7 @@ class ModuleGradient:
             return
         place = self._range_of(bucket)
         self._store_parameters(bucket)
+        self._find_unused(bucket)
         self.reduction.finish_range_(self.value[place], self.batches.count, bucket)
         if self._on_range is not None and place.start < place.stop:
             self._on_range(place)
@@ -417,7 +455,7 @@ class ModuleGradient:
 
     def losses(self, step: int) -> Tensor:
         """Return the mean loss over the micro-batches of `step`, without computing a gradient."""
-        with self.stopwatch, self._slowed(step), torch.no_grad():
+        with self.stopwatch, self._slowed(step), torch.no_grad(), self._module.freezing():
             self._load()
             losses = [self._loss(micro) for micro in self.batches.of(step)]
             self._store_parameters(self._all)

@@ -1,7 +1,8 @@
 """A plain forward pass of one worker's module, with values that come from flat tensors."""
 
-from collections.abc import Callable, Sequence
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -13,6 +14,18 @@ from decentral.training.model.buffer_caches import BufferCaches
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
 from decentral.training.model.gradients import lower_precision
 from decentral.utils.generators import seed_generators
+
+
+class PassResults(NamedTuple):
+    """The results of a pass of some simulated workers.
+
+    Attributes:
+        tensors: `(losses, *buffers, *gradients)`, each stacked over the workers.
+        unused: The indices of the parameters that got no gradient. `tensors` has zeros for them.
+    """
+
+    tensors: Tensors
+    unused: Sequence[int] = ()
 
 
 class ModulePass:
@@ -49,6 +62,27 @@ class ModulePass:
         self._shapes = {name: buffer.shape for name, buffer in self._buffers.items()}
         self.tensors: list[Tensor] = [*self.parameters, *self._buffers.values()]
         self._caches = BufferCaches(model)
+        self._frozen: set[int] = set()  # the parameters that the model or the loss has frozen
+
+    @contextmanager
+    def freezing(self) -> Iterator[None]:
+        """Freeze the paused parameters in the context, and those that earlier passes left frozen.
+
+        Outside of passes, `requires_grad` identifies the trained parameters.
+        """
+        paused = set()
+        if self.model.paused:
+            names = enumerate(self.model.parameters.shapes)
+            paused = {k for k, name in names if name in self.model.paused} - self._frozen
+        for k in paused | self._frozen:
+            self.parameters[k].requires_grad_(False)
+        try:
+            yield
+        finally:
+            frozen = {k for k, each in enumerate(self.parameters) if not each.requires_grad}
+            self._frozen = frozen - paused
+            for k in frozen:
+                self.parameters[k].requires_grad_(True)
 
     def load(self, values: Sequence[Tensor], first: int = 0) -> None:
         """Copy `values` into the module's parameters and then buffers, and clear its gradients."""
@@ -66,6 +100,8 @@ class ModulePass:
             else:
                 loss = self._task.compute(self._forward, batch)[0]
         self.model.frozen.check_pass(loss)
+        if self.model.paused and not loss.requires_grad:  # the backward pass then does nothing
+            loss = loss.detach().requires_grad_(torch.is_grad_enabled())
         return loss
 
     def store(self, places: Sequence[Tensor], first: int = 0) -> None:
@@ -101,25 +137,24 @@ class ModulePass:
         seed: int,
         differentiates: bool,
         scale: Tensor | None = None,
-    ) -> Tensors:
+    ) -> PassResults:
         """Run a forward pass for one simulated worker, and a backward pass if `differentiates`.
 
         `models` holds the worker's parameters and then its buffers, and is updated in place. All
         input and output tensors have a leading axis of size 1. `scale` multiplies the gradients.
-
-        Returns:
-            A flat tuple of the loss, the buffers and, after a backward pass, the gradients.
         """
         values = [tensor[0] for tensor in models]
         self.load(values)
-        with torch.set_grad_enabled(differentiates):
+        with torch.set_grad_enabled(differentiates), self.freezing():
             loss = self.loss([tensor[0] for tensor in batch], seed)
             if differentiates:
                 value = loss[0] if self._counts_targets else loss
                 (value if scale is None else value * scale).backward()
         self.store(values)
-        gradients = map(_gradient, self.parameters if differentiates else ())
-        return loss.detach().unsqueeze(0), *models[len(self.parameters) :], *gradients
+        parameters = self.parameters if differentiates else ()
+        buffers = models[len(self.parameters) :]
+        unused = [k for k, parameter in enumerate(parameters) if parameter.grad is None]
+        return PassResults((loss.detach()[None], *buffers, *map(_gradient, parameters)), unused)
 
     def _note_reshaped(self, name: str, is_assigned: bool) -> None:
         """Mark the buffer `name`, whose shape has changed, as a cache that is no longer tracked.

@@ -20,7 +20,7 @@ from decentral.errors import UserError
 from decentral.tasks.compiled import plain_name
 from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.optim.needs_shapes import NeedsShapes
-from decentral.training.optim.optimizers import MakeOptimizer, excluded, factories
+from decentral.training.optim.optimizers import MakeOptimizer, excluded
 from decentral.training.optim.without_compiler import without_compiler
 from decentral.training.shaped_optimizer import ShapedOptimizer
 
@@ -94,17 +94,6 @@ def _grouping(
 def _defaults(make: MakeOptimizer) -> dict[str, Any]:
     group: Any = {"params": [torch.zeros(1)], "shape": (1, 1)}  # Muon needs a shape
     return make([group]).defaults
-
-
-def decayed_names(chosen: OptimizerConfig, model: nn.Module) -> set[str]:
-    """Return the names of the trainable parameters that have a weight decay."""
-    defaults, group_of = [*map(_defaults, factories(chosen))], _grouping(chosen, model)
-    groups = {name: group_of(p) for name, p in model.named_parameters() if p.requires_grad}
-    return {
-        name
-        for name, (number, options) in groups.items()
-        if (defaults[number] | dict(options)).get("weight_decay")
-    }
 
 
 def _options_by_name(chosen: OptimizerConfig, model: nn.Module) -> dict[Tensor, dict[str, Any]]:

@@ -1,0 +1,53 @@
+"""The gradient of a model that FSDP shards, whose processes may use different parameters."""
+
+from typing import Any
+
+import torch
+from torch import Tensor
+from torch.distributed.fsdp import FSDPModule
+
+from decentral.training.model.module_gradient import ModuleGradient
+
+
+class ShardedGradient(ModuleGradient):
+    """Computes this process's shard of the mean gradient of a `ShardedModel`."""
+
+    def _watch_parameters(self) -> None:
+        """Watch the gathered copy of each parameter, which FSDP creates in its first pass."""
+        module, watch = self._model.module, self._usage.watch
+        shards = zip(self.layout.shapes, self._module.parameters, strict=True)
+        pending = dict(enumerate(shards))
+
+        def before_pass(*_: object) -> None:
+            for index, (name, shard) in [*pending.items()] if torch.is_grad_enabled() else ():
+                gathered = module.get_parameter(name)
+                if gathered is not shard and gathered.requires_grad:
+                    watch(index, gathered)
+                    del pending[index]
+
+        uncompiled: Any = torch.compiler.disable
+        for unit in module.modules():
+            if isinstance(unit, FSDPModule):
+                unit.register_forward_pre_hook(uncompiled(before_pass))
+        # Otherwise FSDP pairs the processes' gradients by their order. Older versions lack this.
+        reduce_unused = getattr(module, "set_reduce_scatter_unused_params", None)
+        if reduce_unused is not None:
+            reduce_unused(True)
+
+    def _gradient(self, step: int) -> Tensor:
+        loss = super()._gradient(step)
+        module = self._model.module
+        if self._model.paused and isinstance(module, FSDPModule):
+            module.reshard()  # a pass without any gradient leaves the parameters gathered
+        return loss
+
+    def _find_unused(self, bucket: slice) -> None:
+        """Mark the parameters that none of the worker's processes has used."""
+        super()._find_unused(bucket)
+        unused = self.reduction.unused
+        counts = self.value.new_ones(self._all.stop, dtype=torch.float32)
+        if unused is not None:
+            counts.copy_(torch.from_numpy(~unused))
+        self._model.sum_shards(counts)
+        if unused is not None:  # reading the counts waits for the GPU
+            unused &= counts.cpu().numpy() == 0

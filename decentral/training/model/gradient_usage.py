@@ -1,0 +1,27 @@
+"""Observes which parameters get a gradient, where `grad` is a zeroed view and never None."""
+
+from collections.abc import Sequence
+from functools import partial
+
+from torch import Tensor
+from torch.autograd.graph import Node, get_gradient_edge
+
+
+class GradientUsage:
+    """Adds the index of a watched parameter to `used` when a backward pass gives it a gradient."""
+
+    def __init__(self) -> None:
+        self.used: set[int] = set()
+        self._accumulators: list[Node] = []  # autograd would otherwise free them, with their hooks
+
+    def watch(self, index: int, parameter: Tensor) -> None:
+        """Watch `parameter`, which requires a gradient, for as long as this object exists."""
+        # Unlike a hook of the tensor, this one is not copied with the module.
+        accumulator = get_gradient_edge(parameter).node
+        accumulator.register_prehook(partial(_note, self.used, index, parameter))
+        self._accumulators.append(accumulator)
+
+
+def _note(used: set[int], index: int, parameter: Tensor, given: Sequence[Tensor | None]) -> None:
+    if given[0] is not None and parameter.requires_grad:
+        used.add(index)

@@ -1,0 +1,232 @@
+"""A parameter without a gradient is skipped, as torch's optimizers skip it."""
+
+from dataclasses import replace
+from unittest import mock
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+import decentral
+from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.preflight import prepare
+from decentral.engines.simulator.engine import Simulator
+from decentral.engines.simulator.fast.recorded_pass import CALLS_BEFORE
+from decentral.training.model import gradient_buckets
+from decentral.training.optim.muon import Muon
+from decentral.training.optim.parameter_groups import Combined
+from decentral.training.segment import Averaging, Segment
+from tests.helpers import experts
+from tests.helpers.experts import ADAMW, PERIOD, SGD, assert_close, config, flat, plain_loop
+from tests.helpers.processes import run_on_ranks
+from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
+from tests.helpers.runs import crash
+
+pytestmark = pytest.mark.slow
+
+PARALLEL = {"algorithm": {"name": "parallel_sgd"}}
+STACKED = {"task.routes": False}
+ASYNCHRONOUS = {"algorithm": {"name": "ad_psgd"}, "topology": "ring"}
+NADAM = {"optimizer": {"name": "nadam", "lr": 0.05, "weight_decay": 0.1}}
+SHAPED = {"optimizer": {"name": "adafactor", "lr": 0.05, "weight_decay": 0.1}}
+MUON = {"matrices": {"name": "muon", "lr": 0.05, "params": ["experts"]}, "others": ADAMW}
+RECIPE = {"algorithm.ddp_recipe": True, "algorithm.ddp_warmup": 2}
+REJOINS = [{"kind": "kill", "worker": 2, "step": 2}, {"kind": "join", "worker": 2, "step": 5}]
+CASES = {
+    "adamw": {},
+    "momentum": {"optimizer": SGD},
+    "scalars in the state": NADAM,
+    "state from the start": {"optimizer": {"name": "adagrad", "lr": 0.1, "lr_decay": 0.1}},
+    "state that starts above zero": {"optimizer": {"name": "rprop", "lr": 0.01}},
+    "shaped": SHAPED,
+    "accumulation": {"gradient.accumulate": 2},
+    "participation": {"participation": 0.67},
+    "parallel": PARALLEL,
+    "parallel with accumulation": PARALLEL | {"gradient.accumulate": 2, "optimizer": SGD},
+}
+
+
+def trained(config, **options):
+    return flat(decentral.run(config, **options).model)
+
+
+@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("routes", [True, False], ids=["modules", "stacked"])
+def test_the_simulator_equals_a_plain_loop(name, routes):
+    chosen = config(**CASES[name], **{"task.routes": routes})
+    assert_close(trained(chosen), plain_loop(chosen))
+
+
+def test_muon_and_groups_equal_a_plain_loop():
+    def make(model):
+        matrices = [expert.weight for expert in model.experts.values()]
+        others = [p for p in model.parameters() if p not in {*matrices}]
+        adamw = torch.optim.AdamW(others, lr=0.05, weight_decay=0.3)
+        return Combined([Muon(matrices, lr=0.05), adamw])
+
+    chosen = config(optimizer=MUON)
+    assert_close(trained(chosen), plain_loop(chosen, make_optimizer=make))
+
+
+def with_spare_layer(workers, seed):
+    model = nn.Linear(4, 3)
+    model.spare = nn.Linear(2, 2)
+    return replace(experts.task(workers, seed), model=model)
+
+
+def test_replayed_passes_skip_an_unused_layer():
+    chosen = config(steps=CALLS_BEFORE + 10, **{"task.name": f"{__name__}:with_spare_layer"})
+    assert_close(trained(chosen), plain_loop(chosen))
+
+
+def freezing_loss(model, batch):
+    model.calls += 1
+    if model.calls in (3, 7):
+        model.body.requires_grad_(model.calls == 7)
+    loss = nn.functional.cross_entropy(model(batch[0]), batch[1])
+    model.zero.requires_grad_(model.calls % 2 == 0)
+    return loss
+
+
+def with_freezing_loss(workers, seed):
+    task = experts.task(workers, seed, routes=False)
+    task.model.calls = 0
+    return decentral.Task(task.model, freezing_loss, task.train)
+
+
+FREEZING = {"task.name": f"{__name__}:with_freezing_loss"}
+
+
+def test_a_loss_may_freeze_parameters_for_some_steps():
+    assert_close(trained(config(**FREEZING)), plain_loop(config(**FREEZING)))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
+        PARALLEL | {"algorithm.bits": 4},
+        {"dtype": "float32", "gradient.autocast": "float16"},
+        {"faults": REJOINS},
+        {
+            "algorithm": {"name": "scaffold", "period": 2},
+            "optimizer": SGD | {"momentum": 0, "dampening": 0},
+        },
+        {"algorithm": {"name": "fedprox", "period": 2, "mu": 0.1}},
+        {"algorithm": {"name": "gradient_tracking"}, "topology": "ring"},
+        RECIPE,
+        ASYNCHRONOUS,
+    ],
+    ids=str,
+)
+def test_weight_decay_shrinks_a_parameter_with_a_zero_gradient_but_not_one_without(changes):
+    model = decentral.run(config(**changes)).model
+    torch.testing.assert_close(model.never, torch.ones_like(model.never))
+    assert model.zero < 0.99
+
+
+def test_a_tracker_moves_a_parameter_that_only_other_workers_use():
+    """On a complete graph, the mean of the trackers is the mean gradient, as under DDP."""
+    plain = {"optimizer": {"name": "sgd", "lr": 0.1}}
+    tracking = config(algorithm={"name": "gradient_tracking"}, topology="complete", **plain)
+    assert_close(trained(tracking), trained(config(**PARALLEL, **plain)))
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [NADAM, {"optimizer": SGD}, SHAPED, PARALLEL, RECIPE, ASYNCHRONOUS, {"participation": 0.67}],
+    ids=str,
+)
+def test_a_resumed_run_equals_one_without_a_break(changes, tmp_path):
+    chosen = config(**changes, **{"checkpoint.every": 4})
+    crash(chosen, tmp_path, 6)
+    assert torch.equal(trained(chosen, out=tmp_path, auto_resume=True), trained(chosen))
+
+
+def test_the_recipe_converts_the_moments_of_each_parameter_with_its_own_step_count():
+    """A custom optimizer that needs shapes has torch's own counters."""
+    with mock.patch("decentral.training.optim.optimizers._is_element_wise", return_value=False):
+        expected = trained(config(**RECIPE))
+    assert_close(trained(config(**RECIPE)), expected)
+
+
+def paused_at(step, model):
+    prefixes = [(), (), ("body",), ("",), ("experts", "zero"), ()][step % 6]
+    return frozenset(name for name, _ in model.named_parameters() if name.startswith(prefixes))
+
+
+def freeze(model, step):
+    for name, parameter in model.named_parameters():
+        parameter.requires_grad_(name not in paused_at(step, model))
+
+
+def run_with_pauses(replica, models, steps):
+    for step in range(steps):
+        for model in models:
+            model.paused = paused_at(step, model.module)
+        replica.run(Segment(step, step + 1, Averaging.NOBODY, (step + 1) % PERIOD == 0, False))
+        assert all(p.requires_grad for model in models for p in model.module.parameters())
+
+
+@pytest.mark.parametrize("changes", [{}, STACKED, STACKED | {"workers": 1}], ids=str)
+def test_paused_parameters_are_skipped_in_the_simulator(changes):
+    chosen = config(**changes)
+    simulator = Simulator(prepare(chosen))
+    models = [simulator._gradient.model_of(row) for row in range(chosen.workers)]
+    run_with_pauses(simulator.replica, models, chosen.steps)
+    assert_close(simulator.replica.x[0], plain_loop(chosen, freeze))
+
+
+def on_process(rank, config, port, pauses):
+    with mock.patch.object(gradient_buckets, "MIN_BUCKET_BYTES", 1):
+        worker = joined_worker(config, port, rank)
+    if pauses:
+        run_with_pauses(worker._replica, [worker._model], config.steps)
+    else:
+        list(Coordinator(worker._experiment, OneProcess(worker, config.workers)).run())
+    return worker._replica.x.numpy()
+
+
+def on_processes(config, pauses=False):
+    with hosting(config.workers) as (port,):
+        models = run_on_ranks(config.workers, on_process, config, port, pauses)
+    return torch.tensor(np.stack(models)).mean(0)
+
+
+ON_PROCESSES = CASES | {
+    "bits": PARALLEL | {"algorithm.bits": 4},
+    "late": PARALLEL | {"ray.send_early": False},
+    "gossip": NADAM | {"algorithm": {"name": "gossip_sgd"}, "topology": "ring"},
+    "recipe": RECIPE,
+    "muon": {"optimizer": MUON},
+    "freezing loss": FREEZING,
+}
+
+
+@pytest.mark.parametrize("name", ON_PROCESSES)
+@pytest.mark.nightly_except("gossip", "parallel", "bits", "participation")
+def test_processes_equal_the_simulator(name):
+    chosen = config(**ON_PROCESSES[name])
+    assert_close(on_processes(chosen), trained(chosen))
+
+
+def test_paused_parameters_are_skipped_on_processes():
+    assert_close(on_processes(config(), pauses=True), plain_loop(config(), freeze))
+
+
+TWO = {"workers": 2, "ray": {"processes_per_worker": 2, "fsdp": False, "cpus_per_worker": 0.5}}
+ON_RAY = {
+    "replicated": TWO | PARALLEL,
+    "replicated muon": TWO | PARALLEL | {"optimizer": MUON, "gradient.accumulate": 2},
+    "fsdp": TWO | {"ray.fsdp": True, "gradient.accumulate": 2},
+    "a worker joins": {"faults": REJOINS, "ray.cpus_per_worker": 0.5},
+    "a worker joins ddp": PARALLEL | {"faults": REJOINS, "ray.cpus_per_worker": 0.5},
+}
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("name", ON_RAY)
+@pytest.mark.nightly_except("replicated")
+def test_ray_equals_the_simulator(cluster, name):
+    chosen = config(**ON_RAY[name])
+    assert_close(trained(chosen, engine="ray"), trained(chosen))
