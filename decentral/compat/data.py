@@ -204,8 +204,8 @@ def coordinator_state(content: State, latest: int) -> State:
         content = content | {"format": 13, "option_forms": []}
     if content["format"] == 13:  # 1ded995, which passed integers unchanged to float parameters
         content = content | {"format": 14}
-    if content["format"] == 14:  # 516f353, which did not store the numbers that callbacks returned
-        content = content | {"format": latest, "values": []}
+    if content["format"] == 14:  # 516f353, without callbacks' numbers and the parts of the loss
+        content = content | {"format": latest, "values": [], "loss_parts": []}
     return content
 
 

@@ -69,6 +69,7 @@ EMA = "_ema"  # the suffix of the columns of the moving average
 # Columns for monitoring, which are not ranked. In the simulator, the last three begin with `sim_`.
 GRADIENT_NORM = "gradient_norm"
 SAMPLES, TOKENS, GPU_PEAK = "samples_per_s", "tokens_per_s", "gpu_peak_gb"
+LOSS_PART = "loss_part_"  # the prefix of a loss's other scalars in training, which are not ranked
 INITIAL = "initial.json"
 
 # Increase this when the files change in a way that requires a conversion in compat/data.py. The

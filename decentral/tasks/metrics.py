@@ -3,8 +3,10 @@
 import re
 from collections import Counter
 from collections.abc import Iterable, Mapping
+from numbers import Real
 from typing import Any
 
+import torch
 from torch import Tensor, nn
 
 from decentral.errors import UserError
@@ -66,6 +68,24 @@ def loss_entries(result: Any) -> dict[str, Any]:
         scalars = {key: value for key, value in result.items() if is_scalar(value)}
         entries.update(zip(_column_names(scalars), scalars.values(), strict=True))
     return entries
+
+
+def loss_parts(result: Any) -> dict[str, Tensor]:
+    """Return the other real scalars in the `result` of a loss, as float64 on the loss's device."""
+    if not isinstance(result, Mapping):
+        return {}
+    entries, device = loss_entries(result), trained_loss(result).device
+    del entries["loss"]
+    parts = {}
+    for name, value in entries.items():
+        # A subclass of Tensor, such as a shard, may not add to a plain tensor.
+        is_tensor = type(value) in (Tensor, nn.Parameter) and not value.is_complex()
+        if is_tensor and value.device == device:
+            parts[name] = value.detach().to(torch.float64, copy=True)
+        elif is_tensor or isinstance(value, Real):
+            number = float(value.detach() if is_tensor else value)
+            parts[name] = torch.full((), number, dtype=torch.float64, device=device)
+    return parts
 
 
 def numbers_of(name: str, result: Any) -> dict[str, float]:

@@ -111,7 +111,8 @@ class Task:
             form that `collate` returns. By default, the model gets the target as `labels`, and the
             loss is `output.loss`. torch's losses get `output.logits`, if there are any. If the loss
             is a module, its parameters are trained too. If it returns a dict, the run minimizes the
-            entry `loss`, and evaluations record the other scalars as metrics.
+            entry `loss`, and records the other scalars: `kl` as `loss_part_kl` on the training
+            batches, and as `eval_kl` in evaluations.
         train: the training data: a DataLoader, with its sampler, `collate_fn` and `batch_size`; a
             map-style Dataset of tuples or dicts, such as a `datasets.Dataset`; a tuple of tensors
             whose first axis indexes the samples; or a `Stream` for data that do not fit into
@@ -359,6 +360,10 @@ class Task:
             trained_loss(result) if name == "loss" else result
             for name, result in zip(names, results, strict=True)
         ]
+
+    def call_loss(self, model: Callable[..., Any], batch: Sequence[Any]) -> Any:
+        """Return what the loss returns for a batch, which may be a dict."""
+        return self._compute(model, batch, ("loss",), {})[0][0]
 
     def _compute(
         self,

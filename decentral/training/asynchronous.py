@@ -211,6 +211,9 @@ class AsynchronousReplica:
         own = self._local_models[worker]
         finished = self._finished.view(-1)
         self._measured.add_loss_of(worker, int(finished[worker]), loss)
+        if parts := self._gradient.reduction.loss_parts:
+            is_worker = torch.arange(len(finished), device=self.x.device) == worker
+            self._measured.add_loss_parts(parts, is_worker)
         options = self._settings.at(number // self.comm.n)
         for group, values in zip(own.optimizer.param_groups, options, strict=True):
             group.update(values)
@@ -389,6 +392,8 @@ class StackedReplicas(AsynchronousReplica):
             # For each worker its gradient, or the parameters at which it is still to be computed.
             "gradient": torch.where(waiting, gradient.parameters, gradient.value),
         }
+        if gradient.reduction.loss_parts:
+            under_way["loss_parts"] = gradient.reduction.loss_parts
         if gradient.reduction.unused is not None:
             under_way["unused"] = torch.tensor(gradient.reduction.unused)
         return super().state_dict() | {"under_way": under_way}
@@ -399,6 +404,10 @@ class StackedReplicas(AsynchronousReplica):
         self._waiting = list(under_way["waiting"])
         unused = under_way.get("unused")
         self._gradient.reduction.unused = None if unused is None else unused.numpy().copy()
+        self._gradient.reduction.loss_parts = {
+            name: sums.to(self.x.device, copy=True)
+            for name, sums in under_way.get("loss_parts", {}).items()
+        }
         self._differences = {i: t.to(self.x.device) for i, t in under_way["differences"].items()}
         for tensor, saved in (
             (self._losses, under_way["losses"]),

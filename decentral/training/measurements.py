@@ -2,7 +2,7 @@
 
 import math
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any
 
@@ -44,6 +44,7 @@ class Measurements:
         # The sums of the losses of all targets, and of the numbers of targets, [2, ...].
         self._by_targets = None if targets is None else targets.new_zeros(2, *targets.shape)
         self._loss = torch.zeros(x.shape[:-1], dtype=torch.float64, device=x.device)
+        self._loss_parts: dict[str, Tensor] = {}  # as `Reduction.loss_parts`, but of all steps
         self._last = torch.zeros_like(self._loss)
         self._not_finite_at = np.full(self._loss.numel(), math.inf)
         self._recent: deque[tuple[int, Tensor]] = deque(maxlen=CHECK_EVERY)  # steps and losses
@@ -51,6 +52,7 @@ class Measurements:
     def reset(self) -> None:
         """Clear the accumulated losses and measurements, before a new range of steps."""
         self._loss.zero_()
+        self._loss_parts.clear()
         if self._by_targets is not None:
             self._by_targets.zero_()
         self._not_finite_at.fill(math.inf)
@@ -81,6 +83,13 @@ class Measurements:
             self._by_targets += torch.stack([own * targets, targets])
         self._recent.append((step, losses))
         self._last = losses
+
+    def add_loss_parts(self, parts: Mapping[str, Tensor], weights: Tensor) -> None:
+        """Add the `Reduction.loss_parts` of a step, times each worker's entry in `weights`."""
+        weights = weights.reshape(-1, 1)
+        for name, sums in parts.items():
+            added = torch.where(weights > 0, sums * weights, 0)
+            self._loss_parts[name] = added + self._loss_parts.get(name, 0)
 
     def repeat_losses(self) -> None:
         """Add the most recent losses again, for a step that has not computed any."""
@@ -138,6 +147,7 @@ class Measurements:
             unclipped_square=per_worker(self.unclipped_square),
             target_loss=per_worker(target_loss),
             targets=per_worker(targets),
+            loss_parts={name: sums.cpu().numpy() for name, sums in self._loss_parts.items()},
             gpu_bytes=torch.cuda.max_memory_allocated(device) if device.type == "cuda" else 0,
             **others,
         )

@@ -57,8 +57,17 @@ class Passes:
         """Charge one pass to the simulated clock, and record `losses` if the step has none yet."""
         if not self.has_loss:
             self.measured.add_losses(step, losses, self.weights)
+            if parts := self.gradient.reduction.loss_parts:
+                self.measured.add_loss_parts(parts, self._weights_of_parts(losses))
             self.has_loss = True
         comm.count_compute(step, self.load)
+
+    def _weights_of_parts(self, losses: Tensor) -> Tensor:
+        """Return the factor that gives a step's parts the weight of its `losses` in a record."""
+        weights = torch.ones_like(losses) if self.weights is None else self.weights
+        if self.gradient.reduction.targets is not None:
+            return weights > 0
+        return weights.double() / self.gradient.batches.count
 
     def finish_step(self, overflowed: Tensor | None) -> None:
         """Record the gradient's norm if it is wanted, and the latest loss if the step has none.

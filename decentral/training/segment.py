@@ -2,11 +2,11 @@
 
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from fractions import Fraction
 from functools import reduce
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -174,6 +174,8 @@ class Report:
     target_loss: np.ndarray | None = None  # sum of the losses of these targets
     gpu_bytes: int = 0  # the peak memory of the tensors on any one GPU so far
     order: DataOrder | None = None  # after the last step, if workers have failed meanwhile
+    # For each other scalar that the loss returns: its weighted sum, and the sum of weights, [n, 2].
+    loss_parts: Mapping[str, np.ndarray] = field(default_factory=dict)
 
 
 def combine_reports(first: Report, second: Report) -> Report:
@@ -190,6 +192,7 @@ def combine_reports(first: Report, second: Report) -> Report:
         not_finite_at=np.minimum(first.not_finite_at, second.not_finite_at),
         events=[*first.events, *second.events],
         unclipped_square=square,
+        loss_parts=_merged_parts([first, second], sum),
         **{name: None if a is None or b is None else a + b for name, (a, b) in sums.items()},
     )
 
@@ -206,6 +209,7 @@ def merge_workers(reports: Sequence[Report]) -> Report:
     sent = sum(report.bytes_sent for report in reports)
     ended = max((report.ended for report in reports if report.ended is not None), default=None)
     gpu_bytes = max(report.gpu_bytes for report in reports)
+    arrays["loss_parts"] = _merged_parts(reports, np.concatenate)
     return replace(first, bytes_sent=sent, ended=ended, gpu_bytes=gpu_bytes, **arrays)
 
 
@@ -220,6 +224,7 @@ def merge_processes(parts: Sequence[Report]) -> Report:
             not_finite_at=np.minimum(one.not_finite_at, other.not_finite_at),
             bytes_sent=one.bytes_sent + other.bytes_sent,
             gpu_bytes=max(one.gpu_bytes, other.gpu_bytes),
+            loss_parts=_merged_parts([one, other], sum),
             events=_with_sizes_of(one.events, other.events),
             **{name: v + getattr(other, name) for name, v in sums.items() if v is not None},
         )
@@ -229,6 +234,15 @@ def merge_processes(parts: Sequence[Report]) -> Report:
     sketch = np.hstack(sketches) if sketches else None
     target_loss = None if merged.target_loss is None else merged.target_loss / len(parts)
     return replace(merged, loss=merged.loss / len(parts), target_loss=target_loss, sketch=sketch)
+
+
+def _merged_parts(reports: Sequence[Report], merge: Callable[[list], Any]) -> dict[str, np.ndarray]:
+    """Apply `merge` to the reports' sums of each loss part, with zeros where one lacks it."""
+    names = {name for report in reports for name in report.loss_parts}
+    return {
+        name: merge([each.loss_parts.get(name, np.zeros((len(each.loss), 2))) for each in reports])
+        for name in names
+    }
 
 
 def _with_sizes_of(events: Sequence[Event], others: Sequence[Event]) -> list[Event]:

@@ -22,6 +22,7 @@ from decentral.records.run_directory import (
     GAP,
     GPU_PEAK,
     GRADIENT_NORM,
+    LOSS_PART,
     ROUNDS,
     SAMPLES,
     TOKENS,
@@ -91,6 +92,11 @@ AXES = (
 SETTINGS = ("period", "lr", "workers", "workers_lost", "workers_waiting", "batch_size")
 
 
+def is_monitor(column: str) -> bool:
+    """Return whether a column is one of MONITORS, or a part of the training loss."""
+    return column in MONITORS or column.startswith(LOSS_PART)
+
+
 def at_record(column: str) -> str:
     """Return the counterpart of a column measured before an average, or else `column` itself.
 
@@ -101,6 +107,8 @@ def at_record(column: str) -> str:
 
 def title(column: str, groups: Sequence[Group] = ()) -> str:
     """Return the display title of a column of `groups`."""
+    if column.startswith(LOSS_PART):
+        return f"{column.removeprefix(LOSS_PART)} on the workers' own batches"
     if (counterpart := at_record(column)) != column:
         return f"{title(counterpart, groups)}, before averaging"
     if column in TITLES:
@@ -138,6 +146,8 @@ def higher_is_better(column: str, groups: Sequence[Group]) -> bool | None:
     """Return the direction of a column. None if it is unknown, or if the runs disagree on it."""
     if at_record(column) in (GAP, DISTANCE, "consensus_distance", *(axis.column for axis in AXES)):
         return False
+    if column.startswith(LOSS_PART):  # as in evaluations, for a part may be an accuracy
+        column = f"eval_{column.removeprefix(LOSS_PART)}"
     runs = [run for group in groups for run in group.runs if column in run.columns]
     stored = {direction_of(column, run.directions) for run in runs if run.directions} - {None}
     return None if len(stored) > 1 else next(iter(stored), direction_of(column, {}))
@@ -149,7 +159,7 @@ def is_local_model_metric(column: str, groups: Sequence[Group] = ()) -> bool:
     A user's metric may end with `_worst` too. The columns of `groups` tell the two apart.
     """
     metric, _, suffix = at_record(column).rpartition("_")
-    if suffix not in SUFFIX_TITLES:
+    if suffix not in SUFFIX_TITLES or is_monitor(column):
         return False
     is_built_in = metric in ("eval_loss", "eval_accuracy", "own_loss", "own_accuracy")
     return suffix == "workers" or is_built_in or _is_recorded(f"{metric}_workers", groups)
@@ -166,7 +176,7 @@ def moment(column: str, groups: Sequence[Group] = ()) -> str:
 
     The phrase is empty for metrics that need no explanation.
     """
-    if column == "loss" or column.endswith((SAMPLES, TOKENS)):
+    if column == "loss" or column.startswith(LOSS_PART) or column.endswith((SAMPLES, TOKENS)):
         return "over the steps since the last record"
     if column == GRADIENT_NORM:
         return "on the mean gradient for parallel_sgd, else on each worker's"
@@ -202,7 +212,7 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
         if (name in asked or name not in run.asked) and np.isfinite(values).any()
     }
     names -= {*SETTINGS, "rounds_closed", *(axis.column for axis in AXES)}
-    names -= {*MONITORS} - {*asked}
+    names -= {*filter(is_monitor, names)} - {*asked}
     places = {name: place for place, name in enumerate(TITLES)}
 
     def place(name: str) -> tuple[bool, float, str]:
@@ -216,10 +226,10 @@ def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
 
 
 def monitors(groups: Sequence[Group]) -> list[str]:
-    """Return the MONITORS that any run has recorded."""
+    """Return the MONITORS and the parts of the training loss that any run has recorded."""
     columns = [item for group in groups for run in group.runs for item in run.columns.items()]
-    recorded = {name for name, values in columns if name in MONITORS and np.isfinite(values).any()}
-    return [name for name in MONITORS if name in recorded]
+    recorded = {name for name, values in columns if is_monitor(name) and np.isfinite(values).any()}
+    return [name for name in MONITORS if name in recorded] + sorted(recorded - {*MONITORS})
 
 
 def changing(groups: Sequence[Group]) -> list[str]:

@@ -76,7 +76,7 @@ def cost(axis: names.Axis, column: str, target: float, groups: Sequence[Group]) 
     earliest = partial(value, is_lower_bound=True)
     if any(group.config["engine"] == "launch" for group in groups):
         remedy = f"log {column} more often"
-    elif names.at_record(column) in ("loss", "consensus_distance", *names.MONITORS):
+    elif names.at_record(column) in ("loss", "consensus_distance") or names.is_monitor(column):
         remedy = "train with a lower record.every"
     else:
         remedy = "train with a lower record.evaluate_every"

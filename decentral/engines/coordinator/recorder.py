@@ -14,7 +14,7 @@ from decentral.engines.coordinator.planner import MeanLoss, Planner
 from decentral.engines.coordinator.training_time import TrainingTime
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
-from decentral.records.run_directory import CONSENSUS, PASSES, ROUNDS, Record
+from decentral.records.run_directory import CONSENSUS, LOSS_PART, PASSES, ROUNDS, Record
 from decentral.records.writer import bytes_of_absent
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.segment import Report, Segment
@@ -47,6 +47,7 @@ class Recorder:
         self._queue = queue
         self._monitors = Monitors(experiment)
         self._loss = MeanLoss()  # since the last record
+        self._loss_parts: dict[str, list[float]] = {}  # their weighted sums and weights, likewise
         # The number of steps with communication so far, and the last such step. The number is
         # unknown for asynchronous methods, which have no rounds, and for checkpoints of version
         # 0.3.
@@ -59,6 +60,10 @@ class Recorder:
         """Add the steps of `segment`, which the workers have finished with `report`."""
         members = self._engine.members
         self._loss.add(mean_of_finite(report.loss), report.stop - segment.start)
+        for name, sums in report.loss_parts.items():
+            finite = sums[np.isfinite(sums[:, 0])]
+            counted = finite if finite[:, 1].any() else sums  # as in `mean_of_finite`
+            self._loss_parts[name] = (counted.sum(axis=0) + self._loss_parts.get(name, 0)).tolist()
         self._sent = self._sent_by_absent + report.bytes_sent
         self._monitors.observe(segment, report, members)
         if self._rounds == UNKNOWN_ROUNDS or len(members) == 1:
@@ -110,6 +115,10 @@ class Recorder:
         if passes is not None:
             record[PASSES] = passes
         record |= self._monitors.columns(report, record)
+        for name, (total, weight) in sorted(self._loss_parts.items()):
+            if weight:
+                record[LOSS_PART + name] = total / weight
+        self._loss_parts = {}
         if self._queue is not None:
             record |= self._queue.metrics()
         if self._config.norm_test is not None:
@@ -128,6 +137,7 @@ class Recorder:
         return {
             "seconds": self._time.seconds(),
             "recorded": asdict(self._loss),
+            "loss_parts": [[name, *sums] for name, sums in self._loss_parts.items()],
             "bytes_sent": self._sent,
             "rounds": [self._rounds, self._last_exchange],
             "monitors": self._monitors.state(),
@@ -137,6 +147,7 @@ class Recorder:
         """Continue from `state`. The workers and the simulated clock must be restored first."""
         self._time.continue_from(state["seconds"])
         self._loss = MeanLoss(**state["recorded"])
+        self._loss_parts = {name: sums for name, *sums in state.get("loss_parts", ())}
         self._rounds, self._last_exchange = state["rounds"]
         sent_by_members = self._engine.bytes_sent()
         self._sent_by_absent = bytes_of_absent(state["bytes_sent"], sent_by_members)

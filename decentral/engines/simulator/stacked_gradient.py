@@ -359,6 +359,7 @@ class StackedGradient:
         self.parameters.grad = self.value
         if self.measures:
             self._squared_norms.zero_()
+        self.reduction.clear_loss_parts()
         losses = [self._pass(micro, mode) for micro, mode in self._micros(step)]
         if self.scaling is not None:
             self.scaling.unscale_(self.value, self._model.sum_shards)
@@ -372,6 +373,7 @@ class StackedGradient:
 
         Only these rows of `value` change. Returns the losses of these workers, [k].
         """
+        self.reduction.clear_loss_parts(rows)
         per_micro = zip(*(self._micros(step) for step in steps), strict=True)
         losses = [
             self._pass([micro for micro, _ in micros], micros[0][1], rows) for micros in per_micro
@@ -383,6 +385,7 @@ class StackedGradient:
 
     def losses(self, step: int) -> Tensor:
         """Return each worker's loss on its batches of `step`, [n], without computing gradients."""
+        self.reduction.clear_loss_parts()
         losses = [self._pass(micro, "none") for micro, _ in self._micros(step)]
         if self.reduction.targets is not None:
             self.reduction.targets.copy_(torch.stack(losses)[..., 1].sum(0))
@@ -452,6 +455,7 @@ class StackedGradient:
             failure = obstacle_from_error(error)
         if obstacle := (watch and watch.obstacle()) or failure:
             copy_tensors(before, changing)
+            self.reduction.clear_loss_parts(rows)
             self._use_modules(obstacle)
             return None
         return losses
@@ -543,11 +547,11 @@ class StackedGradient:
         else:
             where, others = workers, (*_rows(self._models, workers), *batch)
             fixed = NOTHING_FIXED
-        unused = self._unused_by_recorded
+        unused, parts = self._unused_by_recorded, {}  # torch's own losses have no parts
 
         def compute(*tensors: Tensor) -> Tensors:
-            nonlocal unused
-            results, unused = self._compute(model, mode != "none", *tensors)
+            nonlocal unused, parts
+            results, unused, parts = self._compute(model, mode != "none", *tensors)
             return results
 
         if self._recorded is None or mode == "none":
@@ -555,7 +559,7 @@ class StackedGradient:
         else:
             tensors = self._recorded(compute, fixed, others)
             self._unused_by_recorded = unused
-        return PassResults(tensors, unused), where, mode, bool(fixed.places)
+        return PassResults(tensors, unused, parts), where, mode, bool(fixed.places)
 
     def _store_results(
         self,
@@ -570,6 +574,8 @@ class StackedGradient:
         """
         loss, first = results.tensors[0], 1 + len(self.buffers_by_name)
         after, parts = results.tensors[1:first], results.tensors[first:]
+        if results.loss_parts:
+            self.reduction.add_loss_parts(results.loss_parts, loss, where)
         if mode != "none" and (results.unused or self.reduction.unused is not None):
             self._store_unused(results.unused, where, mode)
         targets = self.reduction.targets

@@ -17,12 +17,12 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.tasks import Task
-from decentral.tasks.target_counts import loss_and_count
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.gradients import lower_precision
-from decentral.training.model.module_pass import PassResults
+from decentral.training.model.module_pass import PassResults, loss_and_parts
 
 Named = dict[str, Tensor]
+Forward = tuple[Tensor, Named, Named]  # the loss, its parts, and the buffers that were reassigned
 
 
 @contextmanager
@@ -74,7 +74,7 @@ class StackedPass:
         parameters, buffers = self._split_by_name(model, models, differentiates)
         with torch.set_grad_enabled(differentiates):
             losses = self.vmapped if vmaps else self._single
-            loss, assigned = losses(model, parameters, buffers, batch)
+            loss, parts, assigned = losses(model, parameters, buffers, batch)
             total = (loss[:, 0] if self.counts_targets else loss).sum()
         model.frozen.check_pass(total)
         found: Mapping[str, Tensor | None] = {}
@@ -89,7 +89,7 @@ class StackedPass:
                 unused.append(index)
             gradients.append(gradient)
         tensors = loss, *(buffers | assigned).values(), *gradients
-        return PassResults(tuple(each.detach() for each in tensors), unused)
+        return PassResults(tuple(each.detach() for each in tensors), unused, parts)
 
     def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
         """Run a vmapped forward pass, and return the bytes of each storage that autograd saves.
@@ -109,8 +109,8 @@ class StackedPass:
         del results  # kept the saved tensors alive until here
         return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
 
-    def vmapped(self, model: FlatModel, *arguments: Any) -> tuple[Tensor, Named]:
-        """Compute several workers' losses with vmap. Return the losses and reassigned buffers.
+    def vmapped(self, model: FlatModel, *arguments: Any) -> Forward:
+        """Compute several workers' losses with vmap.
 
         `arguments` are the named parameters, the named buffers and the batch, stacked over workers.
         """
@@ -122,27 +122,23 @@ class StackedPass:
 
     def _single(
         self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
-    ) -> tuple[Tensor, Named]:
-        """Return the loss and the reassigned buffers of a single worker, computed without vmap.
+    ) -> Forward:
+        """Compute the loss of a single worker without vmap.
 
         All inputs and results have a leading worker axis of size 1.
         """
         local = [{name: view[0] for name, view in views.items()} for views in (parameters, buffers)]
         with lower_precision(self.autocast, model.device):
-            loss, assigned = self._loss(model, local[0], local[1], tuple(t[0] for t in batch))
-        return loss.unsqueeze(0), {name: new.unsqueeze(0) for name, new in assigned.items()}
+            loss, *named = self._loss(model, local[0], local[1], tuple(t[0] for t in batch))
+        parts, assigned = ({name: t.unsqueeze(0) for name, t in each.items()} for each in named)
+        return loss.unsqueeze(0), parts, assigned
 
-    def _loss(
-        self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
-    ) -> tuple[Tensor, Named]:
-        """Return the loss of one worker, and the buffers that the pass has reassigned."""
+    def _loss(self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors) -> Forward:
+        """Compute the loss of one worker."""
 
-        def compute(module: torch.nn.Module) -> tuple[Tensor, Named]:
-            if self.counts_targets:
-                loss = loss_and_count(lambda: self.task.compute(module, batch)[0])
-            else:
-                loss = self.task.compute(module, batch)[0]
-            return loss, model.assigned_buffers(buffers)
+        def compute(module: torch.nn.Module) -> Forward:
+            loss, parts = loss_and_parts(self.task, module, batch, self.counts_targets)
+            return loss, parts, model.assigned_buffers(buffers)
 
         return model(parameters, buffers, compute)
 

@@ -9,7 +9,7 @@ Both classes (module_gradient.py, simulator/stacked_gradient.py) take these opti
   optimizer's state keep the precision of the run.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 
 import numpy as np
@@ -110,6 +110,8 @@ class Reduction:
     Attributes:
         targets: Each worker's number of targets in its latest step, float64 [...]. None with
             `mean_over="batches"`.
+        loss_parts: For each other scalar that the loss has returned, its weighted sum over the
+            latest step's micro-batches and the sum of their weights, float64 [workers, 2].
         unused: Which of the P parameters got no gradient in each worker's latest step, bool
             [..., P], or None if all got one. Their gradient in the flat tensor is 0.
         finds_unused: Whether `unused` is maintained. A user's own loop steps its own optimizer.
@@ -135,6 +137,8 @@ class Reduction:
         self.targets: Tensor | None = None
         if x is not None and mean_over == "targets":
             self.targets = x.new_zeros(x.shape[:-1], dtype=torch.float64)
+        self.loss_parts: dict[str, Tensor] = {}
+        self._workers = 1 if x is None else x.shape[:-1].numel()
         self.unused: np.ndarray | None = None
         self.finds_unused = x is not None
         self.measures_norm = False
@@ -160,6 +164,20 @@ class Reduction:
             return flags
         counts = torch.tensor(flags, dtype=torch.float32, device=self._device)
         return self.sum_shards(counts).cpu().numpy() > 0
+
+    def clear_loss_parts(self, rows: Sequence[int] | None = None) -> None:
+        """Zero the sums of the workers in `rows`, or of all. CUDA graphs keep their addresses."""
+        for sums in self.loss_parts.values():
+            sums[slice(None) if rows is None else rows] = 0
+
+    def add_loss_parts(
+        self, parts: Mapping[str, Tensor], loss: Tensor, rows: slice | Sequence[int] = slice(None)
+    ) -> None:
+        """Add the `parts` of one micro-batch of the workers in `rows`, weighted like its `loss`."""
+        for name, part in parts.items():
+            weight = torch.ones_like(part) if self.targets is None else loss.detach()[..., 1]
+            added = torch.stack([torch.where(weight > 0, part * weight, 0), weight], dim=-1)
+            self.loss_parts.setdefault(name, part.new_zeros(self._workers, 2))[rows] += added
 
     def mean_loss(self, losses: list[Tensor]) -> Tensor:
         """Return the mean of the micro-batches' `losses`."""

@@ -239,6 +239,7 @@ class ModuleGradient:
         self._prepare_gradients()
         self._usage.used.clear()
         self.reduction.unused = None
+        self.reduction.clear_loss_parts()
         targets = self.reduction.targets
         if targets is not None:
             targets.zero_()
@@ -457,6 +458,7 @@ class ModuleGradient:
         """Return the mean loss over the micro-batches of `step`, without computing a gradient."""
         with self.stopwatch, self._slowed(step), torch.no_grad(), self._module.freezing():
             self._load()
+            self.reduction.clear_loss_parts()
             losses = [self._loss(micro) for micro in self.batches.of(step)]
             self._store_parameters(self._all)
             self._store_buffers()
@@ -483,7 +485,9 @@ class ModuleGradient:
         """Read the micro-batch with index `micro`, and return the model's loss on it."""
         with self.data_stopwatch:
             batch = self._model.cast(self._read(micro))
-        return self._module.loss([part[0] for part in batch], self.sampler.seed(micro))
+        loss = self._module.loss([part[0] for part in batch], self.sampler.seed(micro))
+        self.reduction.add_loss_parts(self._module.loss_parts, loss)
+        return loss
 
 
 @contextlib.contextmanager

@@ -1,6 +1,6 @@
 """A plain forward pass of one worker's module, with values that come from flat tensors."""
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
@@ -9,6 +9,7 @@ from torch import Tensor
 
 from decentral.errors import UserError
 from decentral.tasks import Task
+from decentral.tasks.metrics import loss_parts, trained_loss
 from decentral.tasks.target_counts import loss_and_count
 from decentral.training.model.buffer_caches import BufferCaches
 from decentral.training.model.flat_model import FlatModel, Tensors, copy_tensors
@@ -22,10 +23,27 @@ class PassResults(NamedTuple):
     Attributes:
         tensors: `(losses, *buffers, *gradients)`, each stacked over the workers.
         unused: The indices of the parameters that got no gradient. `tensors` has zeros for them.
+        loss_parts: The other scalars that the loss has returned, by name, float64 [workers].
     """
 
     tensors: Tensors
-    unused: Sequence[int] = ()
+    unused: Sequence[int]
+    loss_parts: Mapping[str, Tensor]
+
+
+def loss_and_parts(
+    task: Task, module: Callable[..., Any], batch: Sequence[Tensor], counts_targets: bool
+) -> tuple[Tensor, dict[str, Tensor]]:
+    """Return a training loss and its `loss_parts`. `ModulePass` describes `counts_targets`."""
+    result = None
+
+    def compute() -> Tensor:
+        nonlocal result
+        result = task.call_loss(module, batch)
+        return trained_loss(result)
+
+    loss = loss_and_count(compute) if counts_targets else compute()
+    return loss, loss_parts(result)
 
 
 class ModulePass:
@@ -41,6 +59,9 @@ class ModulePass:
         autocast: The autocast dtype, or None.
         forward: A callable to use instead of the module, such as its compiled form.
         counts_targets: Whether a loss is the pair (loss, number of targets), float64 [2].
+
+    Attributes:
+        loss_parts: The other scalars that the latest loss has returned, by name.
     """
 
     def __init__(
@@ -62,6 +83,7 @@ class ModulePass:
         self._shapes = {name: buffer.shape for name, buffer in self._buffers.items()}
         self.tensors: list[Tensor] = [*self.parameters, *self._buffers.values()]
         self._caches = BufferCaches(model)
+        self.loss_parts: dict[str, Tensor] = {}
         self._frozen: set[int] = set()  # the parameters that the model or the loss has frozen
 
     @contextmanager
@@ -95,10 +117,9 @@ class ModulePass:
         """Return the loss of `batch`, with all random number generators seeded by `seed`."""
         seed_generators(seed, self.model.device)
         with lower_precision(self._autocast, self.model.device):
-            if self._counts_targets:
-                loss = loss_and_count(lambda: self._task.compute(self._forward, batch)[0])
-            else:
-                loss = self._task.compute(self._forward, batch)[0]
+            loss, self.loss_parts = loss_and_parts(
+                self._task, self._forward, batch, self._counts_targets
+            )
         self.model.frozen.check_pass(loss)
         if self.model.paused and not loss.requires_grad:  # the backward pass then does nothing
             loss = loss.detach().requires_grad_(torch.is_grad_enabled())
@@ -154,7 +175,9 @@ class ModulePass:
         parameters = self.parameters if differentiates else ()
         buffers = models[len(self.parameters) :]
         unused = [k for k, parameter in enumerate(parameters) if parameter.grad is None]
-        return PassResults((loss.detach()[None], *buffers, *map(_gradient, parameters)), unused)
+        tensors = loss.detach().unsqueeze(0), *buffers, *map(_gradient, parameters)
+        parts = {name: part.unsqueeze(0) for name, part in self.loss_parts.items()}
+        return PassResults(tensors, unused, parts)
 
     def _note_reshaped(self, name: str, is_assigned: bool) -> None:
         """Mark the buffer `name`, whose shape has changed, as a cache that is no longer tracked.
