@@ -72,12 +72,10 @@ class Snapshot:
         """Return those of the `changes` whose attribute or entry was missing or None."""
         return [name for name, _, _, old in self._assigned() if old is None or old is _ABSENT]
 
-    def changed_flags(self) -> dict[str, Any]:
-        """Return the new value of each changed attribute that is now a bool, a string or None."""
+    def changed_scalars(self) -> dict[str, Any]:
+        """Return the new value of each changed attribute that is now a number, a string or None."""
         values = {name: mapping.get(key) for name, mapping, key, _ in self._assigned()}
-        return {
-            name: value for name, value in values.items() if isinstance(value, bool | str | None)
-        }
+        return {name: value for name, value in values.items() if isinstance(value, PLAIN)}
 
     def grown_lists(self) -> list[_Content]:
         """Return the entries of the lists that have become longer."""

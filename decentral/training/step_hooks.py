@@ -19,6 +19,7 @@ from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import Task, model_and_loss, own_functions
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, dense_buffers
+from decentral.training.model.modes import mark_frozen_parts
 from decentral.training.model.module_copies import copy_module
 from decentral.training.segment import Segment
 from decentral.utils.counter_random import hash64
@@ -126,6 +127,7 @@ def with_hooks(
     if task.before_step is None:
         return task, set()
     module = copy_module(task.model)
+    mark_frozen_parts(module)
     with trials.isolated(given):
         before = Snapshot(module.parameters(), model=module, loss=task.loss_for(module))
         parameters = dict(module.named_parameters())

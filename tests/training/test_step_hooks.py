@@ -92,6 +92,26 @@ def switching_once():
     return {"model": model, "loss": loss, "before_step": before_step}
 
 
+def unfreezing_in_evaluation_mode():
+    def before_step(model, now):
+        model[0].requires_grad_(now.step >= 5)
+
+    backbone = nn.Sequential(nn.Linear(6, 6), nn.BatchNorm1d(6)).eval().requires_grad_(False)
+    return {"model": nn.Sequential(backbone, mlp()), "before_step": before_step}
+
+
+def keeping_activations_later():
+    def loss(model, batch):
+        if model.beta > 0.3:
+            model.kept, earlier = model(batch[0]).detach(), model.kept
+            return classify(model, batch) * (1 + earlier.square().mean())
+        return classify(model, batch)
+
+    model = mlp()
+    model.kept = torch.zeros(4, 3, dtype=torch.float64)
+    return annealing() | {"model": model, "loss": loss}
+
+
 def reading_weights():
     """From step 4 on, one call for all stacked workers would be wrong."""
 
@@ -163,6 +183,7 @@ def annealing_the_loss():
 
 
 OTHERS = (
+    *(unfreezing_in_evaluation_mode, keeping_activations_later),
     *(annealing, accumulating, steered, gan, switching_once, reading_weights),
     *(scaling_statistics, assigning_a_buffer, leaving_vmap, with_a_trainer, annealing_the_loss),
 )

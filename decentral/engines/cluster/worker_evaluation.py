@@ -150,13 +150,13 @@ class WorkerEvaluation:
         return state | self._changed_by_trial | self._changed_attributes()
 
     def _changed_attributes(self) -> dict[str, Any]:
-        """Return the Python attributes that passes have changed. Only flags can compare equal."""
-        flags = self._initial.changed_flags()
+        """Return the Python attributes that passes have changed. Only scalars can compare equal."""
+        scalars = self._initial.changed_scalars()
         # FSDP registers these hooks in its first pass. They cannot affect an evaluation.
         names = [name for name in self._initial.changes() if "state_dict_pre_hooks." not in name]
         averaged = {f"model.{name}" for name in self._teacher}
         own = [self._number, self._process]
-        return {name: flags.get(name, own) for name in names if name not in averaged}
+        return {name: scalars.get(name, own) for name in names if name not in averaged}
 
     def evaluate(
         self, request: Request, model: tuple[Tensor, Tensor] | None, driver: RendezvousClient

@@ -47,16 +47,18 @@ from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
 from decentral.training.model import trials
-from decentral.training.model.changed_tensors import WorkerTensors
+from decentral.training.model.changed_tensors import ChangedTensors, WorkerTensors
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.model.teachers import differing_in_simulator, holding_teacher, mean_teacher
 from decentral.training.recovery import change_workers, rows_of
 from decentral.training.segment import Report, Segment
 from decentral.training.synchronous import SynchronousReplica
+from decentral.utils.states import copy_to_host
 
 log = logging.getLogger(__name__)
 
 FILE = "workers.pt"  # holds the state of all workers in a checkpoint
+SHARED = "shared_changes"  # its entry for what `before_step` has changed in the shared module
 
 
 class Simulator(Engine):
@@ -69,6 +71,8 @@ class Simulator(Engine):
         self._wants_stop: Callable[[], bool] = lambda: False
         self._wants_pause: Callable[[], bool] = lambda: False
         self._members = tuple(range(experiment.config.workers))
+        self._shared = self._model.module, experiment.task.loss_for(self._model.module)
+        self._shared_changes = ChangedTensors(*self._shared) if experiment.task.hooks else None
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
             with self._using_threads(self._step_threads):
@@ -273,8 +277,12 @@ class Simulator(Engine):
         return holding_teacher(own[0], teacher)
 
     def changed_attributes(self) -> dict[str, Any]:
-        modules = self._gradient.modules
-        return {} if modules is None else modules.attributes(self.members[0])
+        changed = {}
+        if self._shared_changes is not None:
+            changed = copy_to_host(self._shared_changes.attributes(self._model.module))
+        if (modules := self._gradient.modules) is not None:
+            changed |= modules.attributes(self.members[0])
+        return changed
 
     def not_finite_tensors(self) -> dict[int, set[str]]:
         if (modules := self._gradient.modules) is None:
@@ -293,6 +301,8 @@ class Simulator(Engine):
 
     def _state(self) -> dict[str, Any]:
         state = self.replica.state_dict() | {"members": list(self.members)}
+        if self._shared_changes is not None:
+            state[SHARED] = self._shared_changes.state_dict(*self._shared)
         if (modules := self._gradient.modules) is not None:
             state[CHANGED] = {worker: modules.changed_tensors(worker) for worker in self.members}
         return state
@@ -309,6 +319,11 @@ class Simulator(Engine):
     def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:
         """Load a checkpoint's `state`, keeping only the rows of the workers' `sources`."""
         saved, changed = state.pop("members"), state.pop(CHANGED, {})
+        shared = state.pop(SHARED, {})
+        if self._shared_changes is not None:
+            self._shared_changes.load_state_dict(*self._shared, shared)
+            if changed:  # a hook may have ended the stacking, which changes the random numbers
+                self._gradient.separate_modules()
         queues = data.split_queues_(state, self._model)
         for row, worker in enumerate(self.members):
             source = sources[worker]

@@ -220,6 +220,7 @@ class StackedGradient:
         if self.modules is None:
             with self._changing_shared():
                 if edit_all(self._shared_module, self.buffers_by_name, function):
+                    self._check_next_pass = True  # it may have switched on other code
                     return
             self._use_modules(Obstacle("before_step uses values in which workers differ", True))
         assert self.modules is not None
@@ -276,7 +277,7 @@ class StackedGradient:
         if self._passes_read:
             self._stacked = replace(self._stacked, least_target=least_target(train))
 
-    def _separate_modules(self) -> WorkerModules:
+    def separate_modules(self) -> WorkerModules:
         """Give each worker its own module, to load tensors in which they differ."""
         if self.modules is None:
             self._use_modules(Obstacle("training has changed the state of the model", True))
@@ -292,7 +293,7 @@ class StackedGradient:
     def load_changed_tensors(self, row: int, tensors: Mapping[str, Tensor]) -> None:
         """Load the result of `changed_tensors` into the worker in `row`."""
         if tensors:
-            self._separate_modules().load_tensors(self.sampler.workers[row], tensors)
+            self.separate_modules().load_tensors(self.sampler.workers[row], tensors)
 
     def _use_modules(self, obstacle: Obstacle) -> None:
         """Stop using vmap, and give each worker its own module. Log `obstacle` as the reason."""
@@ -427,9 +428,10 @@ class StackedGradient:
     ) -> Tensor:
         """Load and compute a micro-batch for workers with equal batch sizes; return losses."""
         batch = self._batch(micro, rows)
-        # A hook may switch on code that cannot be stacked.
-        may_fail = self._check_next_pass or (self._task.hooks and self.modules is None)
-        if may_fail and (losses := self._checked_passes(batch, micro, mode, rows)) is not None:
+        if (
+            self._check_next_pass
+            and (losses := self._checked_passes(batch, micro, mode, rows)) is not None
+        ):
             return losses
         if self.modules is None:
             return self._stacked_passes(batch, micro, mode, rows)
@@ -446,14 +448,14 @@ class StackedGradient:
         changing = self.buffers, self._squared_norms, *self.counters.values()
         changing += () if self.reduction.targets is None else (self.reduction.targets,)
         before = [tensor.clone() for tensor in changing]
-        watch = Watch(self._model, self._task) if self._check_next_pass else None
+        watch = Watch(self._model, self._task)
         self._check_next_pass = False
         losses = failure = None
         try:
             losses = self._stacked_passes(batch, micro, mode, rows)
         except Exception as error:  # an error of the model itself recurs with plain modules
             failure = obstacle_from_error(error)
-        if obstacle := (watch and watch.obstacle()) or failure:
+        if obstacle := watch.obstacle() or failure:
             copy_tensors(before, changing)
             self.reduction.clear_loss_parts(rows)
             self._use_modules(obstacle)

@@ -5,6 +5,14 @@ from contextlib import contextmanager
 
 from torch import nn
 
+STARTS_FROZEN = "_decentral_starts_frozen"  # marks a part that counts as frozen, but trains later
+
+
+def mark_frozen_parts(module: nn.Module) -> None:
+    """Let the parts that are frozen now keep their mode, even if they get `requires_grad`."""
+    for part in _frozen_parts(module):
+        vars(part)[STARTS_FROZEN] = True
+
 
 def start_training(module: nn.Module) -> None:
     """Put `module` in training mode, except for the frozen parts that the user has put in eval.
@@ -42,7 +50,8 @@ def _frozen_parts(module: nn.Module) -> Iterator[nn.Module]:
 
 
 def _is_trainable(module: nn.Module) -> bool:
-    return any(parameter.requires_grad for parameter in module.parameters())
+    is_marked = STARTS_FROZEN in vars(module)
+    return not is_marked and any(parameter.requires_grad for parameter in module.parameters())
 
 
 def _set_modes(modes: Mapping[nn.Module, bool]) -> None:
