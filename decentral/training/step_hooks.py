@@ -73,11 +73,11 @@ class StepHooks:
         seed_generators(seed, model.device)
         try:
             _call_hook(name, model.module, now)
+        finally:
             frozen = (key for key, parameter in trained.items() if not parameter.requires_grad)
             self.paused = model.paused = frozenset(frozen)
-        finally:
-            for parameter in trained.values():
-                parameter.requires_grad = True
+            for key in self.paused:
+                trained[key].requires_grad = True
         _check_parameters(name, parameters, model.module)
         model.frozen.check_flags()
 

@@ -4,7 +4,7 @@ A user's task, Dataset, model or loss may draw from any of the three.
 """
 
 import random
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -51,10 +51,10 @@ def set_generator_states(states: States) -> None:
     np.random.set_state((kind, np.frombuffer(key, np.uint32), *rest))
 
 
-def drawn_since(states: States, among: Sequence[str] = ("torch", "Python", "NumPy")) -> str | None:
-    """Return the first library in `among` whose generator has advanced since `states`, or None."""
+def drawn_since(states: States) -> str | None:
+    """Return the first library whose generator has advanced since `states`, or None."""
     now = generator_states()
-    return next((name for name in among if now[name] != states[name]), None)
+    return next((name for name in now if now[name] != states[name]), None)
 
 
 @contextmanager

@@ -448,7 +448,8 @@ class StackedGradient:
         changing = self.buffers, self._squared_norms, *self.counters.values()
         changing += () if self.reduction.targets is None else (self.reduction.targets,)
         before = [tensor.clone() for tensor in changing]
-        watch = Watch(self._model, self._task)
+        seed = self.sampler.seed(micro if isinstance(micro, int) else max(micro))
+        watch = Watch(self._shared_module, self._task, seed)
         self._check_next_pass = False
         losses = failure = None
         try:

@@ -5,11 +5,13 @@ is complete, so the first gradient of two workers is computed both ways.
 """
 
 import logging
+import random
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.nn import functional
@@ -25,7 +27,7 @@ from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_copies import copy_module, hooks_of
 from decentral.training.model.module_pass import ModulePass, PassResults
-from decentral.utils.generators import drawn_since, generator_states, seed_generators
+from decentral.utils.generators import seed_generators
 
 log = logging.getLogger(__name__)
 
@@ -67,12 +69,18 @@ class Obstacle(NamedTuple):
 
 
 class Watch:
-    """Detects side effects of passes, since its creation, that stacked workers would share."""
+    """Detects side effects of passes, since its creation, that stacked workers would share.
 
-    def __init__(self, model: FlatModel, task: Task):
-        ignored = ModulePass(model, task).tensors
-        self._generators = generator_states()
-        self._snapshot = Snapshot(ignored, model=model.module, loss=task.loss_for(model.module))
+    It seeds the generators with `seed`. To compare their next numbers is much faster than to copy
+    their states, and `before_step` makes the simulator watch every step.
+    """
+
+    def __init__(self, module: ModulePass, task: Task, seed: int):
+        model = module.model.module
+        seed_generators(seed)
+        self._numbers = _next_numbers()
+        seed_generators(seed)
+        self._snapshot = Snapshot(module.tensors, model=model, loss=task.loss_for(model))
 
     def obstacle(self) -> Obstacle | None:
         """Return a side effect since this object was created that rules out vmap, or None.
@@ -82,11 +90,15 @@ class Watch:
         """
         if changes := self._snapshot.changes():
             self._snapshot.restore()
-            reason = f"a pass changes {changes[0]}. Checkpoints have only the model's tensors"
-            return Obstacle(reason, has_state=True)
-        if library := drawn_since(self._generators, ("Python", "NumPy")):
-            return Obstacle(f"a pass draws random numbers from {library}")
+            return Obstacle(f"a pass changes {changes[0]}", has_state=True)
+        for library, number in _next_numbers().items():
+            if number != self._numbers[library]:
+                return Obstacle(f"a pass draws random numbers from {library}")
         return None
+
+
+def _next_numbers() -> dict[str, float]:
+    return {"Python": random.random(), "NumPy": np.random.random()}
 
 
 def find_obstacle(
@@ -191,9 +203,7 @@ class _Trial:
         model = self.model.copy()
         results = []
         module = ModulePass(model, task, self._stacked.autocast)
-        # Each pass sets this seed too, so the watch detects only actual draws.
-        seed_generators(SEED, model.device)
-        watch = Watch(model, task)
+        watch = Watch(module, task, SEED)  # each pass sets this seed too
         for worker in range(len(self._batch[0])):
             models, batch = self._copy_inputs(slice(worker, worker + 1))
             with (draws or _SameDraws)():
