@@ -115,6 +115,9 @@ def plain_loop(name, config, replaced_at=None):
                 mean = torch.stack(tensors).mean(0).detach()
                 for tensor in tensors:
                     tensor.detach().copy_(mean)
+    for parameters in zip(*(model.parameters() for model in models), strict=True):
+        if not all(map(parameters[0].equal, parameters)):  # a teacher
+            parameters[0].detach().copy_(torch.stack(parameters).mean(0))
     return losses, models[0]
 
 

@@ -62,7 +62,7 @@ class ChangedTensors:
     def attributes(self, model: nn.Module) -> dict[str, Any]:
         """Return the part of `state_dict` that the model's own state_dict lacks."""
         held = _HeldTensors(model, None, with_parameters=False)
-        return self._changed_in(held) | self._values.state_dict(model, None)
+        return self._changed_in(held) | self._values.state_dict(model, None, for_cpu=True)
 
     def _changed_in(self, held: "_HeldTensors") -> dict[str, Tensor]:
         still_aliases = dict(held.aliases().items() & self._aliases.items())

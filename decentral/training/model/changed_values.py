@@ -7,6 +7,8 @@ these values to its states.
 
 from collections import deque
 from collections.abc import Iterator, Mapping
+from functools import partial
+from itertools import islice
 from types import MethodType
 from typing import Any, NamedTuple
 
@@ -21,8 +23,8 @@ from decentral.training.model.buffer_caches import CACHE_KEYS
 from decentral.training.model.flat_model import is_persistent
 
 MODE = "training"
-_SCALARS = (bool, int, float, str, type(None))
-_SEQUENCES = (list, tuple, deque, set)
+_SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)
+MAX_COMPARED = 2**14, 2**4, 2**2  # evenly spaced items of a container, by its depth
 _TORCH_ATTRIBUTES = vars(nn.Module()).keys() - {MODE}
 _TENSOR_KEYS = {"tensor", "is_cpu"}  # of a stored tensor
 
@@ -48,11 +50,12 @@ class ChangedValues:
         }
         self._buffers = _buffer_forms(model, loss)
 
-    def state_dict(self, model: nn.Module, loss: Any) -> dict[str, Any]:
+    def state_dict(self, model: nn.Module, loss: Any, for_cpu: bool = False) -> dict[str, Any]:
         """Return the changed numbers, strings and modes by path, and the state beside them.
 
         If an object has a change that cannot be stored, only its floats are returned, because its
-        other values may be the keys of that cache.
+        other values may be the keys of that cache. With `for_cpu`, that includes a tensor on a GPU,
+        which would not follow the model back there.
         """
         buffers = _buffer_forms(model, loss).items()
         with_cache = {name for name, form in buffers if form != self._buffers.get(name, form)}
@@ -62,7 +65,7 @@ class ChangedValues:
                 modes[path] = bool(holder.entries[key])
             elif key not in holder.entries.get(CACHE_KEYS, ()):
                 try:
-                    changed[path] = holder.owner, _stored(holder.entries[key])
+                    changed[path] = holder.owner, _stored(holder.entries[key], for_cpu)
                 except _CannotStore:
                     with_cache.add(holder.owner)
         changed = {
@@ -78,7 +81,7 @@ class ChangedValues:
         state = {}
         for holder, key, path in self._changes(model, None):
             try:
-                state[path] = _stored(holder.entries[key])
+                state[path] = _stored(holder.entries[key], for_cpu=True)
             except _CannotStore:
                 continue
         return state
@@ -156,20 +159,22 @@ def _is_namespace(obj: Any) -> bool:
     return isinstance(obj, dict) and len(obj) <= MAX_ITEMS and all(type(k) is str for k in obj)
 
 
-def _form(value: Any, depth: int = 3) -> Any:
+def _form(value: Any, depth: int = 0) -> Any:
     """Return a summary of `value` that is equal in copies. Of a tensor, it has only the shape."""
-    if isinstance(value, (*PLAIN, np.generic)):
+    if isinstance(value, (*PLAIN, *_SCALARS, np.number, np.bool_)):
         return type(value), value if value == value else "nan"
     if isinstance(value, Tensor) and not value.is_nested:
         return Tensor, value.shape
-    if isinstance(value, np.ndarray):
-        return value.shape, hash(value.flat[:: value.size // 2**16 + 1].tobytes())
-    if depth == 3 and _is_namespace(value):  # it is compared as a holder
+    if isinstance(value, np.ndarray) and not value.dtype.hasobject:
+        return value.shape, hash(value.flat[:: value.size // MAX_COMPARED[0] + 1].tobytes())
+    if isinstance(value, set):
+        return set, len(value)
+    if not depth and _is_namespace(value):  # it is compared as a holder
         return dict
-    if depth and isinstance(value, (dict, *_SEQUENCES)):
+    if depth < len(MAX_COMPARED) and isinstance(value, dict | list | tuple | deque):
         items = value.items() if isinstance(value, dict) else value
-        hashes = [hash(_form(item, depth - 1)) for item in items]
-        return hash(tuple(sorted(hashes) if isinstance(value, set) else hashes))
+        sample = islice(items, 0, None, len(value) // MAX_COMPARED[depth] + 1)
+        return len(value), hash(tuple(_form(item, depth + 1) for item in sample))
     return type(value)
 
 
@@ -186,21 +191,24 @@ def _buffer_forms(model: nn.Module, loss: Any) -> dict[str, list[Any]]:
     return forms
 
 
-def _stored(value: Any, depth: int = 0) -> Any:
+def _stored(value: Any, for_cpu: bool, depth: int = 0) -> Any:
     """Return a copy of `value` that `load_safely` accepts. Raise _CannotStore if there is none."""
     if type(value) in _SCALARS or isinstance(value, np.number | np.bool_):
         return value
     if type(value) is Tensor and value.layout is torch.strided and not value.is_nested:
+        if for_cpu and not value.is_cpu:
+            raise _CannotStore
         return {"tensor": value.detach().to("cpu", copy=True).contiguous(), "is_cpu": value.is_cpu}
     if depth > 8:  # it may contain itself
         raise _CannotStore
+    stored = partial(_stored, for_cpu=for_cpu, depth=depth + 1)
     # `load_values` keeps the type of an attribute's container, but not of the containers within.
     if type(value) is dict or (isinstance(value, dict) and not depth):
-        return {_stored(key, depth + 1): _stored(item, depth + 1) for key, item in value.items()}
+        return {stored(key): stored(item) for key, item in value.items()}
     if type(value) in (list, tuple):
-        return type(value)(_stored(item, depth + 1) for item in value)
+        return type(value)(map(stored, value))
     if type(value) is deque and not depth:
-        return [_stored(item, depth + 1) for item in value]
+        return [*map(stored, value)]
     raise _CannotStore
 
 

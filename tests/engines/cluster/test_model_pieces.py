@@ -14,7 +14,7 @@ from decentral.engines.cluster import model_pieces
 from decentral.engines.cluster.pieces import blocks_of
 from decentral.engines.cluster.shared_evaluation import SharedEvaluation
 from decentral.engines.cluster.worker import ClusterWorker
-from decentral.engines.cluster.worker_evaluation import WorkerEvaluation
+from decentral.engines.cluster.worker_evaluation import Mean, WorkerEvaluation
 from decentral.engines.cluster.worker_parts import build_model
 from decentral.engines.experiment import build
 from decentral.tasks.batches.nests import tensors_in
@@ -75,7 +75,7 @@ def trained(experiment, change, processes=1, local_rank=0):
     module.norm.num_batches_tracked += change
     module.seen = [change]
     evaluation = WorkerEvaluation(experiment, 0, model, Snapshot(), local_rank)
-    evaluation.hold((model.x + change, model.b + change))
+    evaluation.hold(Mean(model.x + change, model.b + change, {}))
     return SimpleNamespace(
         _model=model,
         _evaluation=evaluation,
