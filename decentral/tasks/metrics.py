@@ -78,13 +78,13 @@ def loss_parts(result: Any) -> dict[str, Tensor]:
     del entries["loss"]
     parts = {}
     for name, value in entries.items():
+        if isinstance(value, Real):
+            parts[name] = torch.full((), float(value), dtype=torch.float64, device=device)
         # A subclass of Tensor, such as a shard, may not add to a plain tensor.
-        is_tensor = type(value) in (Tensor, nn.Parameter) and not value.is_complex()
-        if is_tensor and value.device == device:
+        elif type(value) in (Tensor, nn.Parameter) and not value.is_complex():
             parts[name] = value.detach().to(torch.float64, copy=True)
-        elif is_tensor or isinstance(value, Real):
-            number = float(value.detach() if is_tensor else value)
-            parts[name] = torch.full((), number, dtype=torch.float64, device=device)
+            if value.device != device:  # a copy from the host would wait for the GPU
+                parts[name] = torch.full((), value.item(), dtype=torch.float64, device=device)
     return parts
 
 

@@ -79,18 +79,21 @@ class LocalOptimizer:
         self._has_applied_new_lr = False
         self._unscaled: list[dict[str, Any]] = []  # the options that `_scale` has replaced
 
-    def descend(self, direction: Tensor) -> None:
-        """Step the optimizer with `direction` as the gradient, unless that has overflowed."""
+    def descend(self, direction: Tensor, is_gradient: bool = False) -> None:
+        """Step the optimizer with `direction` as the gradient, unless that has overflowed.
+
+        `is_gradient` says that `direction` is the computed gradient, to which nothing was added.
+        """
         unused = self.skipped_parameters()
         if self.scaling is None:
             if unused is None:
                 self._step(direction)
             else:
-                self._step_separately(direction, unused)
+                self._step_separately(direction, is_gradient, unused)
             return
         skips, taken, x = self.scaling.overflowed, self._step_counts(), self._x
         if unused is not None:
-            self._step_separately(direction, unused, skips)
+            self._step_separately(direction, is_gradient, unused, skips)
         elif isinstance(self.optimizer, ShapedOptimizer):
             self._step_without(skips, direction)
         elif not any(self.optimizer.state.values()) and skips.any():
@@ -115,12 +118,15 @@ class LocalOptimizer:
         return None
 
     def _step_separately(
-        self, direction: Tensor, unused: np.ndarray, skips: Tensor | None = None
+        self, direction: Tensor, is_gradient: bool, unused: np.ndarray, skips: Tensor | None = None
     ) -> None:
         """Step without the workers in `skips`, and the `unused` parameters whose direction is 0."""
         gradient = self.passes.gradient
-        moved = nonzero_parameters(direction, gradient.layout, unused)
-        moved = gradient.reduction.on_any_process(moved) if unused.any() else moved
+        moved = np.zeros_like(unused)
+        # A worker's other processes may step their gradient in ranges, without this collective.
+        if not is_gradient and unused.any():
+            moved = nonzero_parameters(direction, gradient.layout, unused)
+            moved = gradient.reduction.on_any_process(moved)
         skipped = unused & ~moved
         if skips is not None:
             skipped |= skips.unsqueeze(-1).cpu().numpy()
@@ -259,7 +265,8 @@ class LocalOptimizer:
         if correction is None and self.scaling is None and self.skipped_parameters() is None:
             return self.optimizer.step
         gradient = self.passes.gradient.value
-        return partial(self.descend, gradient if correction is None else gradient + correction)
+        direction = gradient if correction is None else gradient + correction
+        return partial(self.descend, direction, is_gradient=correction is None)
 
     def _start_stacked_step(
         self, step: int, comm: Comm, correction: Tensor | None, skips: Tensor
@@ -280,7 +287,7 @@ class LocalOptimizer:
         gradient = self.passes.gradient.value
         direction = gradient if correction is None else gradient + correction
         if (unused := self.skipped_parameters()) is not None:
-            apply = partial(self._step_separately, direction, unused, skips)
+            apply = partial(self._step_separately, direction, correction is None, unused, skips)
         elif is_together:
             apply = partial(self.descend, direction)
         elif is_shaped:

@@ -45,6 +45,12 @@ def task(workers, seed, routes: bool = True):
     return decentral.Task(Experts(routes), nn.functional.cross_entropy, (x, x[:, 1:].argmax(1)))
 
 
+def with_a_bad_sample(workers, seed):
+    made = task(workers, seed)
+    made.train.tensors[0][7, 1] = torch.nan
+    return made
+
+
 def config(**changes):
     base = {"workers": 3, "steps": 9, "dtype": "float64", "optimizer": ADAMW, "algorithm": LOCAL}
     base |= {"task": {"name": f"{__name__}:task", "batch_size": 2}, "network": {"compute_ms": 1}}

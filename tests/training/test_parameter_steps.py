@@ -9,10 +9,15 @@ import torch
 from torch import nn
 
 import decentral
+from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
 from decentral.engines.coordinator.coordinator import Coordinator
+from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
 from decentral.engines.simulator.fast.recorded_pass import CALLS_BEFORE
+from decentral.network.peer import PeerComm
+from decentral.network.tcp.groups import group_of_one
+from decentral.network.transport import Transport
 from decentral.training.model import gradient_buckets
 from decentral.training.optim.muon import Muon
 from decentral.training.optim.parameter_groups import Combined
@@ -200,6 +205,7 @@ ON_PROCESSES = CASES | {
     "recipe": RECIPE,
     "muon": {"optimizer": MUON},
     "freezing loss": FREEZING,
+    "tracking": {"algorithm": {"name": "gradient_tracking"}, "topology": "ring"},
 }
 
 
@@ -214,11 +220,37 @@ def test_paused_parameters_are_skipped_on_processes():
     assert_close(on_processes(config(), pauses=True), plain_loop(config(), freeze))
 
 
+def on_shard(rank, config):
+    """Train one worker of two processes, with pauses, and return its flat parameters."""
+    experiment = build(config)
+    model = build_model(experiment, experiment.task.model, "cpu", 2)
+    parts = WorkerParts(with_optimizer_for(experiment, model), 0, model, (rank, 2))
+    comm = PeerComm(None, Transport(group_of_one()))
+    replica = parts.replica(parts.gradient(parts.sampler([0])), comm, None)
+    run_with_pauses(replica, [model], config.steps)
+    if not config.ray.fsdp:
+        return model.gather(replica.x).numpy()
+    entries = model.state_entries(replica.x, model.b, {})
+    return nn.utils.parameters_to_vector([value for _, value in entries]).numpy()
+
+
+@pytest.mark.parametrize("fsdp", [False, True], ids=["replicated", "fsdp"])
+def test_paused_parameters_are_skipped_by_a_worker_of_two_processes(fsdp):
+    chosen = config(workers=1, ray={"processes_per_worker": 2, "fsdp": fsdp}, engine="ray")
+    found = run_on_ranks(2, on_shard, chosen, timeout_s=60)[0]
+    assert_close(torch.tensor(found), plain_loop(chosen, freeze))
+
+
 TWO = {"workers": 2, "ray": {"processes_per_worker": 2, "fsdp": False, "cpus_per_worker": 0.5}}
 ON_RAY = {
     "replicated": TWO | PARALLEL,
     "replicated muon": TWO | PARALLEL | {"optimizer": MUON, "gradient.accumulate": 2},
     "fsdp": TWO | {"ray.fsdp": True, "gradient.accumulate": 2},
+    "repair": {
+        "task.name": "tests.helpers.experts:with_a_bad_sample",
+        "steps": 12,
+        "ray.cpus_per_worker": 0.5,
+    },
     "a worker joins": {"faults": REJOINS, "ray.cpus_per_worker": 0.5},
     "a worker joins ddp": PARALLEL | {"faults": REJOINS, "ray.cpus_per_worker": 0.5},
 }

@@ -88,8 +88,8 @@ class StackedPass:
                 gradient = torch.zeros_like(leaf)
                 unused.append(index)
             gradients.append(gradient)
-        tensors = loss, *(buffers | assigned).values(), *gradients
-        return PassResults(tuple(each.detach() for each in tensors), unused, parts)
+        after = map(Tensor.detach, (buffers | assigned).values())
+        return PassResults((loss.detach(), *after, *gradients), unused, parts)
 
     def kept_bytes(self, model: FlatModel, models: Tensors, batch: Tensors) -> list[int]:
         """Run a vmapped forward pass, and return the bytes of each storage that autograd saves.

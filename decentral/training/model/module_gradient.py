@@ -313,7 +313,7 @@ class ModuleGradient:
                 self.reduction.unused[k] = True
 
     def _has_unnoticed_gradient(self, k: int) -> bool:
-        """Return whether parameter `k` has a gradient that a hook of the user has written, say."""
+        """Return whether parameter `k` has a gradient that `_usage` cannot see, as from a hook."""
         parameter = self._module.parameters[k]
         if parameter.grad is None:
             return False
