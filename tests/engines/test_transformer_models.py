@@ -105,6 +105,8 @@ def test_a_compiled_model_that_0_7_has_trained_continues(tmp_path, monkeypatch):
             tmp_path, **{"filter": "data"} if hasattr(tarfile, "data_filter") else {}
         )
     monkeypatch.syspath_prepend(tmp_path)
+    # That release evaluated with the first worker's frozen parameter, instead of the mean.
+    monkeypatch.setattr("decentral.engines.simulator.engine.differing_in_simulator", lambda _: {})
     resumed = decentral.resume(tmp_path / "run")
     expected = json.loads((tmp_path / "expected.json").read_text())
     assert resumed.metrics.eval_loss.tolist() == pytest.approx(expected, rel=1e-9)

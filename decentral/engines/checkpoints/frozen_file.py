@@ -98,7 +98,7 @@ def _redirect_functions_(task: Task, copies: dict[int, Any]) -> None:
         if not (holds_tensor or Rebinder(copies).parts_reached_by(function)):
             return function
         holder = nn.Module()
-        holder.functions = [function]
+        vars(holder)["functions"] = [function]
         memo = {id(part): part for part in data_parts(task, [function], copies)} | copies
         memo |= {id(part): part for part in uncopyable_parts([function], memo)}
         return vars(copy_with_memo(holder, memo))["functions"][0]

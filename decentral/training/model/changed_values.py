@@ -59,7 +59,8 @@ class ChangedValues:
         """
         buffers = _buffer_forms(model, loss).items()
         with_cache = {name for name, form in buffers if form != self._buffers.get(name, form)}
-        modes, changed = {}, {}
+        modes: dict[str, Any] = {}
+        changed: dict[str, tuple[str, Any]] = {}  # the owner and the stored value, by path
         for holder, key, path in self._changes(model, loss):
             if key == MODE:
                 modes[path] = bool(holder.entries[key])
@@ -89,10 +90,11 @@ class ChangedValues:
     def _changes(self, model: nn.Module, loss: Any) -> Iterator[tuple[_Holder, str, str]]:
         """Yield the holder, the key and the path of each value that has changed."""
         for name, holder in _holders(model, loss).items():
-            forms = self._forms.get(name)
-            for key, value in _entries(holder) if forms is not None else ():
+            if name not in self._forms:  # a new object is a change of the one that holds it
+                continue
+            for key, value in _entries(holder):
                 is_recomputed = isinstance(value, Tensor) and value.requires_grad
-                if not is_recomputed and (forms or {}).get(key) != _form(value):
+                if not is_recomputed and self._forms[name].get(key) != _form(value):
                     yield holder, key, f"{name}.{key}"
 
 
@@ -128,7 +130,8 @@ def _holders(model: nn.Module, loss: Any) -> dict[str, _Holder]:
     holders = {}
     seen = set()
     # Layers come first, so that their paths do not depend on which other objects refer to them.
-    pending = deque((name, layer, name) for name, layer in model.named_modules(prefix="model"))
+    layers = model.named_modules(prefix="model")
+    pending: deque[tuple[str, Any, str]] = deque((name, layer, name) for name, layer in layers)
     pending.append(("loss", loss.__self__ if isinstance(loss, MethodType) else loss, "loss"))
     while pending:
         name, obj, owner = pending.popleft()
