@@ -204,7 +204,7 @@ def test_a_restart_restores_a_tensor_also_in_the_loss_that_shares_it(is_module, 
             model.prototypes = shared
             return model
 
-        loss = Projected(shared) if is_module else lambda y, t: F.mse_loss(y @ shared, t)
+        loss = Projected(shared) if is_module else lambda y, t: F.mse_loss(y @ shared.to(y), t)
         result = run(make, loss, **keys)
         assert shared.equal(initial)
         return result
