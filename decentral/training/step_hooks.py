@@ -72,7 +72,7 @@ class StepHooks:
             trained[key].requires_grad = False
         seed_generators(seed, model.device)
         try:
-            _call_hook(name, model.module, now)
+            call_hook(name, model.module, now)
         finally:
             frozen = (key for key, parameter in trained.items() if not parameter.requires_grad)
             self.paused = model.paused = frozenset(frozen)
@@ -87,7 +87,8 @@ def _epoch_at(position: int, epoch_steps: int | None) -> int | None:
 
 
 @torch.no_grad()
-def _call_hook(name: str, module: nn.Module, now: Now) -> None:
+def call_hook(name: str, module: nn.Module, now: Now) -> None:
+    """Call the copy of the hook `name` that belongs to `module`."""
     own_functions(module)[name](model_and_loss(module)[0], now)
 
 
@@ -132,7 +133,7 @@ def with_hooks(
         before = Snapshot(module.parameters(), model=module, loss=task.loss_for(module))
         parameters = dict(module.named_parameters())
         try:
-            _call_hook(BEFORE_STEP, module, first)
+            call_hook(BEFORE_STEP, module, first)
             _check_parameters(BEFORE_STEP, parameters, module)
         except Exception as error:
             message = f"before_step fails in the first step: {error_with_frames(error)}"
@@ -165,7 +166,7 @@ def _try_hooks(task: Task, given: Task, first: Now, last: Now) -> set[str]:
         for name in task.hooks:
             with trials.optional(given):
                 originals = Snapshot(model=given.model, loss=given.loss)
-                _call_hook(name, module, now)
+                call_hook(name, module, now)
                 changes = originals.changes()
             for key, (parameter, flag) in flags.items():
                 if parameter.requires_grad != flag:

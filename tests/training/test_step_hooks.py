@@ -332,6 +332,20 @@ def test_a_worker_that_joins_gets_what_earlier_calls_have_set():
     torch.testing.assert_close(*states)
 
 
+def test_a_queue_that_the_hook_fills_stays_with_its_worker():
+    def loss(model, batch):
+        model.keys = F.normalize(model(batch[0]).detach())
+        return classify(model, batch)
+
+    def enqueue(model, now):
+        model.queue.chunk(3)[now.step % 3].copy_(model.keys)
+
+    model = mlp()
+    model.register_buffer("queue", torch.zeros(12, 3))
+    queue = run(task_with(model, loss, after_step=enqueue)).model.queue
+    assert queue.norm(dim=1).tolist() == pytest.approx([1] * 12)
+
+
 def test_random_numbers_in_a_hook_keep_equal_models_equal():
     task = task_with(after_step=lambda model, now: model[0].bias.add_(torch.randn(7)))
     result = run(task, algorithm="parallel_sgd", topology=None)

@@ -5,6 +5,7 @@ not depend on what was there. A running statistic fails at least one of these ch
 """
 
 from collections.abc import Callable, Mapping
+from contextlib import suppress
 
 import torch
 from torch import Tensor
@@ -12,9 +13,11 @@ from torch import Tensor
 from decentral.engines.data.batch_size import processes_of
 from decentral.engines.experiment import Experiment
 from decentral.tasks import Reader
+from decentral.tasks.hooks import AFTER_STEP, Now
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_pass import ModulePass
+from decentral.training.step_hooks import call_hook
 
 # A trial fills the buffers with a value that no pass is likely to write. A queue that shifts then
 # also changes only in a growing part.
@@ -25,11 +28,13 @@ Passes = Callable[[Mapping[str, float], int], list[dict[str, Tensor]]]
 
 
 def find_queues(experiment: Experiment, model: FlatModel) -> tuple[str, ...]:
-    """Return the names of the queues among the buffers that a first pass has changed in `model`."""
+    """Return the names of the queues, after a first pass of `model`."""
+    has_hook = experiment.task.after_step is not None  # which that pass has not called
     names = [
         name
         for name, initial in model.buffers.views(model.b).items()
-        if not name.endswith(("running_mean", "running_var")) and _has_changed(model, name, initial)
+        if not name.endswith(("running_mean", "running_var")) and initial.numel() > 1
+        if has_hook or _has_changed(model, name, initial)
     ]
     queues = []
     if names:
@@ -48,7 +53,7 @@ def find_queues(experiment: Experiment, model: FlatModel) -> tuple[str, ...]:
 
 def _has_changed(model: FlatModel, name: str, initial: Tensor) -> bool:
     buffer = getattr(model.layer_of(name), name.rpartition(".")[2])
-    if buffer is None or buffer.shape != initial.shape or buffer.numel() < 2:
+    if buffer is None or buffer.shape != initial.shape:
         return False
     return not buffer.to(initial.dtype).allclose(initial, rtol=0, atol=0, equal_nan=True)
 
@@ -68,8 +73,11 @@ def _trial_passes(experiment: Experiment, model: FlatModel) -> Passes:
             with trials.restoring_module(model, task), torch.no_grad():
                 for name, buffer in buffers.items():
                     buffer.fill_(fills[name])
-                for _ in range(count):
+                for step in range(count):
                     trials.run_pass(model, lambda: module.loss(batch, sampler.seed(0)))
+                    if task.after_step is not None:
+                        with suppress(Exception):  # it may need the numbers of callbacks
+                            call_hook(AFTER_STEP, model.module, Now(step, config.steps, 0, {}))
                     results.append({name: model.module.get_buffer(name).clone() for name in fills})
         finally:
             for name, buffer in buffers.items():
