@@ -100,6 +100,31 @@ def with_freezing_loss(workers, seed):
     return decentral.Task(task.model, freezing_loss, task.train)
 
 
+class AddsToGrad(torch.autograd.Function):
+    """Adds to the gradient of a bias itself, as a fused kernel does."""
+
+    @staticmethod
+    def forward(context, x, bias):
+        context.bias = bias
+        return x + bias
+
+    @staticmethod
+    def backward(context, gradient):
+        if context.bias.grad is None:
+            context.bias.grad = torch.zeros_like(context.bias)
+        context.bias.grad += gradient.sum(0)
+        return gradient, None
+
+
+def fused_loss(model, batch):
+    return nn.functional.cross_entropy(AddsToGrad.apply(model(batch[0]), model.never), batch[1])
+
+
+def with_fused_loss(workers, seed):
+    task = experts.task(workers, seed)
+    return decentral.Task(task.model, fused_loss, task.train)
+
+
 FREEZING = {"task.name": f"{__name__}:with_freezing_loss"}
 
 
@@ -205,6 +230,7 @@ ON_PROCESSES = CASES | {
     "recipe": RECIPE,
     "muon": {"optimizer": MUON},
     "freezing loss": FREEZING,
+    "a function that writes grad": {"task.name": f"{__name__}:with_fused_loss"},
     "tracking": {"algorithm": {"name": "gradient_tracking"}, "topology": "ring"},
 }
 

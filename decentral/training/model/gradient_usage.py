@@ -8,20 +8,34 @@ from torch.autograd.graph import Node, get_gradient_edge
 
 
 class GradientUsage:
-    """Adds the index of a watched parameter to `used` when a backward pass gives it a gradient."""
+    """Adds the index of a watched parameter to `used` when a backward pass gives it a gradient.
+
+    Attributes:
+        bypassed: The parameters for which a backward function has ever returned None. It may have
+            added to `grad` itself, as fused kernels do.
+    """
 
     def __init__(self) -> None:
         self.used: set[int] = set()
+        self.bypassed: set[int] = set()
         self._accumulators: list[Node] = []  # autograd would otherwise free them, with their hooks
 
     def watch(self, index: int, parameter: Tensor) -> None:
         """Watch `parameter`, which requires a gradient, for as long as this object exists."""
         # Unlike a hook of the tensor, this one is not copied with the module.
         accumulator = get_gradient_edge(parameter).node
-        accumulator.register_prehook(partial(_note, self.used, index, parameter))
+        accumulator.register_prehook(partial(_note, self.used, self.bypassed, index, parameter))
         self._accumulators.append(accumulator)
 
 
-def _note(used: set[int], index: int, parameter: Tensor, given: Sequence[Tensor | None]) -> None:
-    if given[0] is not None and parameter.requires_grad:
+def _note(
+    used: set[int],
+    bypassed: set[int],
+    index: int,
+    parameter: Tensor,
+    given: Sequence[Tensor | None],
+) -> None:
+    if given[0] is None:
+        bypassed.add(index)
+    elif parameter.requires_grad:
         used.add(index)

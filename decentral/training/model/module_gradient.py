@@ -314,11 +314,15 @@ class ModuleGradient:
 
     def _has_unnoticed_gradient(self, k: int) -> bool:
         """Return whether parameter `k` has a gradient that `_usage` cannot see, as from a hook."""
-        parameter = self._module.parameters[k]
+        parameter, view = self._module.parameters[k], self._memory.views[k]
         if parameter.grad is None:
             return False
-        is_watched = type(parameter) is nn.Parameter or self._model.has_collective_passes
-        return not is_watched or bool(self._memory.views[k].any())
+        if parameter.grad is not view and not self._model.has_collective_passes:
+            return True  # FSDP, in contrast, gives zeros to an unused parameter
+        stalls_backward = self._on_range is not None and not view.is_cpu
+        if stalls_backward and k not in self._usage.bypassed:
+            return False
+        return bool(view.any())
 
     def _weighted(
         self, counted: Tensor, targets: Tensor, earlier: Sequence[Tensor | None]
