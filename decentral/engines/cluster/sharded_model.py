@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 import torch
 import torch.distributed as dist
@@ -75,7 +75,7 @@ class ShardedModel(FlatModel):
         for names, value in distinct_values(self.module.state_dict(keep_vars=True)):
             if isinstance(value, DTensor):
                 if given := counters.keys() & {*names}:  # a shard of the mean teacher
-                    value = value.clone()
+                    value = cast(DTensor, value.clone())
                     local(value).copy_(counters[given.pop()])
                 yield names, value.full_tensor()
             else:

@@ -17,7 +17,7 @@ from decentral.training.model.changed_tensors import (
     without_large_base,
 )
 from decentral.training.model.flat_model import FlatModel, Tensors
-from decentral.training.model.module_pass import ModulePass
+from decentral.training.model.module_pass import ModulePass, PassResults
 from decentral.training.step_hooks import Edit
 from decentral.utils.states import copy_to_host
 
@@ -76,8 +76,8 @@ class WorkerModules:
         seed: int,
         differentiates: bool,
         scale: Tensor | None,
-    ) -> Tensors:
-        """Run one pass on the module of `worker`, and return `(loss, *buffers, *gradients)`.
+    ) -> PassResults:
+        """Run one pass on the module of `worker`.
 
         `models` holds the worker's parameters followed by its buffers. All tensors have a leading
         axis of size 1. Gradients are computed only if `differentiates` is true, and multiplied by
