@@ -26,6 +26,7 @@ class Experts(nn.Module):
         self.routes = routes
         self.never = nn.Parameter(torch.ones(3))
         self.zero = nn.Parameter(torch.ones(1))  # its gradient is 0, and not None
+        self.rare_zero = nn.Parameter(torch.ones(1))  # likewise, but only in some batches
         self.body = nn.Linear(4, 5)
         self.experts = nn.ModuleDict({str(k): nn.Linear(5, 3) for k in range(7)})
 
@@ -34,6 +35,8 @@ class Experts(nn.Module):
         if not self.routes:
             return self.experts["0"](hidden)
         chosen = (x[:, 0].abs() * 100).long() % len(self.experts)
+        if (chosen == 0).any():
+            hidden = hidden + 0 * self.rare_zero
         return torch.stack(
             [self.experts[str(int(k))](h) for k, h in zip(chosen, hidden, strict=True)]
         )

@@ -14,6 +14,7 @@ from tests.helpers.runs import crash
 pytestmark = pytest.mark.slow
 
 ASYNCHRONOUS = {"algorithm": {"name": "ad_psgd"}, "topology": "ring"}
+ASYNCHRONOUS |= {"network.stragglers": {"probability": 0.4, "slowdown": 2.5}}
 BY_TARGETS = {"gradient": {"mean_over": "targets", "accumulate": 2}}
 CASES = {
     "stacked": {},

@@ -33,10 +33,11 @@ pytestmark = pytest.mark.slow
 PARALLEL = {"algorithm": {"name": "parallel_sgd"}}
 STACKED = {"task.routes": False}
 ASYNCHRONOUS = {"algorithm": {"name": "ad_psgd"}, "topology": "ring"}
+ASYNCHRONOUS |= {"network.stragglers": {"probability": 0.4, "slowdown": 2.5}}
 NADAM = {"optimizer": {"name": "nadam", "lr": 0.05, "weight_decay": 0.1}}
 SHAPED = {"optimizer": {"name": "adafactor", "lr": 0.05, "weight_decay": 0.1}}
 MUON = {"matrices": {"name": "muon", "lr": 0.05, "params": ["experts"]}, "others": ADAMW}
-RECIPE = {"algorithm.ddp_recipe": True, "algorithm.ddp_warmup": 2}
+RECIPE = {"algorithm.ddp_recipe": True, "algorithm.ddp_warmup": 2, "optimizer.betas": [0.8, 0.9]}
 REJOINS = [{"kind": "kill", "worker": 2, "step": 2}, {"kind": "join", "worker": 2, "step": 5}]
 CASES = {
     "adamw": {},
@@ -75,9 +76,11 @@ def test_muon_and_groups_equal_a_plain_loop():
 
 
 def with_spare_layer(workers, seed):
-    model = nn.Linear(4, 3)
-    model.spare = nn.Linear(2, 2)
-    return replace(experts.task(workers, seed), model=model)
+    """The unused parameter comes first, so its bucket is the last of a backward pass."""
+    task = experts.task(workers, seed)
+    model = nn.Sequential(nn.Linear(4, 5), nn.Tanh(), nn.Linear(5, 3))
+    model.spare = nn.Parameter(torch.ones(2))
+    return replace(task, model=model)
 
 
 def test_replayed_passes_skip_an_unused_layer():
@@ -126,6 +129,21 @@ def with_fused_loss(workers, seed):
 
 
 FREEZING = {"task.name": f"{__name__}:with_freezing_loss"}
+
+
+def test_a_callback_may_let_a_stacked_loss_freeze_a_parameter():
+    def loss(model, batch):
+        if state["is_frozen"]:
+            model.body.weight.requires_grad = False
+        return nn.functional.cross_entropy(model(batch[0]), batch[1])
+
+    def before_step(model, step):
+        state["is_frozen"] = step >= 3
+
+    state, task = {"is_frozen": False}, experts.task(3, 0, routes=False)
+    chosen = config(task={"name": decentral.Task(task.model, loss, task.train), "batch_size": 2})
+    found = trained(chosen, callbacks=[lambda progress: before_step(None, progress.step)])
+    assert_close(found, plain_loop(chosen, before_step))
 
 
 def test_a_loss_may_freeze_parameters_for_some_steps():
@@ -228,6 +246,12 @@ ON_PROCESSES = CASES | {
     "late": PARALLEL | {"ray.send_early": False},
     "gossip": NADAM | {"algorithm": {"name": "gossip_sgd"}, "topology": "ring"},
     "recipe": RECIPE,
+    "unused in the last bucket": NADAM
+    | {
+        "algorithm": {"name": "gossip_sgd"},
+        "topology": "ring",
+        "task.name": f"{__name__}:with_spare_layer",
+    },
     "muon": {"optimizer": MUON},
     "freezing loss": FREEZING,
     "a function that writes grad": {"task.name": f"{__name__}:with_fused_loss"},

@@ -15,6 +15,7 @@ MIN_CHANNELS_LAST = 4  # from this number of channels, a CPU pools faster in cha
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
 PRODUCTS = (torch.matmul, Tensor.matmul, Tensor.__matmul__)
 VIEWS = (Tensor.view, Tensor.view_as, torch.view_as_complex)
+SET_REQUIRES_GRAD = getattr(Tensor.requires_grad, "__set__", None)
 IGNORE_INDEX = -100  # torch's default
 FEW_CLASSES = 16  # fewer classes do not fill a SIMD register
 
@@ -55,6 +56,8 @@ class StackedLayers(TorchFunctionMode):
         embeddings.
         """
         options = kwargs or {}
+        if func == SET_REQUIRES_GRAD:  # vmap would ignore it, unlike `requires_grad_`
+            raise RuntimeError("a stacked pass cannot freeze a parameter")
         rectified, self._rectified = self._rectified, None  # a later function may overwrite it
         if func is nn.functional.linear and not options and args[0].dim() == 2:
             x, weight, *bias = args
