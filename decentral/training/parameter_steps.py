@@ -104,7 +104,7 @@ class ParameterSteps:
         for block in self._equal_blocks(np.stack([skipped, undecayed]), place):
             first = block.rows.start, block.parameters.start
             if not skipped[first]:
-                calls[self._scalars["step"][first] == 0, undecayed[first]].append(block)
+                calls[self._scalars["step"][first] == 0, bool(undecayed[first])].append(block)
         if not calls or not all(map(self._state_of, self._tensors())):
             calls.setdefault((True, False), [])  # creates the state, and satisfies a scheduler
         groups = optimizer.param_groups

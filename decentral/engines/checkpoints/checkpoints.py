@@ -283,6 +283,8 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         "clock": [],
         "links": [],
         "option_forms": [],
+        "values": [],
+        "loss_parts": [],
         "order": template["order"] and template["order"] | {"members": []},
         "progress": template["progress"] | {"evaluations": []},
         "pace": template["pace"] and [],
@@ -297,6 +299,8 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         and all(isinstance(share, int | float) for share in state["pace"] or ())
         and all(type(i) is int and i in workers for i in (*members, *state["away"]))
         and all(_is_column(item) for item in state["unwritten"])
+        and all(_same_structure(item, ["", 0.0]) for item in state["values"])
+        and all(_same_structure(item, ["", 0.0, 0.0]) for item in state["loss_parts"])
         and all(_same_structure(item, 0.0) for item in before_average["consensus"])
         and all(_same_structure(item, ["", 0, 0.0]) for item in before_average["metrics"])
         and len(members) > 0
