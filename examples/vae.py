@@ -90,7 +90,8 @@ def main() -> None:
         }
     figure = Figure(figsize=(9, 3.2), layout="constrained")
     for axes, (title, row) in zip(figure.subplots(len(rows)), rows.items(), strict=True):
-        axes.imshow(torch.cat([*row.view(-1, 8, 8)], dim=1), cmap="gray_r", vmin=0, vmax=1)
+        side_by_side = torch.cat([*row.view(-1, 8, 8)], dim=1)
+        axes.imshow(side_by_side.numpy(), cmap="gray_r", vmin=0, vmax=1)
         axes.set(title=title, xticks=[], yticks=[])
     figure.savefig(args.out / "digits.png")
     print(f"the digits are in {args.out / 'digits.png'}")

@@ -76,6 +76,8 @@ STREAM = task(train=decentral.Stream(lambda *_: [(torch.ones(2), torch.tensor(0)
 SAMPLED = task(train=DataLoader([(torch.ones(2), 0)] * 64, 2, sampler=range(32)))
 
 REFUSED = {
+    "task: before_step needs steps": gossip("ad_psgd") | task(before_step=print),
+    "task: after_step gets one model": gossip("dpa", steps=50) | task(after_step=print),
     "buffers: cannot be averaged": fault("delay", probability=0.5, steps=1)
     | gossip("gasloc", period=4, delay=1)
     | task(nn.BatchNorm1d(2)),

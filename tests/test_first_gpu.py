@@ -85,20 +85,18 @@ def with_changed_class_weights(folder):
     for name, sim in {"gpu": GPU, "cpu": CPU}.items():
         loss = nn.CrossEntropyLoss(torch.tensor([1.0, 5.0], dtype=torch.float64))
 
-        def change(progress, loss=loss):
-            loss.weight[0] = 1 + progress.step
+        def change(model, now, loss=loss):
+            loss.weight[0] = 1 + now.step
 
-        keys = {"out": folder / name, "callbacks": [change], "record": {"every": 2}}
-        keys["checkpoint"] = {"every": 6}
-        results += [weights(run(classifier(loss), sim, **keys))]
+        task = partial(classifier, loss, before_step=change)
+        keys = {"out": folder / name, "record": {"every": 2}, "checkpoint": {"every": 6}}
+        results += [weights(run(task(), sim, **keys))]
         for steps, device in (12, sim), (18, CPU):
-            results += [
-                weights(run(classifier(loss), device, steps=steps, auto_resume=True, **keys))
-            ]
+            results += [weights(run(task(), device, steps=steps, auto_resume=True, **keys))]
     return results[:3], results[3:]
 
 
-def test_a_callback_and_a_resume_reach_class_weights_on_the_gpu(tmp_path):
+def test_a_hook_and_a_resume_reach_class_weights_on_the_gpu(tmp_path):
     torch.testing.assert_close(*run_on_gpu(with_changed_class_weights, tmp_path))
 
 

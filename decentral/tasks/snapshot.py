@@ -20,12 +20,11 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-PLAIN = (bool, int, float, complex, str, bytes, type(None))
+from decentral.utils.object_walk import MAX_ITEMS, MODULE_DICTS, PLAIN
+
 RANDOM_STATES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NOT_STATE = (type, FunctionType, ModuleType)
-MODULE_DICTS = ("_modules", "_parameters", "_buffers")  # their entries count as attributes
-# To stay fast, a snapshot does not descend into longer containers or copy larger arrays.
-MAX_ITEMS, MAX_BYTES = 2**10, 2**20
+MAX_BYTES = 2**20  # to stay fast, a snapshot does not copy larger arrays
 SAMPLE_SIZE = 2**12  # numbers of a larger tensor, which show most writes through `.data`
 TINY_SIZE = 16
 _ABSENT = object()

@@ -21,7 +21,6 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import first_line
 from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
-from decentral.tasks.object_paths import walk
 from decentral.tasks.task import OWN_FUNCTIONS, Task, own_functions
 from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
 from decentral.training.model.closures import Rebinder
@@ -30,6 +29,7 @@ from decentral.training.model.shared_parts import data_parts, uncopyable_parts
 from decentral.training.model.user_objects import functions_of
 from decentral.utils.files import atomic
 from decentral.utils.messages import say, warn
+from decentral.utils.object_walk import walk
 from decentral.utils.states import load_safely, save_state
 from decentral.utils.units import first_few
 

@@ -1,11 +1,10 @@
 """The gradient of a model that FSDP shards, whose processes may use different parameters."""
 
-from typing import Any
-
 import torch
 from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
 
+from decentral.engines.cluster.sharded_model import ShardedModel
 from decentral.training.model.module_gradient import ModuleGradient
 
 
@@ -18,17 +17,15 @@ class ShardedGradient(ModuleGradient):
         shards = zip(self.layout.shapes, self._module.parameters, strict=True)
         pending = dict(enumerate(shards))
 
-        def before_pass(*_: object) -> None:
+        def after_gather() -> None:
             for index, (name, shard) in [*pending.items()] if torch.is_grad_enabled() else ():
                 gathered = module.get_parameter(name)
                 if gathered is not shard and gathered.requires_grad:
                     watch(index, gathered)
                     del pending[index]
 
-        uncompiled: Any = torch.compiler.disable
-        for unit in module.modules():
-            if isinstance(unit, FSDPModule):
-                unit.register_forward_pre_hook(uncompiled(before_pass))
+        assert isinstance(self._model, ShardedModel), "only FSDP gathers parameters"
+        self._model.after_gather.append(after_gather)
         # Otherwise FSDP pairs the processes' gradients by their order. Older versions lack this.
         reduce_unused = getattr(module, "set_reduce_scatter_unused_params", None)
         if reduce_unused is not None:

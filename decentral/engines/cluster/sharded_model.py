@@ -1,7 +1,8 @@
 """A model that is sharded with FSDP over the processes of one worker."""
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, TypeVar, cast
 
 import torch
@@ -21,6 +22,9 @@ class ShardedModel(FlatModel):
     """A `FlatModel` sharded over the default process group; `x` holds this process's shard.
 
     All processes must call the methods in the same order.
+
+    Attributes:
+        after_gather: Functions to call in each pass, once a block's parameters are gathered.
     """
 
     has_collective_passes = True
@@ -44,8 +48,11 @@ class ShardedModel(FlatModel):
         self._root = fully_shard(module, mesh=mesh)
         super().__init__(module, dtype, device, autocast)
         self.takes_vmap = False
+        self.after_gather: list[Callable[[], None]] = []
+        uncompiled: Any = torch.compiler.disable
         for unit in module.modules():
             if isinstance(unit, FSDPModule):
+                unit.register_forward_pre_hook(uncompiled(partial(_call_all, self.after_gather)))
                 _keep_changes_of_frozen(unit)
 
     def __call__(
@@ -97,6 +104,11 @@ class ShardedModel(FlatModel):
             [*parameters.values(), *buffers.values()],
             [*targets, *(module.get_buffer(name) for name in buffers)],
         )
+
+
+def _call_all(functions: Sequence[Callable[[], None]], *_: object) -> None:
+    for function in functions:
+        function()
 
 
 def _keep_changes_of_frozen(unit: nn.Module) -> None:

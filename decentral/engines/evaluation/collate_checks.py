@@ -16,8 +16,8 @@ from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.nests import nodes, tensors_in
 from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
 from decentral.tasks.loaders import batch_sizes
-from decentral.tasks.object_paths import walk
 from decentral.utils.generators import seed_generators
+from decentral.utils.object_walk import walk
 
 TRIALS = 4  # an augmentation may apply to only some batches
 

@@ -8,9 +8,9 @@ from typing import Any
 
 from torch.utils.data import Dataset
 
-from decentral.tasks.object_paths import ABSENT, walk
 from decentral.tasks.snapshot import is_library_class, is_same
 from decentral.training.model.closures import names_used_by
+from decentral.utils.object_walk import ABSENT, walk
 
 MAX_SETTINGS = 64  # a longer collection holds samples
 

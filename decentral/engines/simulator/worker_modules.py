@@ -7,7 +7,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from decentral.tasks import Task
-from decentral.tasks.snapshot import PLAIN, Snapshot
+from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
     ChangedTensors,
@@ -19,6 +19,7 @@ from decentral.training.model.changed_tensors import (
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_pass import ModulePass, PassResults
 from decentral.training.step_hooks import Edit
+from decentral.utils.object_walk import PLAIN
 from decentral.utils.states import copy_to_host
 
 
@@ -108,7 +109,7 @@ class WorkerModules:
         )
 
     def _is_common(self, name: str) -> bool:
-        """Return whether `name` is a value of the shared loss that only callbacks have changed."""
+        """Return whether `name` is a value of the shared loss that no pass has changed."""
         if self._loss is None or not name.startswith("loss."):
             return False
         return not any(f"{each}.".startswith(f"{name}.") for each in self._per_worker_names)

@@ -21,11 +21,11 @@ from torch import Tensor
 from torch.utils.data import Dataset, DistributedSampler
 
 from decentral.errors import UserError, first_line
-from decentral.tasks.object_paths import walk
 from decentral.tasks.snapshot import RANDOM_STATES
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import forked_generators, seed_generators
 from decentral.utils.messages import warn_once
+from decentral.utils.object_walk import walk
 
 _EPOCHS = int.from_bytes(b"sampler", "little")  # separates this from other uses of the seed
 # A sampler is taken to be endless if an epoch exceeds both limits, or else the third.

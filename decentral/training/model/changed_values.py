@@ -18,9 +18,10 @@ from torch import Tensor, nn
 from torch.utils.data import Dataset
 
 from decentral.network.checksums import digest
-from decentral.tasks.snapshot import MAX_ITEMS, NOT_STATE, PLAIN, is_library_class
+from decentral.tasks.snapshot import NOT_STATE, is_library_class
 from decentral.training.model.buffer_caches import CACHE_KEYS
 from decentral.training.model.flat_model import is_persistent
+from decentral.utils.object_walk import MAX_ITEMS, PLAIN
 
 MODE = "training"
 _SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from decentral.config.schema import Config
 from decentral.tasks import fetch
 from decentral.tasks.compiled import original
-from decentral.tasks.object_paths import walk
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import OWN_FUNCTIONS, Metric, Task, is_stateful
 from decentral.training.model import trials
@@ -34,6 +33,7 @@ from decentral.training.model.shared_parts import (
     uncopyable_parts,
 )
 from decentral.training.model.user_objects import OwnFunctions, UserObjects, functions_of
+from decentral.utils.object_walk import walk
 
 STEP = 0.01  # added to the trained parameters in a trial, in place of a step of the optimizer
 

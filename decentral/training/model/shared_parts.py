@@ -16,9 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.network.checksums import digest
-from decentral.tasks.object_paths import walk
 from decentral.tasks.snapshot import MAX_BYTES, is_library_class
 from decentral.tasks.task import Task
+from decentral.utils.object_walk import walk
 
 _HOLDERS = (dict, list, tuple, MethodType, partial, Namespace, nn.Module)
 

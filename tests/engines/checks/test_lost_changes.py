@@ -347,6 +347,27 @@ class Tempered(nn.Module):
         return F.cross_entropy(output / (self.temperature * self.number), target)
 
 
+def test_a_stream_still_changes_a_loss_with_state_after_a_resume(tmp_path):
+    class Counting(Tempered):
+        calls = 0
+
+        def forward(self, output, target):
+            self.calls += self.training
+            return super().forward(output, target)
+
+    def train(**overrides):
+        def samples(worker, epoch):
+            loss.number = 1.0 + epoch
+            yield from data
+
+        model, loss, data = new_model(), Counting(), points()[:8]
+        return run(model, loss, overrides=overrides, train=decentral.Stream(samples))
+
+    train(out=tmp_path, steps=3, checkpoint={"every": 3})
+    resumed = train(out=tmp_path, auto_resume=True, checkpoint={"every": 3})
+    torch.testing.assert_close(resumed.model.state_dict(), train().model.state_dict())
+
+
 def tempered(workers, seed, holds_model: bool, change: str):
     model = new_model()
     loss = Tempered(model if holds_model else None)

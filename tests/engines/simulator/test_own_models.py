@@ -123,6 +123,10 @@ def plain_loop(config, make_model, make_loss):
         if (step + 1) % PERIOD == 0:
             average(models)
     average(models)
+    with torch.no_grad():
+        for same in zip(*(model.parameters() for model in models), strict=True):
+            if not same[0].requires_grad:  # the mean model has the mean teacher
+                same[0].copy_(torch.stack(same).mean(0))
     state = copy.deepcopy(models[0].state_dict())
     with torch.no_grad():
         models[0].eval()

@@ -143,26 +143,6 @@ def test_a_trained_loss_is_returned_with_its_values():
     assert run(Annealed, loss).loss_module.batches == 9
 
 
-def test_a_callback_still_changes_the_loss_after_a_resume(tmp_path):
-    def train(**keys):
-        loss = WarmedUp()
-        loss.weight = 1.0
-        loss.register_forward_hook(lambda layer, _, value: value * layer.weight)
-
-        def anneal(progress):
-            loss.weight = 0.5 if progress.step in (1, 2, 5, 6) else 1.0
-            if progress.step == 4 and "out" in keys:
-                loss.weight = 1.0 + 1e-14
-                progress.stop()
-
-        return run(Annealed, loss, callbacks=[anneal], **keys)
-
-    train(out=tmp_path, auto_resume=True)
-    torch.testing.assert_close(
-        train(out=tmp_path, auto_resume=True).model.weight, train().model.weight
-    )
-
-
 def test_containers_keep_their_types_and_a_switched_mode_is_restored():
     def make():
         model = nn.Sequential(nn.Linear(1, 1), nn.Dropout())

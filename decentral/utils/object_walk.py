@@ -10,8 +10,9 @@ from typing import Any
 import numpy as np
 from torch import Tensor, nn
 
-from decentral.tasks.snapshot import MAX_ITEMS, MODULE_DICTS, PLAIN
-
+PLAIN = (bool, int, float, complex, str, bytes, type(None))
+MODULE_DICTS = ("_modules", "_parameters", "_buffers")  # their entries count as attributes
+MAX_ITEMS = 2**10  # a longer container holds data
 ABSENT: Any = object()
 _LEAVES = (*PLAIN, type, ModuleType, Tensor, np.ndarray)
 _REFERENCES = {

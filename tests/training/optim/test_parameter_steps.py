@@ -131,7 +131,7 @@ def with_fused_loss(workers, seed):
 FREEZING = {"task.name": f"{__name__}:with_freezing_loss"}
 
 
-def test_a_callback_may_let_a_stacked_loss_freeze_a_parameter():
+def test_a_hook_may_let_a_stacked_loss_freeze_a_parameter():
     def loss(model, batch):
         if state["is_frozen"]:
             model.body.weight.requires_grad = False
@@ -141,9 +141,11 @@ def test_a_callback_may_let_a_stacked_loss_freeze_a_parameter():
         state["is_frozen"] = step >= 3
 
     state, task = {"is_frozen": False}, experts.task(3, 0, routes=False)
-    chosen = config(task={"name": decentral.Task(task.model, loss, task.train), "batch_size": 2})
-    found = trained(chosen, callbacks=[lambda progress: before_step(None, progress.step)])
-    assert_close(found, plain_loop(chosen, before_step))
+    task = decentral.Task(
+        task.model, loss, task.train, before_step=lambda model, now: before_step(model, now.step)
+    )
+    chosen = config(task={"name": task, "batch_size": 2})
+    assert_close(trained(chosen), plain_loop(chosen, before_step))
 
 
 def test_a_loss_may_freeze_parameters_for_some_steps():
