@@ -381,12 +381,14 @@ def _task_to_train(
         tensors = [*task.model.parameters(), *task.model.buffers()]
         # A copy also loses the effect of `Module.compile`.
         task.model = unwrap_(copy_module(original(task.model), tensors))
-    paused: set[Tensor] = set()
+    paused: set[str] = set()
     if task.hooks:
-        task, paused = with_hooks(task, given, config.steps, _epoch_steps(config, split, workers))
+        epoch_steps = _epoch_steps(config, split, workers)
+        task, paused = with_hooks(task, given, config.steps, epoch_steps, DTYPES[config.dtype])
     if config.optimizer.train_loss_module is not False:
         task = with_trained_loss(task, shard, config)
-    return task, frozenset(name for name, p in task.model.named_parameters() if p in paused)
+    prefix = "" if model_and_loss(task.model)[1] is not None else "model."
+    return task, frozenset(name for name in trained_parts(task.model) if prefix + name in paused)
 
 
 def _scheduler_of(config: Config) -> MakeScheduler | None:

@@ -123,11 +123,12 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
         reason += form_hint(experiment.task, batch, error)
         raise UserError(f"{name} fails on its first batch: {reason}", "task.name") from error
     batch = ()  # free its memory for the trial of the evaluation
-    originals = experiment.task.model.named_parameters()
+    originals = [*experiment.given.model.named_parameters()]
     reached = [key for key, p in originals if p in outside or p.grad is not None]
-    if reached and experiment.config.engine == "sim":
+    trains_copies = experiment.config.engine == "sim" or experiment.task.before_step is not None
+    if reached and trains_copies:
         raise UserError(
-            f"the simulator trains copies of the model, but a pass of {name} uses {reached[0]} of"
+            f"this run trains copies of the model, but a pass of {name} uses {reached[0]} of"
             " the original, to which the loss or a global variable refers; write the loss as"
             " loss(model, batch), and use only that model",
             "task.name",
@@ -149,7 +150,7 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     _check_state_dict(model)
     plan = plan_evaluation(experiment, model)
     found = [*task_warnings(experiment.task, experiment.config.workers)]
-    if untrained := outside - {*experiment.task.model.parameters()}:
+    if untrained := outside - {*experiment.task.model.parameters(), *dict(originals).values()}:
         found.append(
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
             " Freeze them, or put them into the model or a loss module in training mode"

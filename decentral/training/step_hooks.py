@@ -5,22 +5,25 @@ part of the flat vector. Those that are frozen for a while are named in `FlatMod
 """
 
 import copy
-from collections.abc import Callable, Collection
+import itertools
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from decentral.config.user_code import error_with_frames
 from decentral.errors import RunError, UserError
+from decentral.tasks.checks.outer_state import OuterState, restoring_outer
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Now
 from decentral.tasks.snapshot import Snapshot
-from decentral.tasks.task import Task, model_and_loss, own_functions
+from decentral.tasks.task import Task, WithLoss, model_and_loss, own_functions
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, dense_buffers
 from decentral.training.model.modes import mark_frozen_parts
-from decentral.training.model.module_copies import copy_module
+from decentral.training.model.module_copies import cast_module, copy_module
+from decentral.training.model.own_functions import STEP
 from decentral.training.segment import Segment
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import seed_generators
@@ -104,8 +107,8 @@ def _check_parameters(name: str, before: dict[str, nn.Parameter], module: nn.Mod
 
 
 def with_hooks(
-    task: Task, given: Task, steps: int, epoch_steps: int | None
-) -> tuple[Task, set[Tensor]]:
+    task: Task, given: Task, steps: int, epoch_steps: int | None, dtype: torch.dtype
+) -> tuple[Task, set[str]]:
     """Prepare the model of `task` for its hooks, by trying them for the first and the last step.
 
     The new model has the attributes that `before_step` creates, which the loss may need in trials.
@@ -115,37 +118,41 @@ def with_hooks(
         given: The task with the user's own objects.
         steps: The number of steps of the run.
         epoch_steps: The number of steps of an epoch, or None if it is unknown.
+        dtype: The precision of the run.
 
     Returns:
-        A task in which each parameter that ever trains has `requires_grad`, and those of these
-        parameters that the user has frozen.
+        A task in which each parameter that ever trains has `requires_grad`, and the names of those
+        that the user has frozen. The names begin with `model.` or `loss.`.
 
     Raises:
-        UserError: If `before_step` fails, or if a hook changes the objects in `given`.
+        UserError: If `before_step` fails, or if a hook changes objects that workers do not own.
     """
     first, last = (Now(step, steps, _epoch_at(step, epoch_steps), {}) for step in (0, steps - 1))
-    unfrozen = _try_hooks(task, given, first, last)
+    with restoring_outer(given.hooks.values(), given.model.parameters()):
+        unfrozen = _try_hooks(task, given, (first, last), dtype)
     if task.before_step is None:
         return task, set()
     module = copy_module(task.model)
     mark_frozen_parts(module)
+    parameters = _parameters_of(task, module)
     with trials.isolated(given):
-        before = Snapshot(module.parameters(), model=module, loss=task.loss_for(module))
-        parameters = dict(module.named_parameters())
+        own = Snapshot(parameters.values(), model=module, loss=task.loss_for(module))
+        outer = OuterState([given.before_step], given.model.parameters())
+        of_model = dict(module.named_parameters())
         try:
             call_hook(BEFORE_STEP, module, first)
-            _check_parameters(BEFORE_STEP, parameters, module)
+            _check_parameters(BEFORE_STEP, of_model, module)
         except Exception as error:
             message = f"before_step fails in the first step: {error_with_frames(error)}"
             raise UserError(message, "task.name") from error
-        before.restore({*before.changes()} - {*before.created()})
-    paused: set[Tensor] = set()
-    for key, original in task.model.named_parameters():
-        parameter = parameters[key]
-        parameter.data = original.data  # frees the copy
-        parameter.requires_grad = original.requires_grad or key in unfrozen
-        if parameter.requires_grad and not original.requires_grad:
-            paused.add(parameter)
+        for before in own, outer:
+            before.restore({*before.changes()} - {*before.created()})
+    paused = set()
+    for key, original in _parameters_of(task, task.model).items():
+        parameters[key].data = original.data  # frees the copy
+        parameters[key].requires_grad = original.requires_grad or key in unfrozen
+        if key in unfrozen and not original.requires_grad:
+            paused.add(key)
     for key, original in dense_buffers(task.model).items():
         module.get_buffer(key).data = original.data
     task = copy.copy(task)
@@ -153,31 +160,43 @@ def with_hooks(
     return task, paused
 
 
-def _try_hooks(task: Task, given: Task, first: Now, last: Now) -> set[str]:
+def _parameters_of(task: Task, model: nn.Module) -> dict[str, nn.Parameter]:
+    """Return the parameters of `model` and of its loss module, named as in `WithLoss`."""
+    loss = task.loss_for(model)
+    return dict(
+        WithLoss(model, loss if isinstance(loss, nn.Module) else nn.Module()).named_parameters()
+    )
+
+
+def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dtype) -> set[str]:
     """Call the hooks with a copy of the model, and return the parameters that they leave trainable.
 
     Errors are ignored, because a hook may need what passes and callbacks have stored.
     """
-    module = copy_module(task.model)
-    flags = {key: (p, p.requires_grad) for key, p in given.model.named_parameters()}
+    module = cast_module(copy_module(task.model), dtype)
+    for parameter in module.parameters():
+        if parameter.requires_grad:  # or a teacher that equals its student would stay unchanged
+            parameter.detach().add_(STEP)
+    flags = {key: (p, p.requires_grad) for key, p in _parameters_of(given, given.model).items()}
     unfrozen: set[str] = set()
-    changes: list[str] = []
-    for now in first, last:
-        for name in task.hooks:
-            with trials.optional(given):
-                originals = Snapshot(model=given.model, loss=given.loss)
-                call_hook(name, module, now)
-                changes = originals.changes()
-            for key, (parameter, flag) in flags.items():
-                if parameter.requires_grad != flag:
-                    parameter.requires_grad = flag
-                    changes.append(f"model.{key}")
-            if changes:
-                raise UserError(
-                    f"each worker has its own copy of the model and the loss, but {name} changes"
-                    f" {changes[0]} of your original, through an outer variable; change only the"
-                    " argument `model`, and let the loss read from that",
-                    "task.name",
-                )
-            unfrozen |= {key for key, p in module.named_parameters() if p.requires_grad}
+    for now, name in itertools.product(moments, task.hooks):
+        changes: list[str] = []
+        with trials.optional(given):
+            originals = Snapshot(model=given.model, loss=given.loss)
+            # Unlike `before_step`, this hook has other effects for each worker.
+            of_loss = OuterState([given.loss] if name == AFTER_STEP else [])
+            call_hook(name, module, now)
+            changes = originals.changes() + of_loss.changes()
+        for key, (parameter, flag) in flags.items():
+            if parameter.requires_grad != flag:
+                parameter.requires_grad = flag
+                changes.append(key)
+        if changes:
+            raise UserError(
+                f"each worker needs its own state, but {name} changes"
+                f" {changes[0].removeprefix('outer.')} through an outer variable; keep that value"
+                " in the model, and let the hook and the loss use only their argument `model`",
+                "task.name",
+            )
+        unfrozen |= {key for key, p in _parameters_of(task, module).items() if p.requires_grad}
     return unfrozen

@@ -112,6 +112,18 @@ def keeping_activations_later():
     return annealing() | {"model": model, "loss": loss}
 
 
+def latching_an_outer_variable():
+    """The trial of the last step must not leave the value set."""
+
+    def before_step(model, now):
+        if now.step >= 5:
+            state["scale"] = 0.5
+
+    state = {"scale": 1.0}
+    loss = lambda model, batch: state["scale"] * classify(model, batch)  # noqa: E731
+    return {"model": mlp(), "loss": loss, "before_step": before_step}
+
+
 def reading_weights():
     """From step 4 on, one call for all stacked workers would be wrong."""
 
@@ -183,7 +195,7 @@ def annealing_the_loss():
 
 
 OTHERS = (
-    *(unfreezing_in_evaluation_mode, keeping_activations_later),
+    *(unfreezing_in_evaluation_mode, keeping_activations_later, latching_an_outer_variable),
     *(annealing, accumulating, steered, gan, switching_once, reading_weights),
     *(scaling_statistics, assigning_a_buffer, leaving_vmap, with_a_trainer, annealing_the_loss),
 )
@@ -372,12 +384,56 @@ def test_a_hook_must_keep_the_parameters():
         run(task_with(before_step=before_step))
 
 
+def test_a_teacher_outside_of_the_model_is_refused():
+    def loss(model, batch):
+        return F.mse_loss(model(batch[0]), teacher(batch[0].flip(1)))
+
+    def follow(model, now):
+        teacher[0].weight.lerp_(model[0].weight, 0.1)
+
+    teacher = mlp().double().requires_grad_(False)
+    before = teacher[0].weight.clone()
+    with pytest.raises(decentral.UserError, match=r"after_step changes teacher\.0\.weight"):
+        run(task_with(loss=loss, after_step=follow))
+    assert teacher[0].weight.equal(before)
+
+
+@pytest.mark.parametrize("requires_grad", [True, False])
+def test_a_hook_unfreezes_a_parameter_of_the_loss(requires_grad):
+    class Scaled(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.scale = nn.Parameter(torch.ones(()), requires_grad)
+
+        def forward(self, output, target):
+            return F.cross_entropy(self.scale * output, target)
+
+    def before_step(model, now):
+        loss.scale.requires_grad_(now.step == STEPS - 1)
+
+    loss = Scaled()
+    result = run(
+        task_with(loss=loss, before_step=before_step), algorithm="parallel_sgd", topology=None
+    )
+    decayed = 1 - ADAMW["lr"] * ADAMW["weight_decay"]
+    assert abs(result.loss_module.scale.item() - decayed) == pytest.approx(ADAMW["lr"], rel=1e-4)
+
+
+def test_a_loss_that_uses_the_users_original_is_refused_beside_a_hook():
+    class Holder:
+        model = mlp().double()
+
+    task = task_with(Holder.model, lambda model, b: classify(Holder.model, b), before_step=anneal)
+    with pytest.raises(decentral.UserError, match=r"uses 0\.weight of the original"):
+        run(task)
+
+
 def test_a_hook_that_reaches_only_the_users_original_is_refused():
     class Holder:
         model = mlp()
 
     task = task_with(Holder.model, before_step=lambda _, now: anneal(Holder.model, now))
-    with pytest.raises(decentral.UserError, match=r"changes model\.beta of your original"):
+    with pytest.raises(decentral.UserError, match=r"changes model\.beta through an outer"):
         run(task)
     assert not hasattr(Holder.model, "beta")
 

@@ -20,7 +20,9 @@ from decentral.errors import RunError
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Stream, fetch
 from decentral.tasks.batches.collation import Batch
-from decentral.tasks.task import model_and_loss
+from decentral.tasks.checks.outer_state import OuterState, restoring_outer
+from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.task import model_and_loss, own_functions
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, dense_buffers
 from decentral.training.model.own_functions import copy_with_functions
@@ -46,7 +48,7 @@ class LostChanges:
     """Compares the user's model and loss with their state at the last call of `accept`.
 
     The user's model may serve for inference. So its mode and its weights do not count, and neither
-    do the other tensors that training changes. Once other weights are loaded, neither do its frozen
+    do the other values that training changes. Once other weights are loaded, neither do its frozen
     parameters, into which adapters may be merged, or attributes that were None, such as caches.
 
     Args:
@@ -74,7 +76,8 @@ class LostChanges:
         }
         self._initial: dict[str, Tensor] = {}
         self._batch: Batch | None = None
-        self._expected: tuple[float, ...] = ()
+        self._expected: dict[str, float] = {}
+        self._changed_by_passes: set[str] = set()  # the paths of Python values and tensors
         if sum(parameter.numel() for parameter in model.parameters()) > MAX_PARAMETERS:
             return
         self._initial = {
@@ -85,8 +88,16 @@ class LostChanges:
             samples = trials.MIN_SAMPLES if experiment.is_large else MAX_SAMPLES
             indices = experiment.data.sampler([0]).indices(0)[0, :samples]
             self._batch = fetch(self._task.train, indices)
+        self._functions = [self._task.loss, *model.modules()]
+        self._ignored = [*_tensors(model).values()]
+        self._objects = Snapshot(self._ignored, model=model, loss=self._task.loss)
+        self._outer = OuterState(self._functions, self._ignored)
+        own = own_functions(experiment.task.model)
+        is_simulated = experiment.config.engine == "sim"  # so that hooks run in this process
+        self._hooks = [own[name] for name in self._task.hooks if is_simulated]
+        self._of_hooks = OuterState(self._hooks, self._ignored)
         self.accept()
-        if not self._expected or self._differs():  # the pass fails, or is not repeatable
+        if not self._expected:
             self._batch = None
 
     def accept(self) -> None:
@@ -118,22 +129,46 @@ class LostChanges:
         return None if is_one_mode else f"switched the mode of {layers[0]}"
 
     def _differs(self) -> bool:
-        pairs = zip(self._measure(), self._expected, strict=False)
-        return any(abs(value - expected) > TOLERANCE * abs(expected) for value, expected in pairs)
+        """Return whether the pass has another result than expected, and is repeatable."""
+        found = self._measure()
+        return not _are_close(found, self._expected) and _are_close(found, self._measure())
 
-    def _measure(self) -> tuple[float, ...]:
-        """Return the loss and the gradient norm of the fixed batch, or nothing if that fails."""
+    def _measure(self) -> dict[str, float]:
+        """Return the results of a pass on the fixed batch, or nothing if it fails."""
         if (batch := self._batch) is None:
-            return ()
+            return {}
+        task = self._task
         kept = self._tensors_to_keep()  # first, because `optional` would hide a failed worker
-        dtype = accumulation_dtype(self._experiment.dtype)
-        with trials.optional(self._task), single_process(), trials.bounded(trials.MAX_PART_BYTES):
+        with (
+            trials.optional(task),
+            single_process(),
+            restoring_outer([*self._functions, *self._hooks], self._ignored),
+        ):
             self._restore_loss()
+            self._objects.restore(self._changed_by_passes)
+            self._outer.restore(self._changed_by_passes)
+            self._of_hooks.restore()
+            dtype = accumulation_dtype(self._experiment.dtype)
             model = FlatModel(self._comparable_copy(kept), dtype, with_x=False)
+            module = model.module
+            before = Snapshot(module.parameters(), model=module, loss=task.loss_for(module))
             read = partial(copy.deepcopy, batch)  # a model may change its input
-            result = trials.run_pass(model, partial(trials.seeded_loss, self._task, model, read))
-            return result.loss.item(), math.hypot(*result.norms.values())
-        return ()
+            with trials.bounded(trials.MAX_PART_BYTES):
+                result = trials.run_pass(model, partial(trials.seeded_loss, task, model, read))
+            if not self._expected:
+                self._changed_by_passes = {*before.changes(), *self._outer.changes()}
+            values = {
+                "the loss": result.loss.item(),
+                "the norm": math.hypot(*result.norms.values()),
+            }
+            for name, tensor in _tensors(module).items():  # such as the update of a teacher
+                initial = self._initial.get(name)
+                if initial is None or self._trains.get(name) or name in kept:
+                    continue
+                if tensor.is_floating_point() and tensor.shape == initial.shape:
+                    values[name] = tensor.detach().dist(initial.to(tensor.dtype)).item()
+            return values
+        return {}
 
     def _comparable_copy(self, kept: Collection[str]) -> nn.Module:
         """Copy the user's model, and give it the initial tensors, except for those in `kept`."""
@@ -160,8 +195,9 @@ class LostChanges:
         """Return the untrained tensors that the user has changed, and that training has not."""
         tensors = _tensors(self._task.model).items()
         names = {n for n, t in tensors if not self._trains.get(n) and self._has_changed(n, t)}
-        if names and self._has_other_weights():
-            names -= self._trains.keys()
+        names = {name for name in names if f"model.{name}" not in self._changed_by_passes}
+        if names and self._has_other_weights():  # a hook may have changed any buffer
+            names = set() if self._task.hooks else names - self._trains.keys()
         if not names:
             return names
         trained = _tensors(model_and_loss(self._trained_model())[0])
@@ -181,6 +217,12 @@ class LostChanges:
             return not value.equal(initial)
         rounding = max(torch.finfo(dtype).eps for dtype in (value.dtype, self._experiment.dtype))
         return not value.to(initial.dtype).allclose(initial, rounding, 0.0, equal_nan=True)
+
+
+def _are_close(found: Mapping[str, float], expected: Mapping[str, float]) -> bool:
+    """Return whether no result that both passes have differs by more than rounding."""
+    names = found.keys() & expected.keys()
+    return not any(abs(found[n] - expected[n]) > TOLERANCE * abs(expected[n]) for n in names)
 
 
 def _tensors(model: nn.Module) -> Mapping[str, Tensor]:

@@ -22,9 +22,9 @@ class ChangeChecks:
         self._suspect = "a callback or the stream" if watches_stream else "a callback"
         self._coordinator = coordinator
         self._records = 0
-        # Hooks may set global variables, and a stream may change a loss that is not copied.
+        # A stream may change a loss that is not copied.
         has_stream = isinstance(task.train, Stream) and not watches_stream
-        self._steps_may_change = is_simulated and (bool(task.hooks) or has_stream)
+        self._steps_may_change = is_simulated and has_stream
         self._changes = None
         if self.is_needed:
             with exclusive_generators():

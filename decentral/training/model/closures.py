@@ -17,6 +17,7 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from decentral.tasks.checks.outer_state import names_in
 from decentral.tasks.snapshot import is_library_class
 from decentral.utils.messages import warn_once
 
@@ -263,7 +264,7 @@ def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[
             for cell in value.__closure__ or ():
                 with suppress(ValueError):  # the variable has no value yet
                     pending += filter(inspect.isroutine, [cell.cell_contents])
-            used = _names_in(value.__code__)
+            used = names_in(value.__code__)
             names |= used
             found = [scope.get(name) for scope in (*scopes, value.__globals__) for name in used]
             pending += [each for each in found if isinstance(each, FunctionType | property)]
@@ -274,9 +275,3 @@ def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[
         elif callable(value):
             pending.append(value.forward if isinstance(value, nn.Module) else type(value).__call__)
     return names
-
-
-def _names_in(code: CodeType) -> set[str]:
-    """Return the attributes and global variables that `code` and its inner functions use."""
-    inner = [_names_in(each) for each in code.co_consts if isinstance(each, CodeType)]
-    return {*code.co_names}.union(*inner)

@@ -80,11 +80,21 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
 
 def copy_with_functions(given: nn.Module, trained: nn.Module) -> nn.Module:
     """Copy the user's model `given` as it is now, and the functions that `trained` holds."""
-    memo: dict[int, Any] = {}
-    module = memo[id(given)] = copy_with_memo(original(given), memo)
-    if (functions := functions_of(trained)) is not None:
-        _add_functions(module, functions.originals, memo)
-    return module
+    functions = functions_of(trained)
+    roots = [original(given), *(functions.originals.functions.values() if functions else ())]
+
+    def copied(shared: Sequence[Any]) -> nn.Module:
+        memo = {id(part): part for part in shared}
+        module = memo[id(given)] = copy_with_memo(original(given), memo)
+        if functions is not None:
+            _add_functions(module, functions.originals, memo)
+        return module
+
+    try:
+        return copied([])
+    except Exception:  # a callback may have added an open file, say
+        known = {id(part): part for part in functions.originals.shared} if functions else {}
+        return copied(uncopyable_parts(roots, known))
 
 
 def _affected_by_hooks(task: Task) -> dict[str, Any]:

@@ -166,10 +166,49 @@ def test_a_callback_is_checked_beside_a_hook_that_sets_an_outer_variable():
     def loss(model, batch):
         return F.cross_entropy(model(batch[0]) * model.beta / settings["scale"], batch[1])
 
+    def change_once(progress):
+        if progress.step == 3:
+            model[1] = nn.ReLU()
+
     settings, model = {"scale": 1}, new_model()
     assert run(model, loss, [lambda _: None], before_step=before_step).summary["status"] == "done"
-    with refused():
-        run(model, loss, [lambda _: settings.update(scale=9)], before_step=before_step)
+    with refused("by step 4"):
+        run(model, loss, [change_once], before_step=before_step)
+
+
+def test_a_loss_with_outer_state_is_neither_disturbed_nor_blamed_on_a_callback():
+    def train(callbacks):
+        calls, generator = [], np.random.default_rng(0)
+
+        def loss(model, batch):
+            calls.append(generator.random())
+            return F.cross_entropy(model(batch[0]), batch[1]) * (
+                (len(calls) > 24 and calls[-1]) or 1
+            )
+
+        return run(new_model(), loss, callbacks, {"steps": 16})
+
+    assert_same_losses(train([lambda _: None]), train([]))
+
+
+def test_a_change_is_found_beside_an_open_file_and_if_only_a_statistic_shows_it(tmp_path):
+    def callback(progress):
+        holder.log = log
+        holder.model[1].momentum = 0.5
+
+    holder = Holder(nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), *mlp()), None, lambda _: 1.0)
+    with open(tmp_path / "log", "w") as log, refused():
+        run(holder.model, holder.loss, [callback])
+
+
+def test_a_loaded_counter_may_return_to_its_initial_value():
+    def loss(model, batch):
+        model.turn.copy_((model.turn + model.training) % 3)
+        return F.cross_entropy(model(batch[0]), batch[1]) * (1 + model.turn)
+
+    model = new_model()
+    model.register_buffer("turn", torch.tensor(0))
+    assert run(model, loss, [partial(sample_from, model)]).summary["status"] == "done"
 
 
 def test_what_passes_change_in_the_loss_is_not_blamed_on_a_callback():

@@ -1,0 +1,107 @@
+"""Saves the closure and global variables of a user's functions, which no copy of a model has."""
+
+import sys
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from types import CellType, CodeType, FunctionType, MethodType
+from typing import Any
+
+from decentral.tasks.snapshot import Snapshot, is_library_class
+
+Place = CellType | tuple[dict[str, Any], str]  # a cell, or global variables and a name
+
+
+class OuterState:
+    """A `Snapshot` of the outer variables of `functions`, and of the functions that they call.
+
+    Names begin with `outer.`. Changes in place are not tracked for the `ignored` objects.
+    """
+
+    def __init__(self, functions: Iterable[Any], ignored: Iterable[object] = ()):
+        self._places = _places_of(functions)
+        self._values: dict[str, Any] = {}
+        self._read()
+        self._snapshot = Snapshot(ignored, outer=self._values)
+
+    def changes(self) -> list[str]:
+        """Return the names of the values that have changed."""
+        self._read()
+        return self._snapshot.changes()
+
+    def created(self) -> list[str]:
+        """Return those of the `changes` whose value was missing or None."""
+        self._read()
+        return self._snapshot.created()
+
+    def restore(self, only: Collection[str] | None = None) -> None:
+        """Undo all changes, or those named in `only`."""
+        self._read()
+        current = dict(self._values)
+        self._snapshot.restore(only)
+        for name, value in self._values.items():
+            if name in current and current[name] is not value:
+                if isinstance(place := self._places[name], CellType):
+                    place.cell_contents = value
+                else:
+                    place[0][place[1]] = value
+
+    def _read(self) -> None:
+        for name, place in self._places.items():
+            with suppress(ValueError, KeyError):  # the variable has no value
+                self._values[name] = _value_at(place)
+
+
+@contextmanager
+def restoring_outer(
+    functions: Iterable[Any], ignored: Iterable[object] = ()
+) -> Iterator[OuterState]:
+    """Yield the `OuterState` of `functions`, and restore it on exit."""
+    state = OuterState(functions, ignored)
+    try:
+        yield state
+    finally:
+        state.restore()
+
+
+def _value_at(place: Place) -> Any:
+    return place.cell_contents if isinstance(place, CellType) else place[0][place[1]]
+
+
+def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
+    """Return the variables that the user's code in `functions` names, each under a unique name."""
+    places: dict[str, Place] = {}
+    pending, seen = [*functions], {}
+    while pending:
+        if id(value := pending.pop()) in seen:
+            continue
+        seen[id(value)] = value
+        if isinstance(value, MethodType):
+            pending += [value.__func__, value.__self__]
+        elif isinstance(value, partial):
+            pending.append(value.func)
+        elif not isinstance(value, FunctionType):
+            kinds = [kind for kind in type(value).__mro__ if not is_library_class(kind)]
+            pending += [f for k in kinds for f in vars(k).values() if isinstance(f, FunctionType)]
+        elif _is_users(value):
+            found = dict[str, Place](
+                zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+            )
+            names = sorted(names_in(value.__code__) & value.__globals__.keys() - found.keys())
+            for name, place in (found | {n: (value.__globals__, n) for n in names}).items():
+                places[f"{name}{len(places)}" if name in places else name] = place
+                with suppress(ValueError, KeyError):
+                    pending.append(_value_at(place))
+    return places
+
+
+def _is_users(function: FunctionType) -> bool:
+    package = str(function.__module__).partition(".")[0]
+    is_library = package == "decentral" or package in sys.stdlib_module_names
+    return not is_library and "-packages" not in function.__code__.co_filename
+
+
+def names_in(code: CodeType) -> set[str]:
+    """Return the attributes and global variables that `code` and its inner functions use."""
+    inner = [names_in(each) for each in code.co_consts if isinstance(each, CodeType)]
+    return {*code.co_names}.union(*inner)
