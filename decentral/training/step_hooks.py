@@ -9,6 +9,7 @@ import itertools
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
+from typing import Any
 
 import torch
 from torch import nn
@@ -69,8 +70,8 @@ class StepHooks:
     def _call(
         self, name: str, now: Now, seed: int, paused: frozenset[str], model: FlatModel
     ) -> None:
-        parameters = dict(model.module.named_parameters())
-        trained = {key: parameters[key] for key in model.parameters.shapes}
+        structure = _structure_of(model.module)
+        trained = {key: structure[key] for key in model.parameters.shapes}
         for key in paused:
             trained[key].requires_grad = False
         seed_generators(seed, model.device)
@@ -81,7 +82,7 @@ class StepHooks:
             self.paused = model.paused = frozenset(frozen)
             for key in self.paused:
                 trained[key].requires_grad = True
-        _check_parameters(name, parameters, model.module)
+        _check_structure(name, structure, model.module)
         model.frozen.check_flags()
 
 
@@ -95,14 +96,20 @@ def call_hook(name: str, module: nn.Module, now: Now) -> None:
     own_functions(module)[name](model_and_loss(module)[0], now)
 
 
-def _check_parameters(name: str, before: dict[str, nn.Parameter], module: nn.Module) -> None:
-    """Raise RunError unless `module` still has the parameters `before`, after the hook `name`."""
-    after = dict(module.named_parameters())
+def _structure_of(module: nn.Module) -> dict[str, Any]:
+    """Return the parameters and layers of `module`, by name."""
+    return dict(module.named_parameters()) | dict(module.named_modules(remove_duplicate=False))
+
+
+def _check_structure(name: str, before: dict[str, Any], module: nn.Module) -> None:
+    """Raise RunError unless `module` still has the structure `before`, after the hook `name`."""
+    after = _structure_of(module)
     for key in before | after:
         if before.get(key) is not after.get(key):
             raise RunError(
-                f"{name} must keep the model's parameters, but it adds, removes or replaces {key};"
-                " create all layers beforehand, and change their values in place"
+                f"{name} must keep the model's layers and parameters, but it adds, removes or"
+                f" replaces {key}; create them beforehand, change their values in place, and select"
+                " a layer by a number or a flag"
             )
 
 
@@ -138,10 +145,10 @@ def with_hooks(
     with trials.isolated(given):
         own = Snapshot(parameters.values(), model=module, loss=task.loss_for(module))
         outer = OuterState([given.before_step], given.model.parameters())
-        of_model = dict(module.named_parameters())
+        structure = _structure_of(module)
         try:
             call_hook(BEFORE_STEP, module, first)
-            _check_parameters(BEFORE_STEP, of_model, module)
+            _check_structure(BEFORE_STEP, structure, module)
         except Exception as error:
             message = f"before_step fails in the first step: {error_with_frames(error)}"
             raise UserError(message, "task.name") from error

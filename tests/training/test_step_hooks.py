@@ -375,12 +375,13 @@ def test_a_parameter_that_trains_only_in_the_middle_must_be_declared():
         run(task_with(model, before_step=before_step))
 
 
-def test_a_hook_must_keep_the_parameters():
+@pytest.mark.parametrize(("index", "layer"), [(2, nn.Linear(7, 3)), (1, nn.ReLU())])
+def test_a_hook_must_keep_the_layers(index, layer):
     def before_step(model, now):
         if now.step == 3:
-            model[2] = nn.Linear(7, 3)
+            model[index] = layer
 
-    with pytest.raises(decentral.RunError, match=r"replaces 2\.weight"):
+    with pytest.raises(decentral.RunError, match=f"replaces {index}"):
         run(task_with(before_step=before_step))
 
 
