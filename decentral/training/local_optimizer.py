@@ -22,7 +22,7 @@ from decentral.config.scaling import Rescale
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.optim.parameter_steps import ParameterSteps, nonzero_parameters
+from decentral.training.optim.parameter_steps import ParameterSteps, has_counter, nonzero_parameters
 from decentral.training.passes import Passes
 from decentral.training.segment import Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer
@@ -280,7 +280,8 @@ class LocalOptimizer:
         is_shaped = isinstance(self.optimizer, ShapedOptimizer)
         is_together = not is_shaped and _can_step_together(self.optimizer, taken, trains)
         if is_together:
-            undo = _prepare_undo(skips, [self._x, *self._buffers], self.optimizer.state)
+            state = {} if self.steps.is_separate else self.optimizer.state
+            undo = _prepare_undo(skips, [self._x, *self._buffers], state)
         else:
             undo = _prepare_undo(skips, self._buffers, {})
         self.passes.compute_gradient(step, comm)
@@ -383,7 +384,7 @@ def _step_each(
         counts: the steps that each worker has taken before this one, int64 [n].
         trains: which workers take this step, bool [n].
     """
-    if not _has_counter(optimizer):
+    if not has_counter(optimizer):
         counts = counts.clamp(max=1)
     for count in counts[trains].unique().tolist():
         rows = (trains & (counts == count)).nonzero().flatten()
@@ -417,7 +418,7 @@ def _can_step_together(optimizer: Optimizer, counts: Tensor, trains: Tensor) -> 
     """
     if not counts.any() or not any(optimizer.state.values()):
         return True
-    return not _has_counter(optimizer) and bool(counts[trains].all())
+    return not has_counter(optimizer) and bool(counts[trains].all())
 
 
 def _forget_blank_state(optimizer: Optimizer) -> None:
@@ -429,8 +430,3 @@ def _forget_blank_state(optimizer: Optimizer) -> None:
     for state in optimizer.state.values():
         if "step" not in state:
             state.clear()
-
-
-def _has_counter(optimizer: Optimizer) -> bool:
-    """Return whether the optimizer's state has a `step` counter, as Adam's does."""
-    return any("step" in state for state in optimizer.state.values())

@@ -6,6 +6,7 @@ the scalars of the state for each worker and parameter. Tensors stay in the opti
 """
 
 import math
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import accumulate, pairwise
@@ -21,6 +22,9 @@ from decentral.training.shaped_optimizer import ShapedOptimizer, State
 
 # An optimizer that steps another tensor than x has this attribute: that tensor, and its layout.
 WHOLE_MODEL = "decentral_whole_model"
+# From this number of elements per worker on, stepping each row in place is faster than copying the
+# rows into one contiguous tensor and back.
+WIDE_BLOCK = 2**14
 
 
 class Part(NamedTuple):
@@ -32,12 +36,18 @@ class Part(NamedTuple):
 
 
 class _Block(NamedTuple):
-    """Consecutive workers and parameters, in the tensor `whole` of a parameter `group`."""
+    """Consecutive parameters of some workers, in the tensor `whole` of a parameter `group`."""
 
     group: int
     whole: Tensor
-    rows: slice
+    rows: slice | np.ndarray  # indices only if the workers are not consecutive
     parameters: slice
+
+    @property
+    def first(self) -> tuple[int, int]:
+        """The indices of the first worker and the first parameter."""
+        row = self.rows.start if isinstance(self.rows, slice) else self.rows[0]
+        return row, self.parameters.start
 
 
 class ParameterSteps:
@@ -52,7 +62,7 @@ class ParameterSteps:
     def __init__(self, optimizer: Optimizer, x: Tensor, layout: Layout):
         self._optimizer = optimizer
         self._x, layout = getattr(optimizer, WHOLE_MODEL, (x, layout))
-        self._starts = np.array([0, *accumulate(map(math.prod, layout.shapes.values()))])
+        self._starts = [0, *accumulate(map(math.prod, layout.shapes.values()))]
         self._shape = math.prod(x.shape[:-1]), len(layout.shapes)
         self._scalars: dict[str, np.ndarray] = {}  # float64 [workers, P], including "step"
         # Most optimizers create their state in the first step, but Adagrad has it from the start.
@@ -101,19 +111,42 @@ class ParameterSteps:
         undecayed = np.zeros_like(skipped) if undecayed is None else undecayed.reshape(self._shape)
         # Fused SGD cannot take the first step of some tensors and a later step of others at once.
         calls: dict[tuple[bool, bool], list[_Block]] = defaultdict(list)
-        for block in self._equal_blocks(np.stack([skipped, undecayed]), place):
-            first = block.rows.start, block.parameters.start
-            if not skipped[first]:
-                calls[self._scalars["step"][first] == 0, bool(undecayed[first])].append(block)
-        if not calls or not all(map(self._state_of, self._tensors())):
+        for block in self._equal_blocks(skipped, undecayed, place):
+            is_first = bool(self._scalars["step"][block.first] == 0)
+            blocks = calls[is_first, bool(undecayed[block.first])]
+            blocks += self._single_rows(block) if self._is_wide(block) else [block]
+        if not calls or any(map(self._awaits_state, self._tensors())):
             calls.setdefault((True, False), [])  # creates the state, and satisfies a scheduler
         groups = optimizer.param_groups
         for (is_first, is_undecayed), blocks in sorted(calls.items()):
             options = {"weight_decay": 0.0} if is_undecayed else {}
-            stepped = self._step_blocks(blocks, is_first, options)
-            groups = groups if is_undecayed else stepped
+            # A first step creates states that are then copied. Small batches limit the peak memory.
+            for batch in self._small_batches(blocks) if is_first else [blocks]:
+                stepped = self._step_blocks(batch, is_first, options)
+                groups = groups if is_undecayed else stepped
         for group, after in zip(optimizer.param_groups, groups, strict=True):
             group.update(after, params=group["params"])  # an optimizer may count in its groups
+
+    def _is_wide(self, block: _Block) -> bool:
+        width = self._starts[block.parameters.stop] - self._starts[block.parameters.start]
+        return width >= WIDE_BLOCK
+
+    def _single_rows(self, block: _Block) -> list[_Block]:
+        """Return a block for each worker of `block`."""
+        rows = np.arange(self._shape[0])[block.rows].tolist()
+        return [block._replace(rows=slice(row, row + 1)) for row in rows]
+
+    def _small_batches(self, blocks: Sequence[_Block]) -> list[list[_Block]]:
+        """Return a batch for each of the wide `blocks`, and one batch for all others."""
+        batches = [[block] for block in blocks if self._is_wide(block)]
+        narrow = [block for block in blocks if not self._is_wide(block)]
+        if narrow or not batches:
+            batches.append(narrow)
+        return batches
+
+    def _awaits_state(self, block: _Block) -> bool:
+        """Return whether `block` has no state because none of its parameters has taken a step."""
+        return not self._state_of(block) and not self._scalars["step"][:, block.parameters].any()
 
     def _step_blocks(self, blocks: Sequence[_Block], is_first: bool, options: State) -> list[State]:
         """Step `blocks` with further `options`, and return the result of `step_parts`."""
@@ -126,21 +159,22 @@ class ParameterSteps:
             self._add_entries(block, sample.state)
         for block, part in zip(blocks, parts, strict=True):
             self._add_entries(block, part.state)
-            _copy_back(part.tensor, self._view(block.whole, block))
+            self._write(block.whole, block, part.tensor)
             self._scalars["step"][block.rows, block.parameters] += 1
             self._store_scalars(block, part.state)
             for name in filter(lambda name: _is_array(part.state[name]), [*part.state]):
-                _copy_back(part.state.pop(name), self._view(self._state_of(block)[name], block))
+                self._write(self._state_of(block)[name], block, part.state.pop(name))
         return groups
 
     def _part(self, block: _Block, is_first: bool) -> Part:
         """Return the values of `block`. They are contiguous, as fused optimizers require."""
         assert self._x.grad is not None, "the caller sets it"
-        tensor = self._view(block.whole, block).contiguous()
-        tensor.grad = self._view(self._x.grad, block._replace(whole=self._x)).contiguous()
+        tensor = self._read(block.whole, block).contiguous()
+        tensor.grad = self._read(self._x.grad, block._replace(whole=self._x)).contiguous()
         if is_first and not self._starts_with_state:
             return Part(block.group, tensor, {})
-        state = {n: v.contiguous() if _is_array(v) else v for n, v in self._views(block).items()}
+        state = self._read_state(block)
+        state = {n: v.contiguous() if _is_array(v) else v for n, v in state.items()}
         return Part(block.group, tensor, state)
 
     def _sample(self, block: _Block) -> Part:
@@ -166,24 +200,47 @@ class ParameterSteps:
     def _state_of(self, block: _Block) -> State:
         return self._optimizer.state.get(block.whole, {})
 
-    def _views(self, block: _Block) -> State:
-        """Return the state of `block`: views of the tensors, and the block's own scalars."""
-        views = {}
+    def _read_state(self, block: _Block) -> State:
+        """Return the state of `block`: its part of the tensors, and its own scalars."""
+        state = {}
         for name, value in self._state_of(block).items():
             if _is_array(value):
-                value = self._view(value, block)
+                value = self._read(value, block)
             elif value is not None:
-                own = self._scalars[name][block.rows.start, block.parameters.start].item()
+                own = self._scalars[name][block.first].item()
                 value = torch.full_like(value, own) if torch.is_tensor(value) else type(value)(own)
-            views[name] = value
-        return views
+            state[name] = value
+        return state
 
-    def _view(self, tensor: Tensor, block: _Block) -> Tensor:
-        """Return the view for `block` of a `tensor` that has the shape of `block.whole`."""
+    def _read(self, tensor: Tensor, block: _Block) -> Tensor:
+        """Return the part for `block` of a `tensor` that has the shape of `block.whole`.
+
+        The result is a view if the workers are consecutive, and otherwise a copy.
+        """
+        columns = self._columns(block)
+        if tensor.dim() == 1:
+            return tensor[columns]
+        if not isinstance(block.rows, slice):
+            rows = torch.as_tensor(block.rows, device=tensor.device)
+            return tensor[:, columns].index_select(0, rows)
+        if block.rows.stop == block.rows.start + 1:
+            return tensor[block.rows.start, columns]
+        return tensor[block.rows, columns]
+
+    def _write(self, tensor: Tensor, block: _Block, values: Tensor) -> None:
+        """Store `values` in the part of `tensor` that `_read` returns, unless they are a view."""
+        if not isinstance(block.rows, slice):
+            rows = torch.as_tensor(block.rows, device=tensor.device)
+            tensor[:, self._columns(block)].index_copy_(0, rows, values)
+        elif values.untyped_storage().data_ptr() != tensor.untyped_storage().data_ptr():
+            self._read(tensor, block).copy_(values)
+
+    def _columns(self, block: _Block) -> slice:
+        """Return the range of `block` on the last axis of `block.whole`."""
         offset = offset_in(self._x, block.whole)
-        start, stop = self._starts[[block.parameters.start, block.parameters.stop]] - offset
-        view = tensor[..., start:stop]
-        return view if view.dim() == 1 else view[block.rows].squeeze(0)
+        start = self._starts[block.parameters.start]
+        stop = self._starts[block.parameters.stop]
+        return slice(start - offset, stop - offset)
 
     def _tensors(self, place: slice = slice(None)) -> Iterator[_Block]:
         """Yield a block for each of the optimizer's tensors, with its parameters in `place`."""
@@ -192,25 +249,32 @@ class ParameterSteps:
             for whole in group["params"]:
                 offset = offset_in(self._x, whole)
                 limits = max(start, offset), min(stop, offset + whole.shape[-1])
-                parameters = slice(*self._starts.searchsorted(limits).tolist())
+                parameters = slice(*(bisect_left(self._starts, limit) for limit in limits))
                 yield _Block(number, whole, slice(0, self._shape[0]), parameters)
 
-    def _equal_blocks(self, flags: np.ndarray, place: slice) -> Iterator[_Block]:
-        """Cut `place` into blocks in which the scalars and `flags`, [*, workers, P], are equal."""
-        keys = np.stack([*flags, *self._scalars.values()])
+    def _equal_blocks(
+        self, skipped: np.ndarray, undecayed: np.ndarray, place: slice
+    ) -> Iterator[_Block]:
+        """Cut `place`, without what is `skipped`, into blocks of equal scalars and `undecayed`."""
+        scalars = dict(self._scalars)
+        if not has_counter(self._optimizer):
+            scalars["step"] = scalars["step"] > 0  # only the first step differs from the others
+        keys = np.stack([skipped, undecayed, *scalars.values()], axis=-1)  # [workers, P, *]
+        keys[skipped] = 1
         for block in self._tensors(place):
             if block.parameters.start >= block.parameters.stop:
                 continue
-            for rows in _equal_runs(keys[..., block.parameters].swapaxes(0, 1), 0):
-                of_row = keys[:, rows.start, block.parameters].T
-                for parameters in _equal_runs(of_row, block.parameters.start):
-                    if self._starts[parameters.start] < self._starts[parameters.stop]:
-                        yield block._replace(rows=rows, parameters=parameters)
+            for row, rows in _equal_rows(keys[:, block.parameters]):
+                for parameters in _equal_runs(keys[row, block.parameters], block.parameters.start):
+                    is_empty = self._starts[parameters.start] == self._starts[parameters.stop]
+                    if not (is_empty or skipped[row, parameters.start]):
+                        yield _Block(block.group, block.whole, rows, parameters)
 
     def states_of_group(self, index: int) -> list[State]:
         """Return views of the states in the group number `index`, each with its own step count."""
-        blocks = self._equal_blocks(np.zeros((0, *self._shape)), slice(None))
-        return [self._views(block) for block in blocks if block.group == index]
+        none = np.zeros(self._shape, dtype=bool)
+        blocks = [b for b in self._equal_blocks(none, none, slice(None)) if b.group == index]
+        return [self._read_state(row) for block in blocks for row in self._single_rows(block)]
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the scalars by name, float64 [..., P]. There are none before `separate`."""
@@ -248,6 +312,11 @@ def step_parts(
     return part_groups
 
 
+def has_counter(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer's state has a `step` counter, as Adam's does."""
+    return any("step" in state for state in optimizer.state.values())
+
+
 def offset_in(x: Tensor, view: Tensor) -> int:
     """Return the index on the last axis of `x` at which `view` begins."""
     return int(view.storage_offset() - x.storage_offset())
@@ -264,17 +333,24 @@ def nonzero_parameters(direction: Tensor, layout: Layout, among: np.ndarray) -> 
     return found & among
 
 
+def _equal_rows(keys: np.ndarray) -> Iterator[tuple[int, slice | np.ndarray]]:
+    """Yield the first index and all indices of each group of equal rows of `keys`."""
+    groups: dict[bytes, list[int]] = defaultdict(list)
+    for row, key in enumerate(keys):
+        groups[key.tobytes()].append(row)
+    for rows in groups.values():
+        if rows[-1] - rows[0] + 1 == len(rows):
+            yield rows[0], slice(rows[0], rows[-1] + 1)
+        else:
+            yield rows[0], np.array(rows)
+
+
 def _equal_runs(keys: np.ndarray, first: int) -> list[slice]:
-    """Return the ranges of equal consecutive `keys`, which are numbered from `first`."""
-    differs = (keys[1:] != keys[:-1]).any(axis=tuple(range(1, keys.ndim)))
+    """Return the ranges of equal consecutive rows of `keys`, which are numbered from `first`."""
+    differs = (keys[1:] != keys[:-1]).any(axis=1)
     cuts = [0, *(np.flatnonzero(differs) + 1).tolist(), len(keys)]
     return [slice(first + start, first + stop) for start, stop in pairwise(cuts)]
 
 
 def _is_array(value: Any) -> bool:
     return isinstance(value, Tensor) and value.dim() > 0
-
-
-def _copy_back(result: Tensor, view: Tensor) -> None:
-    if result.data_ptr() != view.data_ptr():
-        view.copy_(result)

@@ -19,6 +19,8 @@ from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.transport import Transport
 from decentral.training.model import gradient_buckets
+from decentral.training.model.flat_model import Layout
+from decentral.training.optim import parameter_steps
 from decentral.training.optim.muon import Muon
 from decentral.training.optim.parameter_groups import Combined
 from decentral.training.segment import Averaging, Segment
@@ -62,6 +64,32 @@ def trained(config, **options):
 def test_the_simulator_equals_a_plain_loop(name, routes):
     chosen = config(**CASES[name], **{"task.routes": routes})
     assert_close(trained(chosen), plain_loop(chosen))
+
+
+@pytest.mark.parametrize("optimizer", [ADAMW, SGD], ids=["adamw", "momentum"])
+@pytest.mark.parametrize("wide_block", [1, 12, 10**6], ids=["in place", "mixed", "gathered"])
+def test_scattered_workers_equal_a_plain_loop(optimizer, wide_block, monkeypatch):
+    monkeypatch.setattr(parameter_steps, "WIDE_BLOCK", wide_block)
+    chosen = config(workers=7, participation=0.6, optimizer=optimizer, **STACKED)
+    assert_close(trained(chosen), plain_loop(chosen))
+
+
+def test_wide_rows_are_stepped_in_place_and_contiguous():
+    width = parameter_steps.WIDE_BLOCK
+    layout = Layout({"used": torch.ones(width), "unused": torch.ones(3)})
+    x = torch.ones(3, width + 3)
+    x.grad = torch.ones_like(x)
+    optimizer = torch.optim.AdamW([x], fused=True)
+    steps = parameter_steps.ParameterSteps(optimizer, x, layout)
+    stepped = []
+    optimizer.register_step_pre_hook(lambda o, *_: stepped.extend(o.param_groups[0]["params"]))
+    steps.separate()
+    steps.step(np.array([[False, True]] * 3))
+    rows = [tensor for tensor in stepped if tensor.numel() > 1]
+    assert [row.data_ptr() for row in rows] == [row.data_ptr() for row in x]
+    assert all(row.is_contiguous() for row in rows)
+    assert (x[:, :width] < 1).all()
+    assert (x[:, width:] == 1).all()
 
 
 def test_muon_and_groups_equal_a_plain_loop():
