@@ -87,8 +87,8 @@ class Measurements:
     def add_loss_parts(self, parts: Mapping[str, Tensor], weights: Tensor) -> None:
         """Add the `Reduction.loss_parts` of a step, times each worker's entry in `weights`."""
         weights = weights.reshape(-1, 1)
-        for name, sums in parts.items():
-            added = torch.where(weights > 0, sums * weights, 0)
+        weighted = torch.where(weights > 0, torch.stack([*parts.values()]) * weights, 0)
+        for name, added in zip(parts, weighted, strict=True):
             self._loss_parts[name] = added + self._loss_parts.get(name, 0)
 
     def repeat_losses(self) -> None:

@@ -174,10 +174,18 @@ class Reduction:
         self, parts: Mapping[str, Tensor], loss: Tensor, rows: slice | Sequence[int] = slice(None)
     ) -> None:
         """Add the `parts` of one micro-batch of the workers in `rows`, weighted like its `loss`."""
-        for name, part in parts.items():
-            weight = torch.ones_like(part) if self.targets is None else loss.detach()[..., 1]
-            added = torch.stack([torch.where(weight > 0, part * weight, 0), weight], dim=-1)
-            self.loss_parts.setdefault(name, part.new_zeros(self._workers, 2))[rows] += added
+        if not parts:
+            return
+        values = torch.stack([*parts.values()])
+        if self.targets is None:
+            weights = torch.ones_like(values)
+        else:
+            weights = loss.detach()[..., 1].expand_as(values)
+            values = torch.where(weights > 0, values * weights, 0)
+        for name, added in zip(parts, torch.stack([values, weights], dim=-1), strict=True):
+            if name not in self.loss_parts:
+                self.loss_parts[name] = values.new_zeros(self._workers, 2)
+            self.loss_parts[name][rows] += added
 
     def mean_loss(self, losses: list[Tensor]) -> Tensor:
         """Return the mean of the micro-batches' `losses`."""
