@@ -52,7 +52,11 @@ from decentral.tasks import Sampler, Stream
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.ema import plan_merges
-from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
+from decentral.training.model.changed_tensors import (
+    ChangedTensors,
+    frozen_by_passes,
+    not_finite_names,
+)
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.teachers import differing_on_cluster, mean_teacher
 from decentral.training.recovery import blank_state, change_workers, with_zeros
@@ -127,7 +131,7 @@ class ClusterWorker:
         self._order: DataOrder | None = None  # of the sampler
         self._files = WorkerFiles(number, self._local_rank)
         self._changed = ChangedTensors(self._model.module, self._loss)
-        self._tensors = self._changed.of_worker(self._model.module, self._loss)
+        self._tensors = self._changed.of_worker(self._model.module, self._loss, self._frozen)
         self._gauges = None
         if any(logger.name == "ray" for logger in experiment.config.loggers):
             # Imported here because the fork server, which imports this module, must not import Ray.
@@ -184,7 +188,20 @@ class ClusterWorker:
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
         self._gradient = self._parts.gradient(sampler)
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
+        values = self._changed.values
+        self._gradient.edit = values.watching(self._gradient.edit, self._model.module, self._loss)
         self._built_replica = self._parts.replica(self._gradient, comm, store, self._tensors)
+
+    def _observe_values(self) -> None:
+        """Find out, after a step, which Python values of the model and the loss keep changing."""
+        if self._changed.values.is_due():
+            self._changed.values.observe(self._model.module, self._loss, self._frozen())
+
+    def _frozen(self) -> set[str]:
+        """Return the names of the trained parameters that the model or the loss has frozen."""
+        if self._built_replica is None:
+            return set()
+        return frozen_by_passes(self._gradient._module)
 
     def _free_gradient(self) -> None:
         """Make room for something of the model's size, between two steps."""
@@ -223,7 +240,7 @@ class ClusterWorker:
 
     def _saved_state(self) -> dict[str, Any]:
         state = self._replica.state_dict()
-        state[CHANGED] = self._changed.state_dict(self._model.module, self._loss)
+        state[CHANGED] = self._changed.state_dict(self._model.module, self._loss, self._frozen())
         return state
 
     def load(
@@ -256,7 +273,7 @@ class ClusterWorker:
 
     def changed_attributes(self) -> dict[str, Any]:
         """Return copies of the changed attributes that the model's state_dict lacks."""
-        return copy_to_host(self._changed.attributes(self._model.module))
+        return copy_to_host(self._changed.attributes(self._model.module, self._frozen()))
 
     def not_finite_tensors(self) -> set[str]:
         """Return the names of the untrained tensors that contain a NaN or an infinity."""
@@ -429,12 +446,14 @@ class ClusterWorker:
         stopwatches = [gradient.stopwatch]
 
         def before_step(step: int) -> bool:
+            self._observe_values()
             stopwatches.append(Stopwatch(self._model.device))
             gradient.stopwatch = stopwatches[-1]
             return self._stops_before(step)
 
         try:
             report = self._replica.run(segment.of_workers([self._number]), before_step)
+            self._observe_values()
             self._check_stream(segment.start, report.stop)
         except StepError:
             raise

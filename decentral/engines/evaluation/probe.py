@@ -195,7 +195,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
         )
         counts_passes = False
-        if values.state_dict(model.module, None):  # unlike a counter, a cache changes only once
+        if values.differences(model.module):  # unlike a counter, a cache changes only once
             trial.loss_of(data, samples)
             values = ChangedValues(model.module, None)
             trial.loss_of(data, samples)

@@ -120,6 +120,8 @@ class Simulator(Engine):
             cuda_graph=config.sim.cuda_graph,
             modules=modules,
         )
+        if self._shared_changes is not None:
+            gradient.edit = self._shared_changes.values.watching(gradient.edit, *self._shared)
         self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
         self._step_threads = gradient.use_threads(self._threads)
         log.info("threads: %d", self._threads)

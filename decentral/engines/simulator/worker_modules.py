@@ -11,6 +11,7 @@ from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
     ChangedTensors,
+    frozen_by_passes,
     not_finite_names,
     shared_tensors,
     untrained_tensors,
@@ -85,7 +86,12 @@ class WorkerModules:
         the loss `scale`.
         """
         with self._changing_loss(worker):
-            return self._pass_of(worker).of_row(models, batch, seed, differentiates, scale)
+            module = self._pass_of(worker)
+            results = module.of_row(models, batch, seed, differentiates, scale)
+        # All workers run the same code, so the first one shows which values keep changing.
+        if worker == next(iter(self._passes)) and self._changed.values.is_due():
+            self._changed.values.observe(*self._with_loss(module.model), self._frozen(worker))
+        return results
 
     def edit(self, worker: int, values: Sequence[Tensor], function: Edit) -> None:
         """Call `function` with the model of `worker`, and keep its changes in `values`.
@@ -94,19 +100,27 @@ class WorkerModules:
         """
         module = self._pass_of(worker)
         module.load(values)
-        function(module.model)
+        with self._changed.values.in_step_hook(*self._with_loss(module.model)):
+            function(module.model)
         module.store(values)
 
     def attributes(self, worker: int) -> dict[str, Any]:
         """Return copies of the values in the model's attributes that `worker` has changed."""
-        return copy_to_host(self._changed.attributes(self.model_of(worker).module))
+        module = self.model_of(worker).module
+        return copy_to_host(self._changed.attributes(module, self._frozen(worker)))
 
     def changed_tensors(self, worker: int) -> dict[str, Any]:
         """Return copies of the tensors and values that the passes of `worker` have changed."""
-        state = self._changed.state_dict(*self._with_loss(self.model_of(worker)))
+        state = self._changed.state_dict(
+            *self._with_loss(self.model_of(worker)), self._frozen(worker)
+        )
         return copy_to_host(
             {n: v for n, v in state.items() if isinstance(v, Tensor) or not self._is_common(n)}
         )
+
+    def _frozen(self, worker: int) -> set[str]:
+        """Return the names of the trained parameters that the passes of `worker` have frozen."""
+        return frozen_by_passes(self._pass_of(worker))
 
     def _is_common(self, name: str) -> bool:
         """Return whether `name` is a value of the shared loss that no pass has changed."""

@@ -7,7 +7,7 @@ tensors, such as the frozen base of a fine-tuned model, stay where they are. The
 changed_values.py travel in the same states.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -21,6 +21,7 @@ from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import local, queues_of
 from decentral.training.model.module_copies import is_expanded
+from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.user_objects import functions_of
 
 # `without_large_base` keeps untrained tensors, such as moving averages, up to MAX_COPIES times the
@@ -38,7 +39,11 @@ class WorkerTensors(NamedTuple):
 
 
 class ChangedTensors:
-    """Compares a model and its loss, or copies of them, with their state before training."""
+    """Compares a model and its loss, or copies of them, with their state before training.
+
+    Attributes:
+        values: Compares their Python values, and describes the argument `frozen`.
+    """
 
     def __init__(self, model: nn.Module, loss: Any):
         held = _HeldTensors(model, loss)
@@ -46,23 +51,28 @@ class ChangedTensors:
         self._aliases = held.aliases()
         # torch's version counter would miss changes through `.data`.
         self._sums = {n: digest(t) for n, t in held.dense().items() if n not in self._aliases}
-        self._values = ChangedValues(model, loss)
+        self.values = ChangedValues(model, loss)
 
-    def of_worker(self, model: nn.Module, loss: Any) -> WorkerTensors:
+    def of_worker(
+        self, model: nn.Module, loss: Any, frozen: Callable[[], Collection[str]] = tuple
+    ) -> WorkerTensors:
         """Return access to the tensors of a process's only worker."""
         return WorkerTensors(
-            read=lambda row: self.state_dict(model, loss),
+            read=lambda row: self.state_dict(model, loss, frozen()),
             load=lambda row, state: self.load_state_dict(model, loss, state),
         )
 
-    def state_dict(self, model: nn.Module, loss: Any) -> dict[str, Any]:
+    def state_dict(
+        self, model: nn.Module, loss: Any, frozen: Collection[str] = ()
+    ) -> dict[str, Any]:
         """Return the changed tensors and Python values. A new or reshaped tensor is a cache."""
-        return self._changed_in(_HeldTensors(model, loss)) | self._values.state_dict(model, loss)
+        tensors = self._changed_in(_HeldTensors(model, loss))
+        return tensors | self.values.state_dict(model, loss, frozen)
 
-    def attributes(self, model: nn.Module) -> dict[str, Any]:
+    def attributes(self, model: nn.Module, frozen: Collection[str] = ()) -> dict[str, Any]:
         """Return the part of `state_dict` that the model's own state_dict lacks."""
         held = _HeldTensors(model, None, with_parameters=False)
-        return self._changed_in(held) | self._values.state_dict(model, None, for_cpu=True)
+        return self._changed_in(held) | self.values.state_dict(model, None, frozen, for_cpu=True)
 
     def _changed_in(self, held: "_HeldTensors") -> dict[str, Tensor]:
         still_aliases = dict(held.aliases().items() & self._aliases.items())
@@ -78,9 +88,15 @@ class ChangedTensors:
         tensors, values = _tensors_and_values(state)
         tensors = _with_current_names(model, loss, tensors)
         load_tensors(model, loss, tensors)
-        load_values(model, loss, values)
+        self.values.load_state_dict(model, loss, values)
         for name in tensors:
             self._sums.pop(name, None)
+
+
+def frozen_by_passes(module: ModulePass) -> set[str]:
+    """Return the names of the trained parameters that the model or the loss has frozen."""
+    names = list(module.model.parameters.shapes)
+    return {names[index] for index in module._frozen}
 
 
 def load_attributes(model: nn.Module, state: Mapping[str, Any]) -> None:

@@ -3,14 +3,18 @@
 A number may describe other state: the length of a cached table, or an index into a list. So the
 lists and new tensors that have changed in its object are stored with it. changed_tensors.py adds
 these values to its states.
+
+A flag may also guard a cache, which here means any change that cannot be stored, such as a new
+layer. Restoring the flag alone would keep the model from building that cache again.
 """
 
-from collections import deque
-from collections.abc import Iterator, Mapping
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
 from functools import partial
 from itertools import islice
 from types import MethodType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
@@ -19,6 +23,7 @@ from torch.utils.data import Dataset
 
 from decentral.network.checksums import digest
 from decentral.tasks.snapshot import NOT_STATE, is_library_class
+from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.buffer_caches import CACHE_KEYS
 from decentral.training.model.flat_model import is_persistent
 from decentral.utils.object_walk import MAX_ITEMS, PLAIN
@@ -26,8 +31,14 @@ from decentral.utils.object_walk import MAX_ITEMS, PLAIN
 MODE = "training"
 _SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)
 MAX_COMPARED = 2**14, 2**4, 2**2  # evenly spaced items of a container, by its depth
+MAX_HASHED = 2**18  # items of a container of integers and strings, which is compared in full
 _TORCH_ATTRIBUTES = vars(nn.Module()).keys() - {MODE}
 _TENSOR_KEYS = {"tensor", "is_cpu"}  # of a stored tensor
+_CONTAINER_KEYS = {"container", "argument", "items"}  # of a stored deque or subclass of dict
+_DICTS = {kind.__name__: kind for kind in (Counter, OrderedDict)}
+_FACTORIES = {kind.__name__: kind for kind in (bool, int, float, str, list, dict)}
+_HOOK_DICTS = "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"
+_OWN_HOOKS = "decentral.", "torch.distributed."  # the modules whose hooks are not the user's
 
 
 class _Holder(NamedTuple):
@@ -37,53 +48,157 @@ class _Holder(NamedTuple):
     owner: str
 
 
+class _Changes(NamedTuple):
+    """The changes of a model and its loss since the start of training.
+
+    Attributes:
+        values: The owner and the stored form of each value that can be stored, by path.
+        caches: A summary of each change that cannot be stored, by its owner and its path.
+        modes: The changed `training` flags, by path.
+    """
+
+    values: dict[str, tuple[str, Any]]
+    caches: dict[tuple[str, str], Any]
+    modes: dict[str, bool]
+
+
 class _CannotStore(Exception):
     """A value contains an object that a checkpoint cannot hold."""
 
 
 class ChangedValues:
-    """Compares the attributes of a model and its loss, or of copies, with those before training."""
+    """Compares the attributes of a model and its loss, or of copies, with those before training.
+
+    The argument `frozen` of the methods names the trained parameters that passes have frozen.
+    """
 
     def __init__(self, model: nn.Module, loss: Any):
+        holders = _holders(model, loss)
         self._forms = {
             name: {key: _form(value) for key, value in _entries(holder)}
-            for name, holder in _holders(model, loss).items()
+            for name, holder in holders.items()
         }
-        self._buffers = _buffer_forms(model, loss)
+        self._types = {
+            f"{name}.{key}": type(value)
+            for name, holder in holders.items()
+            for key, value in _entries(holder)
+            if isinstance(value, dict)
+        }
+        self._layers = _layer_forms(model, loss, ())
+        self._assigned: set[str] = set()  # the paths that a step hook or a checkpoint has set
+        self._evolving: set[str] = set()  # the paths that have changed while no cache has
+        self._steps = 0
+        # The id of the observed model, the forms of its changed values, and its caches.
+        self._observed: tuple[int, dict[str, Any], dict[tuple[str, str], Any]] | None = None
 
-    def state_dict(self, model: nn.Module, loss: Any, for_cpu: bool = False) -> dict[str, Any]:
+    def state_dict(
+        self, model: nn.Module, loss: Any, frozen: Collection[str] = (), for_cpu: bool = False
+    ) -> dict[str, Any]:
         """Return the changed numbers, strings and modes by path, and the state beside them.
 
-        If an object has a change that cannot be stored, only its floats are returned, because its
-        other values may be the keys of that cache. With `for_cpu`, that includes a tensor on a GPU,
-        which would not follow the model back there.
+        Values that may be the keys of a cache are left out. With `for_cpu`, a tensor on a GPU
+        counts as a cache, because it would not follow the model back there.
         """
-        buffers = _buffer_forms(model, loss).items()
-        with_cache = {name for name, form in buffers if form != self._buffers.get(name, form)}
-        modes: dict[str, Any] = {}
-        changed: dict[str, tuple[str, Any]] = {}  # the owner and the stored value, by path
+        changes = self._compare(model, loss, frozen, for_cpu)
+        with_cache = {owner for owner, _ in changes.caches}
+        above_cache = {parent for owner in with_cache for parent in _parents(owner)}
+        kept = {}
+        for path, (owner, value) in changes.values.items():
+            reaches_model = owner.startswith(f"model.{OWN_FUNCTIONS}.")
+            if path in self._assigned:
+                is_kept = True
+            elif owner in with_cache:  # even a counter may be an index into the cache
+                is_kept = path in self._evolving and isinstance(value, float)
+            elif owner in above_cache or (reaches_model and with_cache):
+                is_kept = path in self._evolving or not _has_scalar(value)
+            else:
+                is_kept = True
+            if is_kept:
+                kept[path] = owner, value
+        owners = tuple({f"{owner}." for owner, value in kept.values() if _has_scalar(value)})
+        return changes.modes | {path: kept[path][1] for path in kept if path.startswith(owners)}
+
+    def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Any]) -> None:
+        """Load the result of `state_dict`, and keep its values in later states."""
+        load_values(model, loss, state)
+        self._assigned.update(state)
+        self._observed = None
+
+    def is_due(self) -> bool:
+        """Count a step, and return whether to `observe`. That is slow, so intervals double."""
+        self._steps += 1
+        return self._steps <= 4 or self._steps.bit_count() == 1
+
+    def observe(self, model: nn.Module, loss: Any, frozen: Collection[str] = ()) -> None:
+        """Note the values that have changed since the last call, unless a cache has changed too.
+
+        Such values, for example counters, are not cache keys. A bool never counts, because code
+        may reset a flag long before it builds the cache again.
+        """
+        changes = self._compare(model, loss, frozen, for_cpu=True)
+        values = {path: value for path, (_, value) in changes.values.items()}
+        forms = {
+            path: _form(_items_of(v), 1) for path, v in values.items() if not isinstance(v, bool)
+        }
+        if self._observed is not None:
+            observed, earlier, caches = self._observed
+            if observed == id(model) and caches == changes.caches:
+                self._evolving.update(path for path in forms if forms[path] != earlier.get(path))
+        self._observed = id(model), forms, changes.caches
+
+    @contextmanager
+    def in_step_hook(self, model: nn.Module, loss: Any) -> Iterator[None]:
+        """Note the values that change in the context, so that all later states have them."""
+        holders = _holders(model, loss)
+        before = {name: _shallow_forms(holder) for name, holder in holders.items()}
+        yield
+        for name, holder in holders.items():
+            for key, form in _shallow_forms(holder).items():
+                if form != before[name].get(key):
+                    self._assigned.add(f"{name}.{key}")
+
+    def watching(
+        self, edit: Callable[[Any], None], model: nn.Module, loss: Any
+    ) -> Callable[..., None]:
+        """Return a function that calls a gradient's method `edit` within `in_step_hook`."""
+
+        def watched(function: Any) -> None:
+            with self.in_step_hook(model, loss):
+                edit(function)
+
+        return watched
+
+    def _compare(
+        self, model: nn.Module, loss: Any, frozen: Collection[str], for_cpu: bool
+    ) -> _Changes:
+        """Sort all changes into values, caches and modes."""
+        changes = _Changes({}, {}, {})
+        for name, form in _layer_forms(model, loss, frozen).items():
+            if form != self._layers.get(name, form):
+                changes.caches[name, name] = form
         for holder, key, path in self._changes(model, loss):
+            value = holder.entries[key]
             if key == MODE:
-                modes[path] = bool(holder.entries[key])
+                changes.modes[path] = bool(value)
             elif key not in holder.entries.get(CACHE_KEYS, ()):
                 try:
-                    changed[path] = holder.owner, _stored(holder.entries[key], for_cpu)
+                    changes.values[path] = holder.owner, self._stored(path, value, for_cpu)
                 except _CannotStore:
-                    with_cache.add(holder.owner)
-        changed = {
-            path: (owner, value)
-            for path, (owner, value) in changed.items()
-            if owner not in with_cache or isinstance(value, float)
-        }
-        owners = tuple({f"{owner}." for owner, value in changed.values() if _has_scalar(value)})
-        return modes | {path: changed[path][1] for path in changed if path.startswith(owners)}
+                    changes.caches[holder.owner, path] = _form(value)
+        return changes
+
+    def _stored(self, path: str, value: Any, for_cpu: bool) -> Any:
+        """Return the stored form of `value`. A dict that every copy has needs only its items."""
+        if type(value) is self._types.get(path):
+            value = dict(value)
+        return _stored(value, for_cpu)
 
     def differences(self, model: nn.Module) -> dict[str, Any]:
         """Return all changed values of `model` that can be stored, in the form of `state_dict`."""
         state = {}
         for holder, key, path in self._changes(model, None):
             try:
-                state[path] = _stored(holder.entries[key], for_cpu=True)
+                state[path] = self._stored(path, holder.entries[key], for_cpu=True)
             except _CannotStore:
                 continue
         return state
@@ -119,7 +234,7 @@ def load_values(model: nn.Module, loss: Any, state: Mapping[str, Any]) -> None:
         if isinstance(current, dict) and isinstance(value, dict):
             current.clear()
             current.update(value)
-        elif isinstance(current, list | deque) and isinstance(value, list):
+        elif isinstance(current, list | deque) and type(value) is type(current):
             current.clear()
             current.extend(value)
         else:
@@ -154,8 +269,19 @@ def _holders(model: nn.Module, loss: Any) -> dict[str, _Holder]:
     return holders
 
 
+def _parents(path: str) -> Iterator[str]:
+    """Yield the paths of all objects that contain the object at `path`."""
+    while path := path.rpartition(".")[0]:
+        yield path
+
+
 def _entries(holder: _Holder) -> list[tuple[str, Any]]:
     return [item for item in holder.entries.items() if item[0] not in _TORCH_ATTRIBUTES]
+
+
+def _shallow_forms(holder: _Holder) -> dict[str, Any]:
+    """Summarize the entries of `holder` quickly, with only a few items of each container."""
+    return {key: _form(value, depth=1) for key, value in _entries(holder)}
 
 
 def _is_namespace(obj: Any) -> bool:
@@ -176,23 +302,39 @@ def _form(value: Any, depth: int = 0) -> Any:
     if not depth and _is_namespace(value):  # it is compared as a holder
         return dict
     if depth < len(MAX_COMPARED) and isinstance(value, dict | list | tuple | deque):
+        if not depth and len(value) <= MAX_HASHED:
+            flat = (*value, *value.values()) if isinstance(value, dict) else tuple(value)
+            if set(map(type, flat)) <= {int, str}:  # a vocabulary needs no call for each word
+                return len(value), hash(flat)
         items = value.items() if isinstance(value, dict) else value
         sample = islice(items, 0, None, len(value) // MAX_COMPARED[depth] + 1)
         return len(value), hash(tuple(_form(item, depth + 1) for item in sample))
     return type(value)
 
 
-def _buffer_forms(model: nn.Module, loss: Any) -> dict[str, list[Any]]:
-    """Summarize the buffers of each layer, to show the caches that `BufferCaches` does not mark."""
+def _layer_forms(model: nn.Module, loss: Any, frozen: Collection[str]) -> dict[str, Any]:
+    """Summarize each layer's buffers, children, hooks and frozen parameters, to show its caches."""
     layers = dict(model.named_modules(prefix="model"))
     if isinstance(loss, nn.Module):
         layers |= loss.named_modules(prefix="loss")
-    forms: dict[str, list[Any]] = {name: [] for name in layers}
+    with_frozen = {f"model.{name}".rpartition(".")[0] for name in frozen}
+    forms = {}
     for name, layer in layers.items():
-        for key, buffer in layer.named_buffers(recurse=False):
-            is_unsaved = not (buffer.is_floating_point() or is_persistent(layer, key))
-            forms[name].append(digest(buffer) if is_unsaved else _form(buffer))
+        buffers = [
+            _form(buffer) if is_persistent(layer, key) else digest(buffer)
+            for key, buffer in layer.named_buffers(recurse=False)
+        ]
+        children = [(key, type(child).__name__) for key, child in layer.named_children()]
+        forms[name] = buffers, children, _count_hooks(layer), name in with_frozen
     return forms
+
+
+def _count_hooks(layer: nn.Module) -> int:
+    """Return the number of the user's hooks on `layer`. Their ids differ between copies."""
+    hooks = [hook for name in _HOOK_DICTS for hook in getattr(layer, name).values()]
+    functions = [hook.func if isinstance(hook, partial) else hook for hook in hooks]
+    modules = [getattr(function, "__module__", None) or "" for function in functions]
+    return sum(not module.startswith(_OWN_HOOKS) for module in modules)
 
 
 def _stored(value: Any, for_cpu: bool, depth: int = 0) -> Any:
@@ -206,20 +348,35 @@ def _stored(value: Any, for_cpu: bool, depth: int = 0) -> Any:
     if depth > 8:  # it may contain itself
         raise _CannotStore
     stored = partial(_stored, for_cpu=for_cpu, depth=depth + 1)
-    # `load_values` keeps the type of an attribute's container, but not of the containers within.
-    if type(value) is dict or (isinstance(value, dict) and not depth):
+    if type(value) is dict:
         return {stored(key): stored(item) for key, item in value.items()}
     if type(value) in (list, tuple):
         return type(value)(map(stored, value))
-    if type(value) is deque and not depth:
-        return [*map(stored, value)]
-    raise _CannotStore
+    if type(value) is deque:
+        argument = value.maxlen
+        items = stored(list(value))
+    elif type(value) is defaultdict and value.default_factory in _FACTORIES.values():
+        argument = cast(type, value.default_factory).__name__
+        items = stored(dict(value))
+    elif type(value) in _DICTS.values():
+        argument = None
+        items = stored(dict(cast(Mapping[Any, Any], value)))
+    else:
+        raise _CannotStore
+    return {"container": type(value).__name__, "argument": argument, "items": items}
 
 
 def _loaded(stored: Any, device: torch.device) -> Any:
     """Undo `_stored`. Tensors that were not on the CPU go to `device`."""
     if isinstance(stored, dict) and stored.keys() == _TENSOR_KEYS:
         return stored["tensor"].to("cpu" if stored["is_cpu"] else device, copy=True)
+    if isinstance(stored, dict) and stored.keys() == _CONTAINER_KEYS:
+        items = _loaded(stored["items"], device)
+        if stored["container"] == "deque":
+            return deque(items, stored["argument"])
+        if stored["container"] == "defaultdict":
+            return defaultdict(_FACTORIES[stored["argument"]], items)
+        return _DICTS[stored["container"]](items)
     if isinstance(stored, dict):
         return {key: _loaded(item, device) for key, item in stored.items()}
     if isinstance(stored, list | tuple):
@@ -227,7 +384,15 @@ def _loaded(stored: Any, device: torch.device) -> Any:
     return stored
 
 
+def _items_of(stored: Any) -> Any:
+    """Return `stored` without the description of its container's type."""
+    if isinstance(stored, dict) and stored.keys() == _CONTAINER_KEYS:
+        return stored["items"]
+    return stored
+
+
 def _has_scalar(stored: Any) -> bool:
+    stored = _items_of(stored)
     if isinstance(stored, dict):
         return stored.keys() != _TENSOR_KEYS and any(map(_has_scalar, stored.values()))
     if isinstance(stored, list | tuple):

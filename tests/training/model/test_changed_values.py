@@ -1,7 +1,7 @@
 """Python values that training changes go wherever the weights go."""
 
 import io
-from collections import defaultdict, deque
+from collections import Counter, OrderedDict, defaultdict, deque
 
 import numpy as np
 import pytest
@@ -128,6 +128,126 @@ def test_a_resumed_run_and_each_returned_model_have_the_values_of_a_plain_loop(
 def test_a_number_never_describes_a_cache_that_is_absent(kind, tmp_path):
     result = resumed(lambda: Cached(kind), lambda: F.mse_loss, tmp_path, record={})
     torch.testing.assert_close(result.model(X), plain_loop(lambda: Cached(kind), F.mse_loss)(X))
+
+
+class Guarded(nn.Module):
+    """Has a flag or a key for something that no checkpoint holds."""
+
+    def __init__(self, kind):
+        super().__init__()
+        self.kind, self.key = kind, None
+        self.first, self.last = nn.Linear(4, 4), nn.Linear(4, 1)
+        self.first.register_buffer("table", torch.ones(4), persistent=False)
+        self.register_buffer("table", None, persistent=False)
+        self.register_buffer("step", torch.tensor(0))
+
+    def build(self, x):
+        if self.kind == "layer":
+            self.activation = nn.Tanh()
+        elif self.kind == "hook":
+            self.first.register_forward_hook(lambda layer, inputs, output: output.tanh())
+        elif self.kind == "frozen":
+            self.first.requires_grad_(False)
+        elif self.kind == "filled in a child":
+            self.first.table.fill_(2)
+        elif self.kind == "resized in a child":
+            self.first.table = x.new_full([1], 2)
+        elif self.kind == "function in a child":
+            self.first.function = torch.tanh
+        else:
+            self.table = x.new_full([4], 2)
+
+    def forward(self, x):
+        self.step += self.training
+        key = {"float key": 0.5, "resized in a child": 1}.get(self.kind, True)
+        if self.key != key and (self.kind != "frozen" or self.step >= 2):
+            self.build(x)
+            self.key = key
+        hidden = self.first(x) * self.first.table
+        if self.kind == "layer":
+            hidden = self.activation(hidden)
+        elif self.kind == "function in a child":
+            hidden = self.first.function(hidden)
+        elif self.kind == "float key":
+            hidden = hidden * self.table
+        return self.last(hidden)
+
+
+GUARDED = ["layer", "hook", "frozen", "float key"]
+GUARDED += ["filled in a child", "resized in a child", "function in a child"]
+
+
+@pytest.mark.parametrize("kind", GUARDED)
+def test_a_flag_is_never_restored_without_what_it_guards(kind, tmp_path):
+    result = resumed(lambda: Guarded(kind), lambda: F.mse_loss, tmp_path, record={})
+    torch.testing.assert_close(result.model(X), plain_loop(lambda: Guarded(kind), F.mse_loss)(X))
+
+
+class AboveCaches(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.cached, self.frozen = Cached("buffer"), Guarded("frozen")
+        self.temperature, self.calls, self.is_late = 4.0, 0, False
+
+    def forward(self, x):
+        self.calls += 1
+        if self.training:
+            self.temperature *= 0.9
+        output = self.cached(x) + self.frozen(x)
+        return output / self.temperature + 0.01 * self.calls + self.is_late
+
+
+@pytest.mark.parametrize("engine", ["sim", "ray"])
+@pytest.mark.nightly_except("sim")
+def test_values_above_a_cache_are_restored_if_they_keep_changing_or_a_hook_sets_them(
+    engine, tmp_path, request
+):
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+
+    def before_step(model, now):
+        if now.step == 1:
+            model.is_late = True
+
+    def train(**keys):
+        torch.manual_seed(0)
+        task = decentral.Task(AboveCaches(), F.mse_loss, DATA, DATA, before_step=before_step)
+        return run(AboveCaches, task={"name": task, "sampling": "full"}, **keys).model
+
+    for steps in 3, 6, 9:
+        model = train(steps=steps, out=tmp_path, auto_resume=True, engine=engine)
+    assert (model.calls, model.is_late) == (9, True)
+    assert model.temperature == pytest.approx(4 * 0.9**9)
+    torch.testing.assert_close(model.state_dict(), train().state_dict())
+
+
+@pytest.mark.parametrize(
+    ("value", "is_stored"),
+    [
+        (deque([1.0], maxlen=3), True),
+        (defaultdict(list, {1: [deque([2])]}), True),
+        (Counter("aab"), True),
+        (OrderedDict(a=1), True),
+        (defaultdict(lambda: 1, a=2), False),
+    ],
+)
+def test_a_new_container_keeps_its_type_or_is_left_out(value, is_stored):
+    model, fresh = nn.Linear(1, 1), nn.Linear(1, 1)
+    model.created = fresh.created = None
+    changed = ChangedTensors(model, None)
+    model.created = value
+    torch.save(changed.state_dict(model, None), file := io.BytesIO())
+    ChangedTensors(fresh, None).load_state_dict(fresh, None, load_safely(file))
+    assert repr(fresh.created) == repr(value if is_stored else None)
+
+
+def test_one_changed_word_of_a_large_vocabulary_is_found():
+    model = nn.Linear(1, 1)
+    model.counts = {f"word {number}": 0 for number in range(30_000)}
+    changed = ChangedTensors(model, None)
+    assert not changed.state_dict(model, None)
+    model.counts["word 7"] += 1
+    assert changed.state_dict(model, None) == {"model.counts": model.counts}
 
 
 def test_a_new_worker_gets_the_values():
