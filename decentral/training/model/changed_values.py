@@ -111,6 +111,8 @@ class ChangedValues:
                 is_kept = path in self._evolving and isinstance(value, float)
             elif owner in above_cache or (reaches_model and with_cache):
                 is_kept = path in self._evolving or not _has_scalar(value)
+                if not self._steps:  # without observations, a float is more likely a schedule
+                    is_kept |= isinstance(value, float)
             else:
                 is_kept = True
             if is_kept:
@@ -321,12 +323,17 @@ def _layer_forms(model: nn.Module, loss: Any, frozen: Collection[str]) -> dict[s
     forms = {}
     for name, layer in layers.items():
         buffers = [
-            _form(buffer) if is_persistent(layer, key) else digest(buffer)
+            _form(buffer) if is_persistent(layer, key) else _rough_digest(buffer)
             for key, buffer in layer.named_buffers(recurse=False)
         ]
         children = [(key, type(child).__name__) for key, child in layer.named_children()]
         forms[name] = buffers, children, _count_hooks(layer), name in with_frozen
     return forms
+
+
+def _rough_digest(buffer: Tensor) -> int:
+    """Return a digest that mostly ignores the rounding of an average or of another precision."""
+    return digest(buffer.bfloat16() if buffer.is_floating_point() else buffer)
 
 
 def _count_hooks(layer: nn.Module) -> int:

@@ -11,6 +11,7 @@ from torch import nn
 
 import decentral
 from decentral.training.model.changed_tensors import ChangedTensors
+from decentral.training.model.changed_values import ChangedValues
 from decentral.utils.states import load_safely
 from tests.helpers.runs import same_model
 
@@ -239,6 +240,12 @@ def test_a_new_container_keeps_its_type_or_is_left_out(value, is_stored):
     torch.save(changed.state_dict(model, None), file := io.BytesIO())
     ChangedTensors(fresh, None).load_state_dict(fresh, None, load_safely(file))
     assert repr(fresh.created) == repr(value if is_stored else None)
+
+
+def test_a_copy_in_another_precision_gets_a_float_above_a_cache():
+    model, precise = AboveCaches(), AboveCaches().double()
+    model(X.float())
+    assert ChangedValues(precise, None).state_dict(model, None) == {"model.temperature": 3.6}
 
 
 def test_one_changed_word_of_a_large_vocabulary_is_found():
