@@ -23,7 +23,7 @@ from decentral.training.interfaces import Gradient, GradientOfSome
 from decentral.training.local_optimizer import load_optimizer
 from decentral.training.measurements import Measurements, sketch
 from decentral.training.model.flat_model import Layout
-from decentral.training.optim.parameter_steps import ParameterSteps, nonzero_parameters
+from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.rule import Rule
 from decentral.training.segment import AsyncEvent, Report, Segment
 from decentral.training.weighting import scaled_step

@@ -29,7 +29,7 @@ from decentral.network.mixing import Mixing
 from decentral.topology.theory import effective_neighbours_of_method
 from decentral.training.model.gradients import Reduction, clip_coefficient
 from decentral.training.norms import norm
-from decentral.training.optim.parameter_steps import ParameterSteps
+from decentral.training.parameter_steps import ParameterSteps
 from decentral.training.rule import StepRule
 from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.utils.messages import say_once

@@ -7,10 +7,10 @@ import torch
 from torch import Tensor, nn
 
 from decentral.compat.import_paths import moved_names
-from decentral.training.host_threads import host_threads
 from decentral.training.model.flat_model import FlatModel, Layout
 from decentral.training.model.gradients import Reduction
 from decentral.training.segment import Batches
+from decentral.utils.host_threads import host_threads
 
 
 class Gradient(Protocol):

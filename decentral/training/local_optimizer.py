@@ -22,7 +22,7 @@ from decentral.config.scaling import Rescale
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.optim.parameter_steps import ParameterSteps, has_counter, nonzero_parameters
+from decentral.training.parameter_steps import ParameterSteps, has_counter, nonzero_parameters
 from decentral.training.passes import Passes
 from decentral.training.segment import Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer

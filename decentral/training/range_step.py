@@ -9,7 +9,7 @@ import numpy as np
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decentral.training.optim.parameter_steps import ParameterSteps, Part, offset_in, step_parts
+from decentral.training.parameter_steps import ParameterSteps, Part, offset_in, step_parts
 
 # A first step creates the state of at most this share of x at a time, which is then copied.
 FIRST_STEP_SHARE = 1 / 64

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
-from decentral.training.optim.parameter_steps import nonzero_parameters
+from decentral.training.parameter_steps import nonzero_parameters
 
 SAMPLES = 32  # numbers of each parameter that are read first, to avoid a pass over the gradient
 

@@ -20,11 +20,11 @@ from decentral.errors import UserError
 from decentral.network.averaging.encoded import Stages, mean_stages
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole
 from decentral.network.comm import is_finite
-from decentral.training.host_threads import host_threads
 from decentral.training.interfaces import Outer
 from decentral.training.replica import Replica
 from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
+from decentral.utils.host_threads import host_threads
 
 TakeStep = Callable[[Tensor, dict[str, Tensor]], Tensor]  # (average, outer state) -> outer model
 

@@ -25,7 +25,7 @@ from decentral.training.model.flat_model import FlatModel, Layout, copy_tensors,
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES, split_buckets
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.optim.optimizers import MakeOptimizer
-from decentral.training.optim.parameter_steps import WHOLE_MODEL
+from decentral.training.parameter_steps import WHOLE_MODEL
 
 
 class ReplicatedModel(FlatModel):

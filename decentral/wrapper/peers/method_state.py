@@ -13,11 +13,11 @@ from decentral.compat import data
 from decentral.network.peer import PeerComm
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
-from decentral.training.host_threads import own_cores
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.recovery import Repair
 from decentral.training.synchronous import Periods, SynchronousReplica
+from decentral.utils.host_threads import own_cores
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.position import Position, has_begun
 from decentral.wrapper.core.state import (

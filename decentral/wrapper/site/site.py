@@ -21,7 +21,7 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.schedules import Never
 from decentral.errors import RunError, UserError
 from decentral.records.storage import background
-from decentral.training.host_threads import host_threads, own_cores
+from decentral.utils.host_threads import host_threads, own_cores
 from decentral.utils.messages import warn
 from decentral.utils.wall_clock import REAL_TIME
 from decentral.wrapper.bucket import Bucket
