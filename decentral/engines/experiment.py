@@ -6,6 +6,7 @@ copy.
 
 import copy
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
 from functools import cache, cached_property
 from typing import Any
@@ -290,8 +291,9 @@ class Experiment:
         if names := self.task.hooks.keys():
             config = self.config
             epoch_steps = _epoch_steps(config, self.split, self.initial_workers)
+            watching = nullcontext if tensors is None else tensors.in_step_hook
             hooks = StepHooks(
-                names, gradient.edit, config.steps, epoch_steps, config.seed, self.paused
+                names, gradient.edit, watching, config.steps, epoch_steps, config.seed, self.paused
             )
         return SynchronousReplica(
             algorithm.rule,

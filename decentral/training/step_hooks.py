@@ -7,6 +7,7 @@ part of the flat vector. Those that are frozen for a while are named in `FlatMod
 import copy
 import itertools
 from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -41,6 +42,7 @@ class StepHooks:
     Attributes:
         names: The hooks that the task has.
         edit: Calls a function with each worker's model, and keeps what it changes.
+        watching: Returns the context of each call, which notes the values that it sets.
         steps: The number of steps in the config.
         epoch_steps: The number of steps of an epoch, or None if it is unknown.
         seed: The seed of the run.
@@ -49,6 +51,7 @@ class StepHooks:
 
     names: Collection[str]
     edit: Callable[[Edit], None]
+    watching: Callable[[], AbstractContextManager[None]]
     steps: int
     epoch_steps: int | None
     seed: int
@@ -65,7 +68,8 @@ class StepHooks:
         now = Now(step, steps, _epoch_at(position, self.epoch_steps), segment.values)
         # Equal random numbers keep equal models equal, also among the processes of a worker.
         seed = int(hash64(_STREAM, self.seed, step, name == AFTER_STEP)) % 2**63
-        self.edit(partial(self._call, name, now, seed, self.paused))
+        with self.watching():
+            self.edit(partial(self._call, name, now, seed, self.paused))
 
     def _call(
         self, name: str, now: Now, seed: int, paused: frozenset[str], model: FlatModel

@@ -90,7 +90,9 @@ class LostChanges:
             self._batch = fetch(self._task.train, indices)
         self._functions = [self._task.loss, *model.modules()]
         self._ignored = [*_tensors(model).values()]
-        self._objects = Snapshot(self._ignored, model=model, loss=self._task.loss)
+        with trials.isolated(self._task):
+            restore_loss()  # after a resume, it has a worker's state
+            self._objects = Snapshot(self._ignored, model=model, loss=self._task.loss)
         self._outer = OuterState(self._functions, self._ignored)
         own = own_functions(experiment.task.model)
         is_simulated = experiment.config.engine == "sim"  # so that hooks run in this process

@@ -52,11 +52,7 @@ from decentral.tasks import Sampler, Stream
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.ema import plan_merges
-from decentral.training.model.changed_tensors import (
-    ChangedTensors,
-    frozen_by_passes,
-    not_finite_names,
-)
+from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.teachers import differing_on_cluster, mean_teacher
 from decentral.training.recovery import blank_state, change_workers, with_zeros
@@ -188,8 +184,6 @@ class ClusterWorker:
     def _build(self, sampler: Sampler, comm: PeerComm, store: dist.Store | None) -> None:
         self._gradient = self._parts.gradient(sampler)
         self._gradient.slowdown = self._experiment.faults.slowdown_of(self._number)
-        values = self._changed.values
-        self._gradient.edit = values.watching(self._gradient.edit, self._model.module, self._loss)
         self._built_replica = self._parts.replica(self._gradient, comm, store, self._tensors)
 
     def _observe_values(self) -> None:
@@ -201,7 +195,7 @@ class ClusterWorker:
         """Return the names of the trained parameters that the model or the loss has frozen."""
         if self._built_replica is None:
             return set()
-        return frozen_by_passes(self._gradient._module)
+        return self._gradient.frozen_names
 
     def _free_gradient(self) -> None:
         """Make room for something of the model's size, between two steps."""

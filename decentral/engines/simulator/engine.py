@@ -120,8 +120,6 @@ class Simulator(Engine):
             cuda_graph=config.sim.cuda_graph,
             modules=modules,
         )
-        if self._shared_changes is not None:
-            gradient.edit = self._shared_changes.values.watching(gradient.edit, *self._shared)
         self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
         self._step_threads = gradient.use_threads(self._threads)
         log.info("threads: %d", self._threads)
@@ -144,6 +142,9 @@ class Simulator(Engine):
                 *parts, *factories, **options, loss_scale=experiment.loss_scale(workers)
             )
         tensors = WorkerTensors(gradient.changed_tensors, gradient.load_changed_tensors)
+        if self._shared_changes is not None and gradient.modules is None:
+            in_hook = partial(self._shared_changes.values.in_step_hook, *self._shared)
+            tensors = tensors._replace(in_step_hook=in_hook)
         return experiment.replica(
             gradient, comm, workers, self.members, scaling=gradient.scaling, tensors=tensors
         )

@@ -11,7 +11,6 @@ from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
     ChangedTensors,
-    frozen_by_passes,
     not_finite_names,
     shared_tensors,
     untrained_tensors,
@@ -120,7 +119,7 @@ class WorkerModules:
 
     def _frozen(self, worker: int) -> set[str]:
         """Return the names of the trained parameters that the passes of `worker` have frozen."""
-        return frozen_by_passes(self._pass_of(worker))
+        return self._pass_of(worker).frozen_names
 
     def _is_common(self, name: str) -> bool:
         """Return whether `name` is a value of the shared loss that no pass has changed."""

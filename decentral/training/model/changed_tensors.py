@@ -8,6 +8,8 @@ changed_values.py travel in the same states.
 """
 
 from collections.abc import Callable, Collection, Mapping
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -21,7 +23,6 @@ from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.changed_values import ChangedValues, load_values
 from decentral.training.model.flat_model import local, queues_of
 from decentral.training.model.module_copies import is_expanded
-from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.user_objects import functions_of
 
 # `without_large_base` keeps untrained tensors, such as moving averages, up to MAX_COPIES times the
@@ -32,10 +33,14 @@ MAX_PART_BYTES = 2**23  # for the smallest tensors of a larger model
 
 
 class WorkerTensors(NamedTuple):
-    """Reads and loads the changed tensors of the worker in a given row of a replica."""
+    """Reads and loads the changed tensors of the worker in a given row of a replica.
+
+    `in_step_hook` returns the context in which a task's hooks run.
+    """
 
     read: Callable[[int], dict[str, Any]]
     load: Callable[[int, Mapping[str, Any]], None]
+    in_step_hook: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
 class ChangedTensors:
@@ -60,6 +65,7 @@ class ChangedTensors:
         return WorkerTensors(
             read=lambda row: self.state_dict(model, loss, frozen()),
             load=lambda row, state: self.load_state_dict(model, loss, state),
+            in_step_hook=partial(self.values.in_step_hook, model, loss),
         )
 
     def state_dict(
@@ -91,12 +97,6 @@ class ChangedTensors:
         self.values.load_state_dict(model, loss, values)
         for name in tensors:
             self._sums.pop(name, None)
-
-
-def frozen_by_passes(module: ModulePass) -> set[str]:
-    """Return the names of the trained parameters that the model or the loss has frozen."""
-    names = list(module.model.parameters.shapes)
-    return {names[index] for index in module._frozen}
 
 
 def load_attributes(model: nn.Module, state: Mapping[str, Any]) -> None:

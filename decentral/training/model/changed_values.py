@@ -9,7 +9,7 @@ layer. Restoring the flag alone would keep the model from building that cache ag
 """
 
 from collections import Counter, OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
@@ -158,17 +158,6 @@ class ChangedValues:
             for key, form in _shallow_forms(holder).items():
                 if form != before[name].get(key):
                     self._assigned.add(f"{name}.{key}")
-
-    def watching(
-        self, edit: Callable[[Any], None], model: nn.Module, loss: Any
-    ) -> Callable[..., None]:
-        """Return a function that calls a gradient's method `edit` within `in_step_hook`."""
-
-        def watched(function: Any) -> None:
-            with self.in_step_hook(model, loss):
-                edit(function)
-
-        return watched
 
     def _compare(
         self, model: nn.Module, loss: Any, frozen: Collection[str], for_cpu: bool

@@ -157,6 +157,11 @@ class ModuleGradient:
         )
 
     @property
+    def frozen_names(self) -> set[str]:
+        """The names of the trained parameters that the model or the loss has frozen."""
+        return self._module.frozen_names
+
+    @property
     def value(self) -> Tensor:
         """The gradient that the last call computed, [D]."""
         return self._memory.value

@@ -86,6 +86,12 @@ class ModulePass:
         self.loss_parts: dict[str, Tensor] = {}
         self._frozen: set[int] = set()  # the parameters that the model or the loss has frozen
 
+    @property
+    def frozen_names(self) -> set[str]:
+        """The names of the trained parameters that the model or the loss has frozen."""
+        names = list(self.model.parameters.shapes)
+        return {names[index] for index in self._frozen}
+
     @contextmanager
     def freezing(self) -> Iterator[None]:
         """Freeze the paused parameters in the context, and those that earlier passes left frozen.

@@ -211,7 +211,7 @@ def test_a_loaded_counter_may_return_to_its_initial_value():
     assert run(model, loss, [partial(sample_from, model)]).summary["status"] == "done"
 
 
-def test_what_passes_change_in_the_loss_is_not_blamed_on_a_callback():
+def test_what_passes_change_in_the_loss_is_not_blamed_on_a_callback(tmp_path):
     class Warming(nn.Module):
         calls = 0
 
@@ -219,7 +219,10 @@ def test_what_passes_change_in_the_loss_is_not_blamed_on_a_callback():
             self.calls += self.training
             return F.cross_entropy(output, target) * (1 + self.calls // 3)
 
-    assert_same_losses(run(new_model(), Warming(), [lambda _: None]), run(new_model(), Warming()))
+    pause = [lambda progress: progress.stop() if progress.step == 3 else None]
+    for _ in range(2):
+        result = run(new_model(), Warming(), pause, {"out": tmp_path, "auto_resume": True})
+    torch.testing.assert_close(result.model[0].weight, run(new_model(), Warming()).model[0].weight)
 
 
 @dataclass(slots=True)
