@@ -18,9 +18,9 @@ from decentral.engines.simulator.fast.recorded_pass import CALLS_BEFORE
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.transport import Transport
+from decentral.training import parameter_steps
 from decentral.training.model import gradient_buckets
 from decentral.training.model.flat_model import Layout
-from decentral.training.optim import parameter_steps
 from decentral.training.optim.muon import Muon
 from decentral.training.optim.parameter_groups import Combined
 from decentral.training.segment import Averaging, Segment
