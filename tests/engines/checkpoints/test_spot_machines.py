@@ -211,7 +211,8 @@ def test_a_bucket_chooses_neither_the_code_nor_where_files_go(spot, tmp_path, wr
 
 class Fails(nn.Linear):
     def forward(self, x):
-        if self.training and x[0, 0] in self.workers and self.flag.exists():
+        is_worker = torch.distributed.is_initialized()  # the driver runs passes to check callbacks
+        if is_worker and self.training and x[0, 0] in self.workers and self.flag.exists():
             if self.flag.read_text() == "dies":
                 os.kill(os.getpid(), signal.SIGKILL)
             raise ValueError("a bad day")
