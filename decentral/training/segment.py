@@ -109,7 +109,7 @@ class Segment:
     before_average: bool = False  # measure the consensus distance for a later record, at no traffic
     order: DataOrder | None = None  # who reads which samples; None lets each worker read its shards
     plan: Plan | None = None  # set if the learning-rate schedule follows the samples
-    values: Mapping[str, float] = field(default_factory=dict)  # the latest ones of callbacks
+    values: Mapping[str, float] = field(default_factory=dict)  # what callbacks last returned
 
     def schedule_position(self, step: int) -> int:
         """Return the position of the learning-rate schedule after `step` steps."""

@@ -42,7 +42,7 @@ class StepHooks:
     Attributes:
         names: The hooks that the task has.
         edit: Calls a function with each worker's model, and keeps what it changes.
-        watching: Returns the context of each call, which notes the values that it sets.
+        watching: Returns a context manager that records which attributes a hook sets.
         steps: The number of steps in the config.
         epoch_steps: The number of steps of an epoch, or None if it is unknown.
         seed: The seed of the run.
@@ -186,7 +186,7 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
     """
     module = cast_module(copy_module(task.model), dtype)
     for parameter in module.parameters():
-        if parameter.requires_grad:  # or a teacher that equals its student would stay unchanged
+        if parameter.requires_grad:  # otherwise, a teacher that equals its student stays unchanged
             parameter.detach().add_(STEP)
     flags = {key: (p, p.requires_grad) for key, p in _parameters_of(given, given.model).items()}
     unfrozen: set[str] = set()
@@ -194,7 +194,7 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
         changes: list[str] = []
         with trials.optional(given):
             originals = Snapshot(model=given.model, loss=given.loss)
-            # Unlike `before_step`, this hook has other effects for each worker.
+            # The results of `after_step` differ between workers, so they cannot share a variable.
             of_loss = OuterState([given.loss] if name == AFTER_STEP else [])
             call_hook(name, module, now)
             changes = originals.changes() + of_loss.changes()

@@ -47,9 +47,10 @@ def has_stream_beside_copies(experiment: Experiment) -> bool:
 class LostChanges:
     """Compares the user's model and loss with their state at the last call of `accept`.
 
-    The user's model may serve for inference. So its mode and its weights do not count, and neither
-    do the other values that training changes. Once other weights are loaded, neither do its frozen
-    parameters, into which adapters may be merged, or attributes that were None, such as caches.
+    A callback may use the model for inference, so the comparison ignores the model's mode, its
+    trained weights, and the other values that training changes. After a callback has loaded
+    weights, it also ignores frozen parameters, into which adapters may be merged, and attributes
+    that were None, such as caches. Values are not compared if the pass fails or is not repeatable.
 
     Args:
         experiment: The experiment, whose `given` task has these objects.
@@ -131,7 +132,7 @@ class LostChanges:
         return None if is_one_mode else f"switched the mode of {layers[0]}"
 
     def _differs(self) -> bool:
-        """Return whether the pass has another result than expected, and is repeatable."""
+        """Return whether the pass repeatably gives a different result than expected."""
         found = self._measure()
         return not _are_close(found, self._expected) and _are_close(found, self._measure())
 
@@ -222,7 +223,7 @@ class LostChanges:
 
 
 def _are_close(found: Mapping[str, float], expected: Mapping[str, float]) -> bool:
-    """Return whether no result that both passes have differs by more than rounding."""
+    """Return whether the results that both passes have are equal up to rounding."""
     names = found.keys() & expected.keys()
     return not any(abs(found[n] - expected[n]) > TOLERANCE * abs(expected[n]) for n in names)
 

@@ -27,7 +27,7 @@ class WorkerModules:
     """Gives each worker separate Python attributes of the model and the loss, as on a cluster.
 
     The modules share the tensors that are overwritten before each pass, so they need little memory.
-    All workers call the user's single loss object, because a callback may modify it. Attributes
+    All workers call the user's single loss object, because a stream may modify it. Attributes
     that the loss modifies itself are saved and restored per worker. A loss that refers to the model
     is instead a part of each module.
 
