@@ -3,6 +3,7 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 import numpy as np
@@ -110,8 +111,9 @@ class Engine(Protocol):
         """
         ...
 
-    def restore_loss(self) -> None:
-        """Undo what passes have changed in the user's loss object. Each worker keeps its state."""
+    def initial_loss(self) -> AbstractContextManager[None]:
+        """Return a context in which the user's loss lacks the changes of the workers' passes."""
+        return nullcontext()
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         """Continue with only the workers in `members`, on the topology for these workers.

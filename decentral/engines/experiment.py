@@ -179,6 +179,11 @@ class Experiment:
         return DTYPES[self.config.dtype]
 
     @property
+    def epoch_steps(self) -> int | None:
+        """The number of steps of an epoch, or None if it is unknown."""
+        return _epoch_steps(self.config, self.split, self.initial_workers)
+
+    @property
     def queues(self) -> tuple[str, ...]:
         """The names of the float buffers that stay with their worker. The `trial` finds them."""
         return () if self.trial is None else self.trial.evaluation.queues
@@ -290,10 +295,15 @@ class Experiment:
         hooks = None
         if names := self.task.hooks.keys():
             config = self.config
-            epoch_steps = _epoch_steps(config, self.split, self.initial_workers)
             watching = nullcontext if tensors is None else tensors.in_step_hook
             hooks = StepHooks(
-                names, gradient.edit, watching, config.steps, epoch_steps, config.seed, self.paused
+                names,
+                gradient.edit,
+                watching,
+                config.steps,
+                self.epoch_steps,
+                config.seed,
+                self.paused,
             )
         return SynchronousReplica(
             algorithm.rule,

@@ -4,10 +4,13 @@ Parameters and buffers are stored in flat tensors. This module covers all other 
 lists, cached tensors, frozen parameters and private random number generators.
 """
 
-import gc
+import copy
+import io
+import operator
 import pickle
 import random
 import sys
+from argparse import Namespace
 from collections import deque
 from collections.abc import Collection, Container, Iterable, Iterator
 from contextlib import contextmanager
@@ -24,18 +27,16 @@ from decentral.utils.object_walk import MAX_ITEMS, MODULE_DICTS, PLAIN
 
 RANDOM_STATES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NOT_STATE = (type, FunctionType, ModuleType)
+_UNTRACKED = (*PLAIN, *NOT_STATE, random.SystemRandom)
+MAX_DEPTH = 2**7  # a longer chain of objects holds data, such as a graph
 MAX_BYTES = 2**20  # to stay fast, a snapshot does not copy larger arrays
 SAMPLE_SIZE = 2**12  # numbers of a larger tensor, which show most writes through `.data`
 TINY_SIZE = 16
 _ABSENT = object()
 
 
-class _Entries(dict[Any, Any]):
-    """A snapshot's shallow copy of a dictionary."""
-
-
-class _Content(NamedTuple):
-    """An object with its name, and the result of `_content` for it."""
+class Content(NamedTuple):
+    """An object with its name, and its `saved` state: for a container, a shallow copy."""
 
     name: str
     obj: Any
@@ -46,7 +47,7 @@ class Snapshot:
     """Saves the state of some objects, recursively, so that changes can be detected and undone.
 
     Args:
-        ignored: Tensors and lists whose in-place changes are not tracked.
+        ignored: Tensors and containers whose in-place changes are not tracked.
         copied: Tensors whose values are saved even if they are large, or on a GPU.
         **roots: The objects. Each keyword, such as `model`, is the prefix of the reported names.
     """
@@ -56,9 +57,8 @@ class Snapshot:
     ):
         self._seen = {*map(id, ignored)}
         self._copied = {id(tensor) for tensor in copied}
-        # (name, dictionary, shallow copy)
-        self._mappings: list[tuple[str, dict[Any, Any], dict[Any, Any]]] = []
-        self._contents: list[_Content] = []
+        self._mappings: list[Content] = []
+        self._contents: list[Content] = []
         for name, root in roots.items():
             self._visit(root.__self__ if isinstance(root, MethodType) else root, name)
 
@@ -76,45 +76,69 @@ class Snapshot:
         values = {name: mapping.get(key) for name, mapping, key, _ in self._assigned()}
         return {name: value for name, value in values.items() if isinstance(value, PLAIN)}
 
-    def grown_lists(self) -> list[_Content]:
-        """Return the entries of the lists that have become longer."""
-        lists = [content for content in self._contents if type(content.obj) is list]
-        return [content for content in lists if len(content.obj) > len(content.saved)]
+    def marks(self) -> dict[str, Any]:
+        """Return a mark of each current attribute and entry, by name. It changes with the value."""
+        return {
+            f"{name}.{key}": _mark(value)
+            for name, mapping, _ in self._mappings
+            if len(mapping) <= MAX_ITEMS
+            for key, value in mapping.items()
+        }
 
-    def is_only_in_attribute(self, content: _Content) -> bool:
-        """Return whether one saved attribute refers to an object, and otherwise only snapshots.
+    def has_iterator(self) -> bool:
+        """Return whether a saved attribute or entry is an iterator, other than a file."""
+        kinds = {*map(type, self.values())}
+        return any(issubclass(k, Iterator) and not issubclass(k, io.IOBase) for k in kinds)
 
-        This searches all objects of the process, which takes tens of milliseconds.
-        """
-        referrers = gc.get_referrers(content.obj)
-        others = [each for each in referrers if type(each) not in (_Entries, _Content)]
-        return len(others) == sum(value is content.obj for value in self.values()) == 1
+    def grown(self) -> list[Content]:
+        """Return the containers that have become longer."""
+        sized = [each for each in self._contents if isinstance(each.saved, list)]
+        return [each for each in (*sized, *self._mappings) if len(each.obj) > len(each.saved)]
+
+    def names_of(self, obj: object) -> list[str]:
+        """Return the names of the attributes and entries whose saved value is `obj`."""
+        return [
+            f"{name}.{key}"
+            for name, _, copied in self._mappings
+            for key, value in copied.items()
+            if value is obj
+        ]
+
+    def dictionaries(self) -> set[int]:
+        """Return the ids of the dicts whose entries are saved, such as those of attributes."""
+        return {id(each.obj) for each in self._mappings}
 
     def restore(self, only: Collection[str] | None = None, taken: Container[int] = ()) -> None:
         """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone.
 
-        A list whose id is in `taken` stays as it is, and its attribute gets a new list instead.
+        A container whose id is in `taken` stays as it is, and its attributes get a new one.
         """
-        for name, mapping, key, old in [*self._assigned()]:
-            if only is None or name in only:
+        whole = {id(each.obj) for each in self._mappings if only is None or each.name in only}
+        for name, mapping, key, old in [*self._assigned(taken)]:
+            if id(mapping) in whole or name in (only or ()):
                 if old is _ABSENT:
                     del mapping[key]
                 else:
                     mapping[key] = old
         for name, obj, old in self._contents:
-            if id(obj) in taken:
-                for _, mapping, _ in self._mappings:
-                    mapping.update({key: [*old] for key, value in mapping.items() if value is obj})
-            elif (only is None or name in only) and _differs(obj, old):
+            if id(obj) not in taken and (only is None or name in only) and _differs(obj, old):
                 _restore_content(obj, old)
+        for _, obj, old in (*self._contents, *self._mappings):
+            if id(obj) in taken:
+                new = copy.copy(obj)
+                _restore_content(new, old)
+                for _, mapping, _ in self._mappings:
+                    mapping.update({key: new for key, value in mapping.items() if value is obj})
 
     def values(self) -> Iterator[object]:
         """Iterate over the saved values of all attributes and dictionaries."""
         return (value for _, _, copied in self._mappings for value in copied.values())
 
-    def _assigned(self) -> Iterator[tuple[str, dict[Any, Any], Any, Any]]:
+    def _assigned(self, skipped: Container[int] = ()) -> Iterator[tuple[str, Any, Any, Any]]:
         """Yield (name, dictionary, key, old value) for each attribute or entry that has changed."""
         for name, mapping, copied in self._mappings:
+            if id(mapping) in skipped or _is_identical(mapping, copied):
+                continue
             for key in copied | mapping:
                 old = copied.get(key, _ABSENT)
                 if not is_same(mapping.get(key, _ABSENT), old):
@@ -122,18 +146,18 @@ class Snapshot:
 
     def _visit(self, obj: Any, name: str) -> None:
         """Save the state of `obj` under the dotted path `name`, and recurse into its contents."""
-        if isinstance(obj, PLAIN + NOT_STATE) or id(obj) in self._seen:
+        if isinstance(obj, _UNTRACKED) or id(obj) in self._seen or name.count(".") > MAX_DEPTH:
             return
         self._seen.add(id(obj))
         if isinstance(obj, dict):
-            self._mappings.append((name, obj, copied := _Entries(obj)))
+            self._mappings.append(Content(name, obj, copied := dict(obj)))
             for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
                 self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
         elif isinstance(obj, (Tensor, np.ndarray, *RANDOM_STATES)):
-            self._contents.append(_Content(name, obj, _content(obj, id(obj) in self._copied)))
+            self._contents.append(Content(name, obj, _content(obj, id(obj) in self._copied)))
         elif isinstance(obj, list | deque | set | tuple):
             if not isinstance(obj, tuple):
-                self._contents.append(_Content(name, obj, _content(obj)))
+                self._contents.append(Content(name, obj, _content(obj)))
             for number, value in enumerate(obj if len(obj) <= MAX_ITEMS else ()):
                 self._visit(value, f"{name}.{number}")
         elif self._has_state(obj):
@@ -180,10 +204,10 @@ def restoring(
 def is_library_class(kind: type) -> bool:
     """Return whether `kind` comes from the standard library or from an installed package.
 
-    Snapshots skip such objects, such as loggers and files. `SimpleNamespace` does not count.
+    Snapshots skip such objects, such as loggers and files. A namespace does not count.
     """
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
-        return kind is not SimpleNamespace
+        return kind not in (SimpleNamespace, Namespace)
     return "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
 
 
@@ -191,6 +215,23 @@ def mark_of(tensor: Tensor) -> object:
     """Return a value that is quick to get, and that changes with most writes to `tensor`."""
     version = 0 if tensor.is_inference() else tensor._version  # it misses writes through `.data`
     return version, tensor.tolist() if tensor.is_cpu and tensor.numel() <= TINY_SIZE else None
+
+
+def _mark(value: Any) -> object:
+    if isinstance(value, Tensor):
+        return id(value), repr(mark_of(value))  # as text, NaN equals itself
+    if isinstance(value, np.ndarray):
+        return id(value), value.flat[:TINY_SIZE].tobytes()
+    if isinstance(value, list):
+        return id(value), len(value), [*map(id, value[:TINY_SIZE])]
+    return repr(value) if isinstance(value, bool | int | float) else id(value)
+
+
+def _is_identical(mapping: dict[Any, Any], copied: dict[Any, Any]) -> bool:
+    """Return whether both dicts hold the same objects, without a call of Python for each."""
+    if len(mapping) != len(copied) or not all(map(operator.is_, mapping, copied)):
+        return False
+    return all(map(operator.is_, mapping.values(), copied.values()))
 
 
 def is_same(new: object, old: object) -> bool:
@@ -262,4 +303,4 @@ def _restore_content(obj: Any, old: Any) -> None:
         obj.setstate(pickle.loads(old).getstate())
     else:
         obj.clear()
-        (obj.update if isinstance(obj, set) else obj.extend)(old)
+        (obj.update if isinstance(obj, set | dict) else obj.extend)(old)

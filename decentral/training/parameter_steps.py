@@ -302,7 +302,9 @@ def step_parts(
     for part in parts:
         part_groups[part.group]["params"].append(part.tensor)
         part_state[part.tensor] = part.state
-    optimizer.param_groups, optimizer.state = part_groups, part_state
+    # Functions such as `torch._foreach_add_` refuse an empty list.
+    optimizer.param_groups = [group for group in part_groups if group["params"]]
+    optimizer.state = part_state
     try:
         optimizer.step()
     finally:

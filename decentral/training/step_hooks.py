@@ -94,6 +94,11 @@ def _epoch_at(position: int, epoch_steps: int | None) -> int | None:
     return None if epoch_steps is None else position // epoch_steps
 
 
+def trial_now(step: int, steps: int, epoch_steps: int | None) -> Now:
+    """Return the argument of the hooks in a trial of `step`."""
+    return Now(step, steps, _epoch_at(step, epoch_steps), {})
+
+
 @torch.no_grad()
 def call_hook(name: str, module: nn.Module, now: Now) -> None:
     """Call the copy of the hook `name` that belongs to `module`."""
@@ -138,7 +143,7 @@ def with_hooks(
     Raises:
         UserError: If `before_step` fails, or if a hook changes objects that workers do not own.
     """
-    first, last = (Now(step, steps, _epoch_at(step, epoch_steps), {}) for step in (0, steps - 1))
+    first, last = (trial_now(step, steps, epoch_steps) for step in (0, steps - 1))
     with restoring_outer(given.hooks.values(), given.model.parameters()):
         unfrozen = _try_hooks(task, given, (first, last), dtype)
     if task.before_step is None:
@@ -189,15 +194,16 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
         if parameter.requires_grad:  # otherwise, a teacher that equals its student stays unchanged
             parameter.detach().add_(STEP)
     flags = {key: (p, p.requires_grad) for key, p in _parameters_of(given, given.model).items()}
+    in_passes = [given.loss, *given.model.modules()]
     unfrozen: set[str] = set()
     for now, name in itertools.product(moments, task.hooks):
         changes: list[str] = []
         with trials.optional(given):
             originals = Snapshot(model=given.model, loss=given.loss)
             # The results of `after_step` differ between workers, so they cannot share a variable.
-            of_loss = OuterState([given.loss] if name == AFTER_STEP else [])
+            of_passes = OuterState(in_passes if name == AFTER_STEP else [])
             call_hook(name, module, now)
-            changes = originals.changes() + of_loss.changes()
+            changes = originals.changes() + of_passes.changes()
         for key, (parameter, flag) in flags.items():
             if parameter.requires_grad != flag:
                 parameter.requires_grad = flag

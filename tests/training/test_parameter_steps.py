@@ -74,6 +74,19 @@ def test_scattered_workers_equal_a_plain_loop(optimizer, wide_block, monkeypatch
     assert_close(trained(chosen), plain_loop(chosen))
 
 
+def test_an_optimizer_gets_no_empty_group():
+    class Foreach(torch.optim.SGD):
+        def step(self):
+            for group in self.param_groups:
+                torch._foreach_add_(group["params"], [p.grad for p in group["params"]], alpha=-1)
+
+    optimizer = Foreach([{"params": [torch.ones(2)]}, {"params": [torch.ones(2)]}])
+    tensor = torch.ones(1)
+    tensor.grad = torch.full([1], 3.0)
+    parameter_steps.step_parts(optimizer, [parameter_steps.Part(1, tensor, {})])
+    assert tensor.item() == -2
+
+
 def test_wide_rows_are_stepped_in_place_and_contiguous():
     width = parameter_steps.WIDE_BLOCK
     layout = Layout({"used": torch.ones(width), "unused": torch.ones(3)})

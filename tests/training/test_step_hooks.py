@@ -429,6 +429,30 @@ def test_a_loss_that_uses_the_users_original_is_refused_beside_a_hook():
         run(task)
 
 
+def test_after_step_may_not_change_an_outer_variable_that_a_layer_reads():
+    class Shifted(nn.Identity):
+        def forward(self, x):
+            return x - state["centre"]
+
+    def after_step(model, now):
+        state["centre"] = model[1].bias.mean().item()
+
+    state = {"centre": 0.0}
+    with pytest.raises(decentral.UserError, match=r"changes state\.centre through an outer"):
+        run(task_with(nn.Sequential(Shifted(), *mlp()), after_step=after_step))
+
+
+log = []
+
+
+def test_a_global_variable_is_not_mistaken_for_an_attribute():
+    def loss(output, target):
+        return output.square().add(1).log().mean()
+
+    run(task_with(mlp(), loss, after_step=lambda _, now: log.append(now.step)))
+    assert log
+
+
 def test_a_hook_that_reaches_only_the_users_original_is_refused():
     class Holder:
         model = mlp()

@@ -6,27 +6,31 @@ until a resume. The check repeats one pass through the user's objects, with fixe
 
 import copy
 import math
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import chain
 
 import torch
 from torch import Tensor, nn
 
-from decentral.engines.checks.trial_loss import MAX_PARAMETERS, MAX_SAMPLES
+from decentral.engines.checks.trial_loss import MAX_PARAMETERS, trial_batch
 from decentral.engines.evaluation.single_process import single_process
 from decentral.engines.experiment import Experiment
 from decentral.errors import RunError
 from decentral.network.comm import accumulation_dtype
-from decentral.tasks import Stream, fetch
+from decentral.tasks import Stream
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.checks.outer_state import OuterState, restoring_outer
+from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import model_and_loss, own_functions
 from decentral.training.model import trials
+from decentral.training.model.closures import names_only_read_by
 from decentral.training.model.flat_model import FlatModel, dense_buffers
 from decentral.training.model.own_functions import copy_with_functions
 from decentral.training.model.user_objects import functions_of
+from decentral.training.step_hooks import call_hook, trial_now
 from decentral.utils.generators import seed_generators
 
 TOLERANCE = 1e-5  # relative; merging and unmerging adapters rounds the weights
@@ -50,24 +54,27 @@ class LostChanges:
     A callback may use the model for inference, so the comparison ignores the model's mode, its
     trained weights, and the other values that training changes. After a callback has loaded
     weights, it also ignores frozen parameters, into which adapters may be merged, and attributes
-    that were None, such as caches. Values are not compared if the pass fails or is not repeatable.
+    that were None, such as caches.
+
+    If the model is too large for a pass, or if the pass fails or is not repeatable, the floats that
+    the code of the model and the loss reads are compared instead.
 
     Args:
         experiment: The experiment, whose `given` task has these objects.
         trained_model: Returns the current mean of the workers' models.
-        restore_loss: Undoes what the workers' passes have changed in the user's loss.
+        initial_loss: Returns a context in which the user's loss lacks the changes of passes.
     """
 
     def __init__(
         self,
         experiment: Experiment,
         trained_model: Callable[[], nn.Module],
-        restore_loss: Callable[[], None] = lambda: None,
+        initial_loss: Callable[[], AbstractContextManager[None]] = nullcontext,
     ):
         self._experiment = experiment
         self._task = experiment.given
         self._trained_model = trained_model
-        self._restore_loss = restore_loss
+        self._initial_loss = initial_loss
         model = self._task.model
         self._trains = {name: p.requires_grad for name, p in model.named_parameters()}
         self._modes = {name: layer.training for name, layer in model.named_modules()}
@@ -79,43 +86,57 @@ class LostChanges:
         self._batch: Batch | None = None
         self._expected: dict[str, float] = {}
         self._changed_by_passes: set[str] = set()  # the paths of Python values and tensors
+        hooks = [own_functions(experiment.task.model)[name] for name in self._task.hooks]
+        self._functions = [self._task.loss, *model.modules(), *hooks]
+        self._ignored = [*_tensors(model).values()]
+        with trials.isolated(self._task), initial_loss():  # after a resume, it has a worker's state
+            roots = {"model": model, "loss": self._task.loss, **self._task.hooks}
+            self._objects = Snapshot(self._ignored, (), **roots)
+        self._outer = OuterState(self._functions, self._ignored)
+        self._changed_by_callbacks: set[str] = set()  # the paths of outer values
+        self._accepted_floats: dict[str, float] = {}
         if sum(parameter.numel() for parameter in model.parameters()) > MAX_PARAMETERS:
+            return
+        if self._outer.has_iterator():  # a pass would take its items
             return
         self._initial = {
             name: t.detach().to("cpu", copy=True) for name, t in _tensors(model).items()
         }
         with trials.optional(self._task):
-            seed_generators(0)
-            samples = trials.MIN_SAMPLES if experiment.is_large else MAX_SAMPLES
-            indices = experiment.data.sampler([0]).indices(0)[0, :samples]
-            self._batch = fetch(self._task.train, indices)
-        self._functions = [self._task.loss, *model.modules()]
-        self._ignored = [*_tensors(model).values()]
-        with trials.isolated(self._task):
-            restore_loss()  # after a resume, it has a worker's state
-            self._objects = Snapshot(self._ignored, model=model, loss=self._task.loss)
-        self._outer = OuterState(self._functions, self._ignored)
-        own = own_functions(experiment.task.model)
-        is_simulated = experiment.config.engine == "sim"  # so that hooks run in this process
-        self._hooks = [own[name] for name in self._task.hooks if is_simulated]
-        self._of_hooks = OuterState(self._hooks, self._ignored)
+            self._batch = trial_batch(experiment, experiment.is_large)
         self.accept()
         if not self._expected:
             self._batch = None
 
     def accept(self) -> None:
         """Take the current state of the user's objects as the expected one."""
-        self._expected = self._measure()
+        self._expected = self._measure(self._has_other_weights())
+        self._accepted_floats = self._changed_floats()
+
+    @contextmanager
+    def in_callbacks(self) -> Iterator[None]:
+        """Note which outer values change in the context. Simulated workers may change others."""
+        before = self._outer.marks()
+        yield
+        after = self._outer.marks()
+        self._changed_by_callbacks.update(name for name in after if after[name] != before.get(name))
+
+    def _changed_by_workers(self) -> set[str]:
+        """Return the paths of the outer values that the workers' passes and hooks have changed."""
+        if self._experiment.config.engine != "sim" or has_stream_beside_copies(self._experiment):
+            return self._changed_by_passes
+        return self._changed_by_passes | ({*self._outer.changes()} - self._changed_by_callbacks)
 
     def check(self, suspect: str, step: int) -> None:
         """Raise RunError if something has changed by `step`. The message blames `suspect`."""
-        change = self._switched_part()
-        if change is None and self._differs():
+        is_loaded = self._has_other_weights()
+        change = self._switched_part(is_loaded)
+        if change is None and self._differs(is_loaded):
             change = "changed a value that the model or the loss reads"
         if change is not None:
             raise RunError(f"by step {step}, {suspect} has {change}. {REMEDY}")
 
-    def _switched_part(self) -> str | None:
+    def _switched_part(self, is_loaded: bool) -> str | None:
         """Describe a parameter or layer that has been frozen or unfrozen, or return None."""
         model = self._task.model
         parameters = {n: p for n, p in model.named_parameters() if n in self._trains}
@@ -124,40 +145,60 @@ class LostChanges:
             return f"unfrozen {unfrozen[0]}"
         modes = {n: layer.training for n, layer in model.named_modules() if n in self._modes}
         layers = [name for name, mode in modes.items() if mode != self._modes[name]]
-        if not (switched or layers) or self._has_other_weights():
+        if not (switched or layers) or is_loaded:
             return None
         if switched:
             return f"frozen {switched[0]}"
         is_one_mode = len({*modes.values()}) == 1  # as after `model.eval()` for inference
         return None if is_one_mode else f"switched the mode of {layers[0]}"
 
-    def _differs(self) -> bool:
-        """Return whether the pass repeatably gives a different result than expected."""
-        found = self._measure()
-        return not _are_close(found, self._expected) and _are_close(found, self._measure())
+    def _differs(self, is_loaded: bool) -> bool:
+        """Return whether the pass gives a different result than expected."""
+        found = self._measure(is_loaded)
+        if found and _are_close(found, self._expected):
+            return False
+        if found and _are_close(found, self._measure(is_loaded)):
+            return True
+        return bool(self._changed_floats().items() - self._accepted_floats.items())
 
-    def _measure(self) -> dict[str, float]:
-        """Return the results of a pass on the fixed batch, or nothing if it fails."""
+    def _changed_floats(self) -> dict[str, float]:
+        """Return the changed floats that passes and hooks read, and never assign, by path."""
+        with trials.isolated(self._task), self._initial_loss():
+            changed = self._objects.changed_scalars()
+        of_workers = self._changed_by_workers()
+        changed |= {n: v for n, v in self._outer.changed_scalars().items() if n not in of_workers}
+        floats = {n: v for n, v in changed.items() if isinstance(v, float) and not math.isnan(v)}
+        if not floats:
+            return floats
+        read = names_only_read_by(self._functions, self._task.model.modules())
+        return {name: value for name, value in floats.items() if name.rpartition(".")[2] in read}
+
+    def _measure(self, is_loaded: bool) -> dict[str, float]:
+        """Return the results of a step's hooks and pass on the fixed batch, or nothing if it fails.
+
+        `is_loaded` tells whether trained weights have been loaded into the user's model.
+        """
         if (batch := self._batch) is None:
             return {}
         task = self._task
-        kept = self._tensors_to_keep()  # first, because `optional` would hide a failed worker
+        kept = self._tensors_to_keep(is_loaded)  # first: `optional` would hide a failed worker
         with (
             trials.optional(task),
             single_process(),
-            restoring_outer([*self._functions, *self._hooks], self._ignored),
+            restoring_outer(self._functions, self._ignored),
+            self._initial_loss(),
         ):
-            self._restore_loss()
             self._objects.restore(self._changed_by_passes)
-            self._outer.restore(self._changed_by_passes)
-            self._of_hooks.restore()
+            self._outer.restore(self._changed_by_workers())
             dtype = accumulation_dtype(self._experiment.dtype)
-            model = FlatModel(self._comparable_copy(kept), dtype, with_x=False)
+            model = FlatModel(self._comparable_copy(kept, is_loaded), dtype, with_x=False)
             module = model.module
             before = Snapshot(module.parameters(), model=module, loss=task.loss_for(module))
             read = partial(copy.deepcopy, batch)  # a model may change its input
+            self._try_hook(BEFORE_STEP, module)
             with trials.bounded(trials.MAX_PART_BYTES):
                 result = trials.run_pass(model, partial(trials.seeded_loss, task, model, read))
+            self._try_hook(AFTER_STEP, module)
             if not self._expected:
                 self._changed_by_passes = {*before.changes(), *self._outer.changes()}
             values = {
@@ -166,19 +207,28 @@ class LostChanges:
             }
             for name, tensor in _tensors(module).items():  # such as the update of a teacher
                 initial = self._initial.get(name)
-                if initial is None or self._trains.get(name) or name in kept:
+                may_change = task.after_step is not None or not self._trains.get(name)
+                if initial is None or name in kept or not may_change:
                     continue
                 if tensor.is_floating_point() and tensor.shape == initial.shape:
                     values[name] = tensor.detach().dist(initial.to(tensor.dtype)).item()
             return values
         return {}
 
-    def _comparable_copy(self, kept: Collection[str]) -> nn.Module:
+    def _try_hook(self, name: str, module: nn.Module) -> None:
+        """Call a hook for the last step, since an annealed weight of 0 would hide changes."""
+        steps = self._experiment.config.steps
+        if name in self._task.hooks:
+            seed_generators(0)
+            with suppress(Exception):  # it may need the values that callbacks return
+                call_hook(name, module, trial_now(steps - 1, steps, self._experiment.epoch_steps))
+
+    def _comparable_copy(self, kept: Collection[str], is_loaded: bool) -> nn.Module:
         """Copy the user's model, and give it the initial tensors, except for those in `kept`."""
         trained = self._experiment.task.model
         module = copy_with_functions(self._task.model, trained)
         module.train()
-        if self._has_other_weights():
+        if is_loaded:
             for name, layer in module.named_modules():
                 vars(layer).update(dict.fromkeys(self._empty.get(name, ())))
         generator = torch.Generator().manual_seed(0)
@@ -194,13 +244,13 @@ class LostChanges:
                 attributes |= {k: v for k, v in vars(prepared).items() if attributes.get(k) is None}
         return module
 
-    def _tensors_to_keep(self) -> set[str]:
+    def _tensors_to_keep(self, is_loaded: bool) -> set[str]:
         """Return the untrained tensors that the user has changed, and that training has not."""
         tensors = _tensors(self._task.model).items()
         names = {n for n, t in tensors if not self._trains.get(n) and self._has_changed(n, t)}
         names = {name for name in names if f"model.{name}" not in self._changed_by_passes}
-        if names and self._has_other_weights():  # a hook may have changed any buffer
-            names = set() if self._task.hooks else names - self._trains.keys()
+        if is_loaded:
+            names -= self._trains.keys()
         if not names:
             return names
         trained = _tensors(model_and_loss(self._trained_model())[0])

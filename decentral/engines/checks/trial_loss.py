@@ -16,6 +16,7 @@ from torch import Tensor
 from decentral.engines.evaluation.single_process import checking_collectives, single_process
 from decentral.engines.experiment import Experiment
 from decentral.network.comm import accumulation_dtype
+from decentral.tasks.batches.collation import Batch
 from decentral.tasks.data import fetch
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
@@ -73,12 +74,8 @@ def trial_loss(experiment: Experiment) -> TrialLoss | None:
     if ":" not in config.task.name or task.check_data is False or parameters > MAX_PARAMETERS:
         return None
     on_gpus = config.has_gpu_actors or config.sim.device == "cuda"
-    samples = trials.MIN_SAMPLES if experiment.is_large or on_gpus else MAX_SAMPLES
     with trials.optional(task, experiment.unread_data):
-        seed_generators(0)
-        batch = pickle.dumps(
-            fetch(task.train, experiment.data.sampler([0]).indices(0)[0, :samples])
-        )
+        batch = pickle.dumps(trial_batch(experiment, experiment.is_large or on_gpus))
         if len(batch) > MAX_BATCH_BYTES:
             return None
         model = _cpu_model(experiment)
@@ -91,6 +88,13 @@ def trial_loss(experiment: Experiment) -> TrialLoss | None:
         tolerances = {name: _tolerance(values[name], again[name]) for name in values}
         return TrialLoss(batch, values, tolerances, _random_numbers(), has_gpu())
     return None
+
+
+def trial_batch(experiment: Experiment, is_small: bool) -> Batch:
+    """Return the first samples of the first worker, read with fixed random numbers."""
+    seed_generators(0)
+    samples = trials.MIN_SAMPLES if is_small else MAX_SAMPLES
+    return fetch(experiment.task.train, experiment.data.sampler([0]).indices(0)[0, :samples])
 
 
 def differing_values(expected: TrialLoss | None, experiment: Experiment) -> Values:

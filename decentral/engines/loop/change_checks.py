@@ -1,5 +1,7 @@
 """Decides at which records a run looks for changes that do not reach its workers."""
 
+from contextlib import AbstractContextManager, nullcontext
+
 from decentral.engines.checks.lost_changes import LostChanges, has_stream_beside_copies
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
@@ -10,7 +12,7 @@ from decentral.tasks import Stream
 class ChangeChecks:
     """Checks the user's objects at records 1, 2, 4, 8 and so on, at a stop, and at the end.
 
-    Both methods raise RunError if the user's model or loss has changed.
+    Checks raise RunError if the user's model or loss has changed.
     """
 
     def __init__(self, coordinator: Coordinator, engine: Engine, has_callbacks: bool):
@@ -29,7 +31,7 @@ class ChangeChecks:
         if self.is_needed:
             with exclusive_generators():
                 self._changes = LostChanges(
-                    experiment, coordinator.average_model, engine.restore_loss
+                    experiment, coordinator.average_model, engine.initial_loss
                 )
 
     def before_callbacks(self) -> None:
@@ -41,6 +43,10 @@ class ChangeChecks:
         elif self._is_due and self._changes is not None:
             with exclusive_generators():
                 self._changes.accept()
+
+    def in_callbacks(self) -> AbstractContextManager[None]:
+        """Return the context in which the callbacks of a record run."""
+        return nullcontext() if self._changes is None else self._changes.in_callbacks()
 
     def after_callbacks(self, stops: bool) -> None:
         """End a record, at which a callback has asked to stop if `stops`."""

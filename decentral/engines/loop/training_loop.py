@@ -258,7 +258,8 @@ class TrainingLoop:
             with self._coordinator.evaluator.evaluating():
                 self._change_checks.before_callbacks()
                 try:
-                    stops = self._callbacks.call(record, model, ema_model)
+                    with self._change_checks.in_callbacks():
+                        stops = self._callbacks.call(record, model, ema_model)
                 finally:  # a callback may stop the run with `sys.exit`
                     self._coordinator.values |= self._callbacks.returned
                 self._change_checks.after_callbacks(stops)

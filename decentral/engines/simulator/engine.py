@@ -186,9 +186,9 @@ class Simulator(Engine):
                 return self.replica.run(segment, stops_before)
             return self.replica.run(segment)
 
-    def restore_loss(self) -> None:
-        if self._gradient.modules is not None:
-            self._gradient.modules.restore_loss()
+    def initial_loss(self) -> AbstractContextManager[None]:
+        modules = self._gradient.modules
+        return nullcontext() if modules is None else modules.initial_loss()
 
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
@@ -341,7 +341,8 @@ class Simulator(Engine):
 
     def close(self) -> None:
         """Leave the user's loss as it was passed."""
-        self.restore_loss()
+        if self._gradient.modules is not None:
+            self._gradient.modules.restore_loss()
 
     def _mean(self, ema: bool = False) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model, or of its `ema`."""

@@ -6,8 +6,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from decentral.engines.simulator.histories import Histories
 from decentral.tasks import Task
-from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.snapshot import Snapshot, restoring
 from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
     ChangedTensors,
@@ -19,7 +20,6 @@ from decentral.training.model.changed_tensors import (
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_pass import ModulePass, PassResults
 from decentral.training.step_hooks import Edit
-from decentral.utils.object_walk import PLAIN
 from decentral.utils.states import copy_to_host
 
 
@@ -65,9 +65,7 @@ class WorkerModules:
         self._changed = ChangedTensors(*self._with_loss(model))
         self._initial_loss = Snapshot(copied=self._of_loss.values(), loss=self._loss)
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
-        # Lists that belong to one worker, by id. They are swapped instead of copied in each pass.
-        self._histories: dict[int, list[Any]] = {}
-        self._may_swap: dict[str, bool] = {}  # by the name of a list
+        self._histories = Histories(self._loss, self._of_loss.keys())
 
     def __call__(
         self,
@@ -125,7 +123,10 @@ class WorkerModules:
         """Return whether `name` is a value of the shared loss that no pass has changed."""
         if self._loss is None or not name.startswith("loss."):
             return False
-        return not any(f"{each}.".startswith(f"{name}.") for each in self._per_worker_names)
+        return not any(
+            f"{each}.".startswith(f"{name}.") or name.startswith(f"{each}.")
+            for each in self._per_worker_names
+        )
 
     def load_tensors(self, worker: int, tensors: Mapping[str, Any]) -> None:
         """Load the result of `changed_tensors`."""
@@ -143,22 +144,15 @@ class WorkerModules:
     def _changing_loss(self, worker: int) -> Iterator[None]:
         """Give the shared loss the state of `worker`, and keep its changes for that worker."""
         self._restore_loss_state(worker)
-        before = Snapshot(self._histories.values(), loss=self._loss)
+        before = Snapshot(self._histories.owned.values(), loss=self._loss)
         yield
         self._per_worker_names.update(before.changes())
-        for grown in before.grown_lists():
-            if grown.name not in self._may_swap:
-                # Workers would share the items with which the list has begun.
-                is_flat = all(isinstance(item, (*PLAIN, Tensor)) for item in grown.saved)
-                is_flat &= not any(name.startswith(f"{grown.name}.") for name in self._of_loss)
-                self._may_swap[grown.name] = is_flat and before.is_only_in_attribute(grown)
-            if self._may_swap[grown.name]:
-                self._histories[id(grown.obj)] = grown.obj
+        self._per_worker_names.update(self._histories.add_grown(before))
         if self._per_worker_names:
             names = self._per_worker_names & self._of_loss.keys()
             copied = [self._of_loss[name] for name in names]
             self._losses[worker] = (
-                Snapshot(self._histories.values(), copied, loss=self._loss),
+                Snapshot(self._histories.owned.values(), copied, loss=self._loss),
                 names,
             )
 
@@ -181,6 +175,15 @@ class WorkerModules:
         """Undo the changes that passes have made to the user's loss object."""
         self._initial_loss.restore(self._per_worker_names)
 
+    @contextmanager
+    def initial_loss(self) -> Iterator[None]:
+        """Call `restore_loss`, and on exit give the workers back what that has emptied."""
+        owned = self._histories.owned
+        originals = [value for value in self._initial_loss.values() if id(value) in owned]
+        with restoring(histories=originals):
+            self.restore_loss()
+            yield
+
     def _pass_of(self, worker: int) -> ModulePass:
         """Return the object that runs passes on `worker`'s own module, creating it on first use."""
         if worker not in self._passes:
@@ -195,7 +198,7 @@ class WorkerModules:
         if not self._per_worker_names:
             return
         state, copied = self._losses.get(worker, (self._initial_loss, {*self._of_loss}))
-        state.restore(self._per_worker_names, self._histories)
+        state.restore(self._per_worker_names, self._histories.owned)
         # Other workers have begun to change these tensors after this worker's last pass.
         if later := (self._per_worker_names & self._of_loss.keys()) - copied:
             self._initial_loss.restore(later)

@@ -1,9 +1,10 @@
 """Saves the closure and global variables of a user's functions, which no copy of a model has."""
 
+import dis
 import sys
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from types import CellType, CodeType, FunctionType, MethodType
 from typing import Any
 
@@ -16,13 +17,16 @@ class OuterState:
     """A `Snapshot` of the outer variables of `functions`, and of the functions that they call.
 
     Names begin with `outer.`. Changes in place are not tracked for the `ignored` objects.
+
+    Attributes:
+        values: The variables by name, as they were last read.
     """
 
     def __init__(self, functions: Iterable[Any], ignored: Iterable[object] = ()):
         self._places = _places_of(functions)
-        self._values: dict[str, Any] = {}
+        self.values: dict[str, Any] = {}
         self._read()
-        self._snapshot = Snapshot(ignored, outer=self._values)
+        self._snapshot = Snapshot(ignored, outer=self.values)
 
     def changes(self) -> list[str]:
         """Return the names of the values that have changed."""
@@ -34,12 +38,26 @@ class OuterState:
         self._read()
         return self._snapshot.created()
 
+    def changed_scalars(self) -> dict[str, Any]:
+        """Return the new value of each changed entry that is now a number, a string or None."""
+        self._read()
+        return self._snapshot.changed_scalars()
+
+    def marks(self) -> dict[str, Any]:
+        """Return the `Snapshot.marks` of the current values."""
+        self._read()
+        return self._snapshot.marks()
+
+    def has_iterator(self) -> bool:
+        """Return whether a value is an iterator, whose position cannot be restored."""
+        return self._snapshot.has_iterator()
+
     def restore(self, only: Collection[str] | None = None) -> None:
         """Undo all changes, or those named in `only`."""
         self._read()
-        current = dict(self._values)
+        current = dict(self.values)
         self._snapshot.restore(only)
-        for name, value in self._values.items():
+        for name, value in self.values.items():
             if name in current and current[name] is not value:
                 if isinstance(place := self._places[name], CellType):
                     place.cell_contents = value
@@ -49,7 +67,7 @@ class OuterState:
     def _read(self) -> None:
         for name, place in self._places.items():
             with suppress(ValueError, KeyError):  # the variable has no value
-                self._values[name] = _value_at(place)
+                self.values[name] = _value_at(place)
 
 
 @contextmanager
@@ -87,7 +105,8 @@ def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
             found = dict[str, Place](
                 zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
             )
-            names = sorted(names_in(value.__code__) & value.__globals__.keys() - found.keys())
+            read, assigned = global_names(value.__code__)
+            names = sorted((read | assigned) & value.__globals__.keys() - found.keys())
             for name, place in (found | {n: (value.__globals__, n) for n in names}).items():
                 places[f"{name}{len(places)}" if name in places else name] = place
                 with suppress(ValueError, KeyError):
@@ -99,6 +118,20 @@ def _is_users(function: FunctionType) -> bool:
     package = str(function.__module__).partition(".")[0]
     is_library = package == "decentral" or package in sys.stdlib_module_names
     return not is_library and "-packages" not in function.__code__.co_filename
+
+
+@lru_cache(maxsize=1024)
+def global_names(code: CodeType) -> tuple[set[str], set[str]]:
+    """Return the global variables that `code` and its inner functions read, and assign."""
+    instructions = list(dis.get_instructions(code))
+    read = {each.argval for each in instructions if each.opname == "LOAD_GLOBAL"}
+    assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            inner_read, inner_assigned = global_names(constant)
+            read |= inner_read
+            assigned |= inner_assigned
+    return read, assigned
 
 
 def names_in(code: CodeType) -> set[str]:

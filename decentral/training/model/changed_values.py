@@ -13,12 +13,14 @@ from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from itertools import islice
-from types import MethodType
+from operator import attrgetter
+from types import BuiltinFunctionType, FunctionType, MethodType
 from typing import Any, NamedTuple, cast
 
 import numpy as np
 import torch
 from torch import Tensor, nn
+from torch.distributions import Distribution
 from torch.utils.data import Dataset
 
 from decentral.network.checksums import digest
@@ -32,9 +34,10 @@ MODE = "training"
 _SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)
 MAX_COMPARED = 2**14, 2**4, 2**2  # evenly spaced items of a container, by its depth
 MAX_HASHED = 2**18  # items of a container of integers and strings, which is compared in full
+MIN_STACKED = 2**6  # tensors of a list that is stored as one tensor
 _TORCH_ATTRIBUTES = vars(nn.Module()).keys() - {MODE}
 _TENSOR_KEYS = {"tensor", "is_cpu"}  # of a stored tensor
-_CONTAINER_KEYS = {"container", "argument", "items"}  # of a stored deque or subclass of dict
+_CONTAINER_KEYS = {"container", "argument", "items"}  # of a stacked list, a deque, a kind of dict
 _DICTS = {kind.__name__: kind for kind in (Counter, OrderedDict)}
 _FACTORIES = {kind.__name__: kind for kind in (bool, int, float, str, list, dict)}
 _HOOK_DICTS = "_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks"
@@ -55,11 +58,13 @@ class _Changes(NamedTuple):
         values: The owner and the stored form of each value that can be stored, by path.
         caches: A summary of each change that cannot be stored, by its owner and its path.
         modes: The changed `training` flags, by path.
+        with_cache_keys: The owners in which a known key of a cache has changed.
     """
 
     values: dict[str, tuple[str, Any]]
     caches: dict[tuple[str, str], Any]
     modes: dict[str, bool]
+    with_cache_keys: set[str]
 
 
 class _CannotStore(Exception):
@@ -102,12 +107,13 @@ class ChangedValues:
         changes = self._compare(model, loss, frozen, for_cpu)
         with_cache = {owner for owner, _ in changes.caches}
         above_cache = {parent for owner in with_cache for parent in _parents(owner)}
+        with_guard = _possible_guards(changes)
         kept = {}
         for path, (owner, value) in changes.values.items():
-            reaches_model = owner.startswith(f"model.{OWN_FUNCTIONS}.")
+            reaches_model = f"{owner}.".startswith((f"model.{OWN_FUNCTIONS}.", "loss."))
             if path in self._assigned:
                 is_kept = True
-            elif owner in with_cache:  # even a counter may be an index into the cache
+            elif owner in with_guard:  # even a counter may be an index into the cache
                 is_kept = path in self._evolving and isinstance(value, float)
             elif owner in above_cache or (reaches_model and with_cache):
                 is_kept = path in self._evolving or not _has_scalar(value)
@@ -163,7 +169,7 @@ class ChangedValues:
         self, model: nn.Module, loss: Any, frozen: Collection[str], for_cpu: bool
     ) -> _Changes:
         """Sort all changes into values, caches and modes."""
-        changes = _Changes({}, {}, {})
+        changes = _Changes({}, {}, {}, set())
         for name, form in _layer_forms(model, loss, frozen).items():
             if form != self._layers.get(name, form):
                 changes.caches[name, name] = form
@@ -171,7 +177,9 @@ class ChangedValues:
             value = holder.entries[key]
             if key == MODE:
                 changes.modes[path] = bool(value)
-            elif key not in holder.entries.get(CACHE_KEYS, ()):
+            elif key in holder.entries.get(CACHE_KEYS, ()):
+                changes.with_cache_keys.add(holder.owner)
+            else:
                 try:
                     changes.values[path] = holder.owner, self._stored(path, value, for_cpu)
                 except _CannotStore:
@@ -200,8 +208,7 @@ class ChangedValues:
             if name not in self._forms:  # a new object is a change of the one that holds it
                 continue
             for key, value in _entries(holder):
-                is_recomputed = isinstance(value, Tensor) and value.requires_grad
-                if not is_recomputed and self._forms[name].get(key) != _form(value):
+                if self._forms[name].get(key) != _form(value):
                     yield holder, key, f"{name}.{key}"
 
 
@@ -260,6 +267,19 @@ def _holders(model: nn.Module, loss: Any) -> dict[str, _Holder]:
     return holders
 
 
+def _possible_guards(changes: _Changes) -> set[str]:
+    """Return the owners of caches, and the objects above each up to one with a changed scalar."""
+    with_key = {owner for owner, value in changes.values.values() if _has_scalar(value)}
+    with_key |= changes.with_cache_keys
+    guards = set()
+    for owner, _ in changes.caches:
+        for each in (owner, *_parents(owner)):
+            guards.add(each)
+            if each in with_key:
+                break
+    return guards
+
+
 def _parents(path: str) -> Iterator[str]:
     """Yield the paths of all objects that contain the object at `path`."""
     while path := path.rpartition(".")[0]:
@@ -288,6 +308,11 @@ def _form(value: Any, depth: int = 0) -> Any:
         return Tensor, value.shape
     if isinstance(value, np.ndarray) and not value.dtype.hasobject:
         return value.shape, hash(value.flat[:: value.size // MAX_COMPARED[0] + 1].tobytes())
+    if isinstance(value, FunctionType | BuiltinFunctionType):
+        return value.__qualname__
+    if isinstance(value, Distribution):
+        tensors = [each for each in vars(value).values() if isinstance(each, Tensor)]
+        return type(value), *map(_rough_digest, tensors)
     if isinstance(value, set):
         return set, len(value)
     if not depth and _is_namespace(value):  # it is compared as a holder
@@ -326,8 +351,10 @@ def _rough_digest(buffer: Tensor) -> int:
 
 
 def _count_hooks(layer: nn.Module) -> int:
-    """Return the number of the user's hooks on `layer`. Their ids differ between copies."""
+    """Return the number of the user's hooks on `layer` and on its parameters."""
     hooks = [hook for name in _HOOK_DICTS for hook in getattr(layer, name).values()]
+    for parameter in layer.parameters(recurse=False):
+        hooks += (parameter._backward_hooks or {}).values()
     functions = [hook.func if isinstance(hook, partial) else hook for hook in hooks]
     modules = [getattr(function, "__module__", None) or "" for function in functions]
     return sum(not module.startswith(_OWN_HOOKS) for module in modules)
@@ -346,9 +373,12 @@ def _stored(value: Any, for_cpu: bool, depth: int = 0) -> Any:
     stored = partial(_stored, for_cpu=for_cpu, depth=depth + 1)
     if type(value) is dict:
         return {stored(key): stored(item) for key, item in value.items()}
-    if type(value) in (list, tuple):
+    if _is_stackable(value):  # a long history needs no call for each tensor
+        argument = None
+        items = stored(torch.stack([*value]))
+    elif type(value) in (list, tuple):
         return type(value)(map(stored, value))
-    if type(value) is deque:
+    elif type(value) is deque:
         argument = value.maxlen
         items = stored(list(value))
     elif type(value) is defaultdict and value.default_factory in _FACTORIES.values():
@@ -362,12 +392,22 @@ def _stored(value: Any, for_cpu: bool, depth: int = 0) -> Any:
     return {"container": type(value).__name__, "argument": argument, "items": items}
 
 
+def _is_stackable(value: Any) -> bool:
+    """Return whether `value` is a long list of similar tensors."""
+    if type(value) is not list or len(value) < MIN_STACKED or {*map(type, value)} != {Tensor}:
+        return False
+    is_dense = value[0].layout is torch.strided and not value[0].is_nested
+    return is_dense and len({*map(attrgetter("shape", "dtype", "device"), value)}) == 1
+
+
 def _loaded(stored: Any, device: torch.device) -> Any:
     """Undo `_stored`. Tensors that were not on the CPU go to `device`."""
     if isinstance(stored, dict) and stored.keys() == _TENSOR_KEYS:
         return stored["tensor"].to("cpu" if stored["is_cpu"] else device, copy=True)
     if isinstance(stored, dict) and stored.keys() == _CONTAINER_KEYS:
         items = _loaded(stored["items"], device)
+        if stored["container"] == "list":
+            return list(items)
         if stored["container"] == "deque":
             return deque(items, stored["argument"])
         if stored["container"] == "defaultdict":

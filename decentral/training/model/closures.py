@@ -10,20 +10,21 @@ import weakref
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from itertools import filterfalse
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any
 
 from torch import Tensor, nn
 
-from decentral.tasks.checks.outer_state import names_in
+from decentral.tasks.checks.outer_state import global_names, names_in
 from decentral.tasks.snapshot import is_library_class
 from decentral.utils.messages import warn_once
 
 # deepcopy leaves these unchanged, or leaves the functions within them unchanged.
 UNCOPIED = (FunctionType, MethodType, BuiltinMethodType, partial, weakref.ref, tuple)
 MAX_ITEMS = 2**10  # a longer container in a closure holds data, and no layers
+_ASSIGNMENTS = "STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"
 
 
 class Rebinder:
@@ -192,7 +193,7 @@ class Rebinder:
 
         These hold its layers, tensors or hook objects, or other functions of the same file.
         """
-        read, assigned = _global_names(function.__code__)
+        read, assigned = global_names(function.__code__)
         parts = {}
         helpers = {}
         for name in read & function.__globals__.keys():
@@ -231,30 +232,29 @@ def _warn_of_original(function: FunctionType) -> None:
     )
 
 
-@lru_cache(maxsize=1024)
-def _global_names(code: CodeType) -> tuple[set[str], set[str]]:
-    """Return the global variables that `code` and its inner functions read, and assign."""
-    instructions = list(dis.get_instructions(code))
-    read = {each.argval for each in instructions if each.opname == "LOAD_GLOBAL"}
-    assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            inner_read, inner_assigned = _global_names(constant)
-            read |= inner_read
-            assigned |= inner_assigned
-    return read, assigned
-
-
 def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[str]:
     """Return the names in the code of `functions`, and in the functions and methods that it names.
 
     Methods are looked up in the objects of `functions` and in `layers`.
     """
+    return {name for code in _code_used_by(functions, layers) for name in names_in(code)}
+
+
+def names_only_read_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[str]:
+    """Return the attributes and outer variables that the same code reads and never assigns."""
+    read, assigned = set(), set()
+    for code in _code_used_by(functions, layers):
+        read.update(names_in(code), code.co_freevars)
+        steps = dis.get_instructions(code)
+        assigned.update(each.argval for each in steps if each.opname in _ASSIGNMENTS)
+    return read - assigned
+
+
+def _code_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> Iterator[CodeType]:
     pending = [*functions]
     owners = [each.__self__ if isinstance(each, MethodType) else each for each in pending]
     kinds = {base for each in (*owners, *layers) for base in type(each).__mro__}
     scopes = [vars(kind) for kind in filterfalse(is_library_class, kinds)]
-    names: set[str] = set()
     seen: dict[int, Any] = {}
     while pending:
         if id(value := pending.pop()) in seen:
@@ -265,7 +265,7 @@ def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[
                 with suppress(ValueError):  # the variable has no value yet
                     pending += filter(inspect.isroutine, [cell.cell_contents])
             used = names_in(value.__code__)
-            names |= used
+            yield value.__code__
             found = [scope.get(name) for scope in (*scopes, value.__globals__) for name in used]
             pending += [each for each in found if isinstance(each, FunctionType | property)]
         elif isinstance(value, MethodType):
@@ -274,4 +274,3 @@ def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[
             pending.append(value.func if isinstance(value, partial) else value.fget)
         elif callable(value):
             pending.append(value.forward if isinstance(value, nn.Module) else type(value).__call__)
-    return names

@@ -1,7 +1,9 @@
 """A run stops if a callback or a stream changes what the model or the loss reads, and only then."""
 
 import copy
+import itertools
 import queue
+import random
 from argparse import Namespace
 from dataclasses import dataclass
 from functools import partial
@@ -13,6 +15,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import decentral
+from decentral.engines.checks import lost_changes
 from tests.helpers.programs import Variational, mlp, points
 from tests.helpers.recipes import Reverse
 
@@ -176,6 +179,76 @@ def test_a_callback_is_checked_beside_a_hook_that_sets_an_outer_variable():
         run(model, loss, [change_once], before_step=before_step)
 
 
+class Annealer:
+    def __init__(self):
+        self.limit, self.records = 1.0, 0
+
+    def before_step(self, model, now):
+        model.beta = self.limit * now.step / now.steps
+
+    def after_step(self, model, now):
+        model[0].weight.clamp_(-self.limit, self.limit)
+
+
+@pytest.mark.parametrize("hook", ["before_step", "after_step"])
+@pytest.mark.parametrize("is_outer", [False, True])
+def test_a_callback_that_changes_what_a_hook_reads_stops_the_run(hook, is_outer):
+    def train(name):
+        def callback(progress):
+            if progress.step == 3:
+                setattr(annealer, name, 0.01)
+
+        def outer(model, now):
+            getattr(annealer, hook)(model, now)
+
+        annealer, model = Annealer(), variational()
+        function = outer if is_outer else getattr(annealer, hook)
+        return run(model, model.loss, [callback], **{hook: function})
+
+    assert train("records").summary["status"] == "done"
+    with refused("by step 4"):
+        train("limit")
+
+
+def test_a_callback_that_loads_weights_and_fills_a_buffer_beside_a_hook_stops_the_run():
+    def callback(progress):
+        sample_from(model, progress)
+        model.gamma.fill_(0.7)
+
+    model = variational()
+    with refused():
+        run(model, model.loss, [callback], before_step=lambda model, now: None)
+
+
+class Noisy(nn.Module):
+    """No pass is repeatable."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight, self.last, self.best = 1.0, 0.0, 0.0
+
+    def forward(self, output, target):
+        self.last = random.SystemRandom().uniform(1, 2)
+        return self.weight * self.last * F.cross_entropy(output, target)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_floats_are_compared_if_a_pass_cannot_show_a_change(is_large, monkeypatch):
+    def train(name):
+        def callback(progress):
+            loss(torch.ones(1, 2), torch.tensor([0]))
+            setattr(loss, name, progress.step / 4)
+
+        loss = Noisy()
+        return run(new_model(), loss, [callback])
+
+    if is_large:
+        monkeypatch.setattr(lost_changes, "MAX_PARAMETERS", 0)
+    assert train("best").summary["status"] == "done"
+    with refused("by step 1"):
+        train("weight")
+
+
 def test_a_loss_with_outer_state_is_neither_disturbed_nor_blamed_on_a_callback():
     def train(callbacks):
         calls, generator = [], np.random.default_rng(0)
@@ -187,6 +260,29 @@ def test_a_loss_with_outer_state_is_neither_disturbed_nor_blamed_on_a_callback()
             )
 
         return run(new_model(), loss, callbacks, {"steps": 16})
+
+    assert_same_losses(train([lambda _: None]), train([]))
+
+
+def test_what_later_passes_change_in_outer_variables_is_not_blamed_on_a_callback():
+    def loss(output, target):
+        state["calls"] += 1
+        if state["calls"] % 5 == 0:
+            state["weight"] *= 0.9
+        return state["weight"] * F.cross_entropy(output, target)
+
+    state = {"calls": 0, "weight": 1.0}
+    assert run(new_model(), loss, [lambda _: None], {"steps": 20}).summary["status"] == "done"
+
+
+def test_the_check_takes_no_batch_from_a_second_loader():
+    def train(callbacks):
+        def loss(model, batch):
+            return F.cross_entropy(model(batch[0]), batch[1]) + model(next(others)).square().mean()
+
+        model = new_model()
+        others = itertools.cycle(torch.randn(7, 2, 4, dtype=torch.float64))
+        return run(model, loss, callbacks)
 
     assert_same_losses(train([lambda _: None]), train([]))
 

@@ -1,5 +1,7 @@
 """Each simulated worker has its own history of a loss, which passes do not copy."""
 
+from collections import defaultdict, deque
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -43,25 +45,59 @@ def run(loss, steps=12, **keys):
     )
 
 
-@pytest.mark.parametrize("kind", ["list", "lazy", "alias"])
+class Keeping(nn.Module):
+    """Like `Normalized`, with other containers. It reads them through a second attribute."""
+
+    def __init__(self, kind):
+        super().__init__()
+        make, self.add, self.read = CONTAINERS[kind]
+        self.history = self.same = make()
+
+    def forward(self, output, target):
+        loss = F.mse_loss(output, target)
+        self.add(self.history, loss.detach())
+        return loss / torch.stack([*self.read(self.same)]).mean()
+
+
+CONTAINERS = {
+    "two references": (list, list.append, iter),
+    "deque": (deque, deque.append, iter),
+    "dict": (dict, lambda h, loss: h.update({len(h): loss}), dict.values),
+    "named": (dict, lambda h, loss: h.update({f"batch {len(h)}": loss}), dict.values),
+    "lists": (lambda: defaultdict(list), lambda h, loss: h["a"].append(loss), lambda h: h["a"]),
+}
+
+
+def new_loss(kind):
+    if kind == "outer":
+        history = (loss := Normalized("list")).history
+        loss.append = lambda value: history.append(value)
+        return loss
+    return Keeping(kind) if kind in CONTAINERS else Normalized(kind)
+
+
+@pytest.mark.parametrize("kind", ["list", "lazy", "alias", "outer", *CONTAINERS])
 def test_each_worker_reads_its_own_history(kind):
     keys = {"faults": [{"kind": "kill", "worker": 0, "step": 5}], "on_worker_failure": "replace"}
-    assert same_model(run(loss := Normalized(kind), **keys), run(Normalized("tuple"), **keys))
-    assert not loss.history
+    history = (loss := new_loss(kind)).history
+    result = run(loss, callbacks=[lambda _: None], **keys)
+    assert same_model(result, run(Normalized("tuple"), **keys))
+    assert loss.history is history
+    assert not history
 
 
-@pytest.mark.parametrize("kind", ["list", "lazy"])
+@pytest.mark.parametrize("kind", ["list", "lazy", *CONTAINERS])
 def test_the_work_of_snapshots_grows_linearly(kind, monkeypatch):
-    sizes, content = [], snapshot._content
+    sizes, content = [], snapshot.Content
 
-    def counted(obj, *args):
-        sizes.append(len(obj) if isinstance(obj, list) else 1)
-        return content(obj, *args)
+    def counted(name, obj, saved):
+        sizes.append(len(saved) if isinstance(saved, list | dict) else 1)
+        return content(name, obj, saved)
 
-    monkeypatch.setattr(snapshot, "_content", counted)
+    monkeypatch.setattr(snapshot, "Content", counted)
     totals = []
     for steps in 20, 80:
         sizes.clear()
-        run(Normalized(kind), steps, record={"every": steps})
+        run(new_loss(kind), steps, record={"every": steps})
         totals.append(sum(sizes))
-    assert totals[1] < 5 * totals[0]
+    assert totals[1] < 4.5 * totals[0]

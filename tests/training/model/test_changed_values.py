@@ -2,6 +2,7 @@
 
 import io
 from collections import Counter, OrderedDict, defaultdict, deque
+from functools import partial
 
 import numpy as np
 import pytest
@@ -125,6 +126,22 @@ def test_a_resumed_run_and_each_returned_model_have_the_values_of_a_plain_loop(
                 assert repr(getattr(model, name)) == repr(getattr(plain, name))
 
 
+def test_a_long_history_of_tensors_is_restored_and_returned(tmp_path):
+    class Remembering(nn.Linear):
+        def __init__(self):
+            super().__init__(4, 1)
+            self.count, self.history = 0, []
+
+        def forward(self, x):
+            if self.training:
+                self.history += [self.bias.detach() * n for n in range(20)]
+                self.count += 20
+            return super().forward(x) + self.history[self.count // 2] if self.count else x[:, :1]
+
+    model = resumed(Remembering, lambda: F.mse_loss, tmp_path).model
+    torch.testing.assert_close(model.history, plain_loop(Remembering, F.mse_loss).history)
+
+
 @pytest.mark.parametrize("kind", ["attribute", "array", "buffer", "in place", "integers"])
 def test_a_number_never_describes_a_cache_that_is_absent(kind, tmp_path):
     result = resumed(lambda: Cached(kind), lambda: F.mse_loss, tmp_path, record={})
@@ -134,9 +151,11 @@ def test_a_number_never_describes_a_cache_that_is_absent(kind, tmp_path):
 class Guarded(nn.Module):
     """Has a flag or a key for something that no checkpoint holds."""
 
-    def __init__(self, kind):
+    def __init__(self, kind, has_counter=False):
         super().__init__()
-        self.kind, self.key = kind, None
+        self.has_counter = has_counter
+        self.kind, self.key = kind, 0
+        self.function, self.prior = torch.relu, torch.distributions.Normal(0.0, 1.0)
         self.first, self.last = nn.Linear(4, 4), nn.Linear(4, 1)
         self.first.register_buffer("table", torch.ones(4), persistent=False)
         self.register_buffer("table", None, persistent=False)
@@ -147,6 +166,12 @@ class Guarded(nn.Module):
             self.activation = nn.Tanh()
         elif self.kind == "hook":
             self.first.register_forward_hook(lambda layer, inputs, output: output.tanh())
+        elif self.kind == "gradient hook":
+            self.first.weight.register_hook(lambda gradient: gradient * 0)
+        elif self.kind == "function":
+            self.function = torch.tanh
+        elif self.kind == "distribution":
+            self.prior = torch.distributions.Normal(2.0, 1.0)
         elif self.kind == "frozen":
             self.first.requires_grad_(False)
         elif self.kind == "filled in a child":
@@ -161,7 +186,11 @@ class Guarded(nn.Module):
     def forward(self, x):
         self.step += self.training
         key = {"float key": 0.5, "resized in a child": 1}.get(self.kind, True)
-        if self.key != key and (self.kind != "frozen" or self.step >= 2):
+        if self.has_counter:
+            if self.key == 0:
+                self.build(x)
+            self.key += 1
+        elif self.key != key and (self.kind != "frozen" or self.step >= 2):
             self.build(x)
             self.key = key
         hidden = self.first(x) * self.first.table
@@ -171,10 +200,10 @@ class Guarded(nn.Module):
             hidden = self.first.function(hidden)
         elif self.kind == "float key":
             hidden = hidden * self.table
-        return self.last(hidden)
+        return self.last(self.function(hidden) + self.prior.mean)
 
 
-GUARDED = ["layer", "hook", "frozen", "float key"]
+GUARDED = ["layer", "hook", "frozen", "float key", "gradient hook", "function", "distribution"]
 GUARDED += ["filled in a child", "resized in a child", "function in a child"]
 
 
@@ -182,6 +211,29 @@ GUARDED += ["filled in a child", "resized in a child", "function in a child"]
 def test_a_flag_is_never_restored_without_what_it_guards(kind, tmp_path):
     result = resumed(lambda: Guarded(kind), lambda: F.mse_loss, tmp_path, record={})
     torch.testing.assert_close(result.model(X), plain_loop(lambda: Guarded(kind), F.mse_loss)(X))
+
+
+@pytest.mark.parametrize("kind", ["layer", "hook", "filled in a child", "function in a child"])
+def test_a_counter_is_never_restored_without_what_it_guards(kind, tmp_path):
+    make = partial(Guarded, kind, has_counter=True)
+    result = resumed(make, lambda: F.mse_loss, tmp_path, record={})
+    torch.testing.assert_close(result.model(X), plain_loop(make, F.mse_loss)(X))
+
+
+def test_a_hidden_state_is_restored_with_its_batch_size(tmp_path):
+    class Recurrent(nn.RNNCell):
+        def __init__(self):
+            super().__init__(4, 1)
+            self.batch, self.hidden = 0, None
+
+        def forward(self, x):
+            if self.batch != len(x):
+                self.batch, self.hidden = len(x), x.new_zeros(len(x), 1)
+            self.hidden = super().forward(x, self.hidden.detach())
+            return self.hidden
+
+    result = resumed(Recurrent, lambda: F.mse_loss, tmp_path, record={}, workers=1)
+    torch.testing.assert_close(result.model(X), plain_loop(Recurrent, F.mse_loss)(X))
 
 
 class AboveCaches(nn.Module):

@@ -36,7 +36,8 @@ def runs_only_library_code(task: Task, model: nn.Module) -> bool:
     if any(hasattr(part, "__wrapped__") for part in code):  # a wrapper copies `__module__`
         return False
     named = [part if hasattr(part, "__name__") else type(part) for part in code]
-    return {str(part.__module__).split(".")[0] for part in named} <= {"torch", "decentral"}
+    modules = [str(getattr(part, "__module__", None)) for part in named]  # `Tensor.mean` has none
+    return {module.split(".")[0] for module in modules} <= {"torch", "decentral"}
 
 
 def global_hooks() -> list[object]:
