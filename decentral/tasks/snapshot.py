@@ -12,7 +12,7 @@ import random
 import sys
 from argparse import Namespace
 from collections import deque
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Collection, Container, Hashable, Iterable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
@@ -33,6 +33,7 @@ MAX_BYTES = 2**20  # to stay fast, a snapshot does not copy larger arrays
 SAMPLE_SIZE = 2**12  # numbers of a larger tensor, which show most writes through `.data`
 TINY_SIZE = 16
 _ABSENT = object()
+_TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 class Content(NamedTuple):
@@ -76,13 +77,14 @@ class Snapshot:
         values = {name: mapping.get(key) for name, mapping, key, _ in self._assigned()}
         return {name: value for name, value in values.items() if isinstance(value, PLAIN)}
 
-    def marks(self) -> dict[str, Any]:
-        """Return a mark of each current attribute and entry, by name. It changes with the value."""
+    def marks(self) -> dict[tuple[str, Any], Hashable]:
+        """Return a mark that changes with each current entry, by its dict's name and its key."""
         return {
-            f"{name}.{key}": _mark(value)
+            (name, key): _mark(value)
             for name, mapping, _ in self._mappings
             if len(mapping) <= MAX_ITEMS
             for key, value in mapping.items()
+            if key not in _TORCH_ATTRIBUTES
         }
 
     def has_iterator(self) -> bool:
@@ -217,14 +219,16 @@ def mark_of(tensor: Tensor) -> object:
     return version, tensor.tolist() if tensor.is_cpu and tensor.numel() <= TINY_SIZE else None
 
 
-def _mark(value: Any) -> object:
+def _mark(value: Any) -> Hashable:
+    if isinstance(value, PLAIN):
+        return value
     if isinstance(value, Tensor):
-        return id(value), repr(mark_of(value))  # as text, NaN equals itself
+        return id(value), str(mark_of(value))
     if isinstance(value, np.ndarray):
         return id(value), value.flat[:TINY_SIZE].tobytes()
     if isinstance(value, list):
-        return id(value), len(value), [*map(id, value[:TINY_SIZE])]
-    return repr(value) if isinstance(value, bool | int | float) else id(value)
+        return id(value), len(value), *map(id, value[:TINY_SIZE])
+    return id(value)
 
 
 def _is_identical(mapping: dict[Any, Any], copied: dict[Any, Any]) -> bool:

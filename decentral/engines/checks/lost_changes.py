@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from itertools import chain
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -22,7 +23,7 @@ from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Stream
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.checks.outer_state import OuterState, restoring_outer
-from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP
+from decentral.tasks.hooks import BEFORE_STEP
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import model_and_loss, own_functions
 from decentral.training.model import trials
@@ -57,7 +58,8 @@ class LostChanges:
     that were None, such as caches.
 
     If the model is too large for a pass, or if the pass fails or is not repeatable, the floats that
-    the code of the model and the loss reads are compared instead.
+    the code of the model and the loss reads are compared instead. So are those of `after_step`,
+    which the check never calls, because it may save the model.
 
     Args:
         experiment: The experiment, whose `given` task has these objects.
@@ -86,8 +88,9 @@ class LostChanges:
         self._batch: Batch | None = None
         self._expected: dict[str, float] = {}
         self._changed_by_passes: set[str] = set()  # the paths of Python values and tensors
-        hooks = [own_functions(experiment.task.model)[name] for name in self._task.hooks]
-        self._functions = [self._task.loss, *model.modules(), *hooks]
+        hooks = {name: own_functions(experiment.task.model)[name] for name in self._task.hooks}
+        self._after_step = [hook for name, hook in hooks.items() if name != BEFORE_STEP]
+        self._functions = [self._task.loss, *model.modules(), *hooks.values()]
         self._ignored = [*_tensors(model).values()]
         with trials.isolated(self._task), initial_loss():  # after a resume, it has a worker's state
             roots = {"model": model, "loss": self._task.loss, **self._task.hooks}
@@ -97,11 +100,11 @@ class LostChanges:
         self._accepted_floats: dict[str, float] = {}
         if sum(parameter.numel() for parameter in model.parameters()) > MAX_PARAMETERS:
             return
-        if self._outer.has_iterator():  # a pass would take its items
-            return
         self._initial = {
             name: t.detach().to("cpu", copy=True) for name, t in _tensors(model).items()
         }
+        if self._outer.has_iterator():  # a pass would take its items
+            return
         with trials.optional(self._task):
             self._batch = trial_batch(experiment, experiment.is_large)
         self.accept()
@@ -118,8 +121,8 @@ class LostChanges:
         """Note which outer values change in the context. Simulated workers may change others."""
         before = self._outer.marks()
         yield
-        after = self._outer.marks()
-        self._changed_by_callbacks.update(name for name in after if after[name] != before.get(name))
+        changed = self._outer.marks().items() - before.items()
+        self._changed_by_callbacks.update(f"{name}.{key}" for (name, key), _ in changed)
 
     def _changed_by_workers(self) -> set[str]:
         """Return the paths of the outer values that the workers' passes and hooks have changed."""
@@ -132,7 +135,7 @@ class LostChanges:
         is_loaded = self._has_other_weights()
         change = self._switched_part(is_loaded)
         if change is None and self._differs(is_loaded):
-            change = "changed a value that the model or the loss reads"
+            change = "changed a value that the model, the loss or a hook reads"
         if change is not None:
             raise RunError(f"by step {step}, {suspect} has {change}. {REMEDY}")
 
@@ -150,31 +153,36 @@ class LostChanges:
         if switched:
             return f"frozen {switched[0]}"
         is_one_mode = len({*modes.values()}) == 1  # as after `model.eval()` for inference
-        return None if is_one_mode else f"switched the mode of {layers[0]}"
+        return None if is_one_mode else f"switched the mode of {layers[0] or 'the model'}"
 
     def _differs(self, is_loaded: bool) -> bool:
         """Return whether the pass gives a different result than expected."""
         found = self._measure(is_loaded)
         if found and _are_close(found, self._expected):
-            return False
+            return self._reads_changed_float(self._after_step)
         if found and _are_close(found, self._measure(is_loaded)):
             return True
-        return bool(self._changed_floats().items() - self._accepted_floats.items())
+        return self._reads_changed_float(self._functions)
+
+    def _reads_changed_float(self, functions: Collection[Any]) -> bool:
+        """Return whether `functions` read, and never assign, a float that has changed."""
+        if not functions:
+            return False
+        changed = self._changed_floats().items() - self._accepted_floats.items()
+        names = {path.rpartition(".")[2] for path, _ in changed} - {*dir(Tensor)}
+        owners = [*self._task.model.modules(), *self._outer.values.values()]
+        return bool(names and names & names_only_read_by(functions, owners))
 
     def _changed_floats(self) -> dict[str, float]:
-        """Return the changed floats that passes and hooks read, and never assign, by path."""
+        """Return the floats that something other than a worker has changed, by path."""
         with trials.isolated(self._task), self._initial_loss():
             changed = self._objects.changed_scalars()
         of_workers = self._changed_by_workers()
         changed |= {n: v for n, v in self._outer.changed_scalars().items() if n not in of_workers}
-        floats = {n: v for n, v in changed.items() if isinstance(v, float) and not math.isnan(v)}
-        if not floats:
-            return floats
-        read = names_only_read_by(self._functions, self._task.model.modules())
-        return {name: value for name, value in floats.items() if name.rpartition(".")[2] in read}
+        return {n: v for n, v in changed.items() if isinstance(v, float) and not math.isnan(v)}
 
     def _measure(self, is_loaded: bool) -> dict[str, float]:
-        """Return the results of a step's hooks and pass on the fixed batch, or nothing if it fails.
+        """Return the results of `before_step` and a pass on the fixed batch, unless it fails.
 
         `is_loaded` tells whether trained weights have been loaded into the user's model.
         """
@@ -195,10 +203,9 @@ class LostChanges:
             module = model.module
             before = Snapshot(module.parameters(), model=module, loss=task.loss_for(module))
             read = partial(copy.deepcopy, batch)  # a model may change its input
-            self._try_hook(BEFORE_STEP, module)
+            self._try_before_step(module)
             with trials.bounded(trials.MAX_PART_BYTES):
                 result = trials.run_pass(model, partial(trials.seeded_loss, task, model, read))
-            self._try_hook(AFTER_STEP, module)
             if not self._expected:
                 self._changed_by_passes = {*before.changes(), *self._outer.changes()}
             values = {
@@ -207,21 +214,21 @@ class LostChanges:
             }
             for name, tensor in _tensors(module).items():  # such as the update of a teacher
                 initial = self._initial.get(name)
-                may_change = task.after_step is not None or not self._trains.get(name)
-                if initial is None or name in kept or not may_change:
+                if initial is None or self._trains.get(name) or name in kept:
                     continue
                 if tensor.is_floating_point() and tensor.shape == initial.shape:
                     values[name] = tensor.detach().dist(initial.to(tensor.dtype)).item()
             return values
         return {}
 
-    def _try_hook(self, name: str, module: nn.Module) -> None:
-        """Call a hook for the last step, since an annealed weight of 0 would hide changes."""
+    def _try_before_step(self, module: nn.Module) -> None:
+        """Call `before_step` for an odd step in the middle, where no annealed weight is 0."""
         steps = self._experiment.config.steps
-        if name in self._task.hooks:
+        now = trial_now(min(steps // 2 | 1, steps - 1), steps, self._experiment.epoch_steps)
+        if self._task.before_step is not None:
             seed_generators(0)
             with suppress(Exception):  # it may need the values that callbacks return
-                call_hook(name, module, trial_now(steps - 1, steps, self._experiment.epoch_steps))
+                call_hook(BEFORE_STEP, module, now)
 
     def _comparable_copy(self, kept: Collection[str], is_loaded: bool) -> nn.Module:
         """Copy the user's model, and give it the initial tensors, except for those in `kept`."""
@@ -249,8 +256,8 @@ class LostChanges:
         tensors = _tensors(self._task.model).items()
         names = {n for n, t in tensors if not self._trains.get(n) and self._has_changed(n, t)}
         names = {name for name in names if f"model.{name}" not in self._changed_by_passes}
-        if is_loaded:
-            names -= self._trains.keys()
+        if is_loaded:  # `after_step` may have changed any buffer
+            names = set() if self._task.after_step else names - self._trains.keys()
         if not names:
             return names
         trained = _tensors(model_and_loss(self._trained_model())[0])

@@ -2,7 +2,7 @@
 
 import dis
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import lru_cache, partial
 from types import CellType, CodeType, FunctionType, MethodType
@@ -43,7 +43,7 @@ class OuterState:
         self._read()
         return self._snapshot.changed_scalars()
 
-    def marks(self) -> dict[str, Any]:
+    def marks(self) -> dict[tuple[str, Any], Hashable]:
         """Return the `Snapshot.marks` of the current values."""
         self._read()
         return self._snapshot.marks()

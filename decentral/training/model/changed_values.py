@@ -173,9 +173,12 @@ class ChangedValues:
         for name, form in _layer_forms(model, loss, frozen).items():
             if form != self._layers.get(name, form):
                 changes.caches[name, name] = form
+        activations = []
         for holder, key, path in self._changes(model, loss):
             value = holder.entries[key]
-            if key == MODE:
+            if _is_activation(value):
+                activations.append((holder.owner, path, value))
+            elif key == MODE:
                 changes.modes[path] = bool(value)
             elif key in holder.entries.get(CACHE_KEYS, ()):
                 changes.with_cache_keys.add(holder.owner)
@@ -184,6 +187,14 @@ class ChangedValues:
                     changes.values[path] = holder.owner, self._stored(path, value, for_cpu)
                 except _CannotStore:
                     changes.caches[holder.owner, path] = _form(value)
+        # Most activations are recomputed, but a number may describe one, such as a hidden state.
+        with_scalar = _owners_of_scalars(changes)
+        for owner, path, value in activations:
+            if owner in with_scalar and isinstance(value, Tensor):
+                try:
+                    changes.values[path] = owner, _stored(value, for_cpu)
+                except _CannotStore:
+                    changes.caches[owner, path] = Tensor
         return changes
 
     def _stored(self, path: str, value: Any, for_cpu: bool) -> Any:
@@ -196,6 +207,8 @@ class ChangedValues:
         """Return all changed values of `model` that can be stored, in the form of `state_dict`."""
         state = {}
         for holder, key, path in self._changes(model, None):
+            if _is_activation(holder.entries[key]):
+                continue
             try:
                 state[path] = self._stored(path, holder.entries[key], for_cpu=True)
             except _CannotStore:
@@ -267,10 +280,20 @@ def _holders(model: nn.Module, loss: Any) -> dict[str, _Holder]:
     return holders
 
 
+def _is_activation(value: Any) -> bool:
+    """Return whether `value` is a tensor of a pass's graph, or a distribution of such tensors."""
+    if isinstance(value, Distribution):
+        return any(map(_is_activation, vars(value).values()))
+    return isinstance(value, Tensor) and value.requires_grad
+
+
+def _owners_of_scalars(changes: _Changes) -> set[str]:
+    return {owner for owner, value in changes.values.values() if _has_scalar(value)}
+
+
 def _possible_guards(changes: _Changes) -> set[str]:
     """Return the owners of caches, and the objects above each up to one with a changed scalar."""
-    with_key = {owner for owner, value in changes.values.values() if _has_scalar(value)}
-    with_key |= changes.with_cache_keys
+    with_key = _owners_of_scalars(changes) | changes.with_cache_keys
     guards = set()
     for owner, _ in changes.caches:
         for each in (owner, *_parents(owner)):

@@ -240,7 +240,7 @@ def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[
     return {name for code in _code_used_by(functions, layers) for name in names_in(code)}
 
 
-def names_only_read_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[str]:
+def names_only_read_by(functions: Iterable[Any], layers: Iterable[Any]) -> set[str]:
     """Return the attributes and outer variables that the same code reads and never assigns."""
     read, assigned = set(), set()
     for code in _code_used_by(functions, layers):
@@ -250,7 +250,7 @@ def names_only_read_by(functions: Iterable[Any], layers: Iterable[nn.Module]) ->
     return read - assigned
 
 
-def _code_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> Iterator[CodeType]:
+def _code_used_by(functions: Iterable[Any], layers: Iterable[Any]) -> Iterator[CodeType]:
     pending = [*functions]
     owners = [each.__self__ if isinstance(each, MethodType) else each for each in pending]
     kinds = {base for each in (*owners, *layers) for base in type(each).__mro__}

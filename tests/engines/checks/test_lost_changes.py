@@ -199,7 +199,7 @@ def test_a_callback_that_changes_what_a_hook_reads_stops_the_run(hook, is_outer)
                 setattr(annealer, name, 0.01)
 
         def outer(model, now):
-            getattr(annealer, hook)(model, now)
+            (annealer.before_step if hook == "before_step" else annealer.after_step)(model, now)
 
         annealer, model = Annealer(), variational()
         function = outer if is_outer else getattr(annealer, hook)
@@ -208,6 +208,14 @@ def test_a_callback_that_changes_what_a_hook_reads_stops_the_run(hook, is_outer)
     assert train("records").summary["status"] == "done"
     with refused("by step 4"):
         train("limit")
+
+
+def test_the_check_never_calls_after_step(tmp_path):
+    def after_step(model, now):
+        torch.save(model.state_dict(), tmp_path / "last.pt")
+
+    result = run(new_model(), F.cross_entropy, [lambda _: None], after_step=after_step)
+    torch.testing.assert_close(torch.load(tmp_path / "last.pt"), result.model.state_dict())
 
 
 def test_a_callback_that_loads_weights_and_fills_a_buffer_beside_a_hook_stops_the_run():

@@ -220,6 +220,25 @@ def test_a_counter_is_never_restored_without_what_it_guards(kind, tmp_path):
     torch.testing.assert_close(result.model(X), plain_loop(make, F.mse_loss)(X))
 
 
+def test_a_counter_is_restored_above_activations_which_are_not_stored(tmp_path):
+    class Encoder(nn.Linear):
+        def forward(self, x):
+            self.mean = super().forward(x)
+            self.posterior = torch.distributions.Normal(self.mean, 1.0)
+            return self.mean
+
+    class Counting(nn.Sequential):
+        calls = 0
+
+        def forward(self, x):
+            self.calls += self.training
+            return super().forward(x)
+
+    model = resumed(lambda: Counting(Encoder(4, 1)), lambda: F.mse_loss, tmp_path).model
+    assert model.calls == 9
+    assert not hasattr(model[0], "mean")
+
+
 def test_a_hidden_state_is_restored_with_its_batch_size(tmp_path):
     class Recurrent(nn.RNNCell):
         def __init__(self):
