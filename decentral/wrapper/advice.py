@@ -1,22 +1,18 @@
-"""Warnings about arguments of `wrap` that are valid, but worsen the loss or save no traffic.
+"""Warnings about arguments of `wrap` that are valid, but worsen the loss.
 
 Each warning is logged once, by the first process of the first worker.
 """
 
-import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import numpy as np
 import torch
 from torch import nn
 
-from decentral.algorithms import PRESETS, Algorithm
+from decentral.algorithms import Algorithm
 from decentral.algorithms.adam_advice import short_second_moment
 from decentral.algorithms.outer_advice import against_defaults, discarded_steps
 from decentral.config.choices import Choices
-from decentral.network.comm import all_reduce_bytes
-from decentral.topology import Topology
 from decentral.training.ddp_recipe import unconverted_note
 from decentral.utils.messages import warn_once
 from decentral.wrapper.bucket import Bucket
@@ -24,9 +20,6 @@ from decentral.wrapper.core.replica_groups import ReplicaGroups
 from decentral.wrapper.core.user_optimizers import innermost
 from decentral.wrapper.optimizer import AveragingOptimizer
 from decentral.wrapper.site.site import SiteStrategy
-
-# Matches the `Rule.sends` text of rules that send whole models.
-WHOLE_MODELS = re.compile(r"(?:(\d+) )?D(?: \+ 1)? to each neighbour")
 
 
 def warn_of_outer_defaults(
@@ -103,44 +96,6 @@ def warn_of_unconverted_optimizer(
     """Warn if `ddp_recipe` leaves some of the parameter `groups` unchanged."""
     if algorithm.ddp_warmup is not None and (note := unconverted_note(groups)):
         _warn(replica_groups, note)
-
-
-def warn_of_traffic(
-    algorithm: Algorithm,
-    topology: Topology | None,
-    dtype: torch.dtype,
-    replica_groups: ReplicaGroups,
-) -> None:
-    """Warn if gossip on `topology` sends at least as much as DDP, for parameters of `dtype`."""
-    if topology is None or (sent := models_sent(algorithm, topology, dtype)) is None:
-        return
-    ddp_sent = all_reduce_bytes(1, topology.n) / topology.n
-    if sent >= ddp_sent > 0:
-        _warn(
-            replica_groups,
-            f"{algorithm.name} on {topology.name} sends no less than DDP: with {topology.n}"
-            f" workers, one sends {sent:.0%} of its model's size in a step, and {ddp_sent:.0%} with"
-            ' DDP. If bandwidth limits your training, use "diloco" or "local_sgd" with a period;'
-            " decentral plan compares their times",
-        )
-
-
-def models_sent(algorithm: Algorithm, topology: Topology, dtype: torch.dtype) -> float | None:
-    """Return the busiest worker's mean traffic per step, in multiples of the model size.
-
-    Global averages are not counted. The result is None if the method does not send whole models or
-    is user-defined.
-    """
-    match = WHOLE_MODELS.fullmatch(algorithm.rule.sends)
-    if match is None or not algorithm.needs_topology or algorithm.name not in PRESETS:
-        return None
-    if algorithm.bits is not None:
-        return None
-    receivers = [W.astype(bool).sum(axis=0) - (W.diagonal() != 0) for W in topology.matrices]
-    sample = torch.zeros(1024, dtype=dtype)  # a multiple of the codec's block size
-    size_ratio = 1 if algorithm.wire is None else algorithm.wire.size(sample) / sample.nbytes
-    messages = int(match[1] or 1) * float(np.mean(receivers, axis=0).max())
-    return messages * size_ratio / algorithm.gossip_period
 
 
 def _warn(replica_groups: ReplicaGroups, text: str) -> None:

@@ -22,7 +22,6 @@ from decentral.wrapper.advice import (
     warn_of_discarded_steps,
     warn_of_short_job,
     warn_of_short_second_moment,
-    warn_of_traffic,
     warn_of_unconverted_optimizer,
 )
 from decentral.wrapper.arguments import Checked, check
@@ -168,7 +167,6 @@ def wrap(
     else:
         comm = _connect(trained, checked, timeout_s)
         strategy = Peers(trained, user_optimizers, chosen, comm, checked.topology, **common)
-    warn_of_traffic(chosen, checked.topology, trained.parameters.dtype, checked.replica_groups)
     if over is None:
         warn_of_discarded_steps(chosen, checked.replica_groups)
         warn_of_short_second_moment(chosen, model, optimizers, checked.replica_groups)

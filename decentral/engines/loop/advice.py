@@ -60,9 +60,9 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
     loss = model_and_loss(experiment.task.model)[1]
     if loss is not None and config.optimizer.train_loss_module is None:
         count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
-        warn(
-            f"the loss has {count:,} parameters, which are trained with the model; set"
-            " optimizer.train_loss_module to true, or to false if they are a fixed network"
+        say(
+            f"the loss has {count:,} parameters, which are trained with the model; if they are a"
+            " fixed network, set optimizer.train_loss_module=false"
         )
     for line in describe_split(config.optimizer, experiment.task.model):
         say(line)
@@ -104,7 +104,7 @@ def _about_loader(experiment: Experiment) -> None:
             " processes that read ahead for each worker"
         )
     if loader.batch_size is None and config.diagnostics and config.diagnostics.of_the_model:
-        warn("diagnostics draw random batches of the sampler's samples, and not its own batches")
+        say("diagnostics draw random batches of the sampler's samples, and not its own batches")
 
 
 def _about_method(experiment: Experiment, resumes: bool) -> None:

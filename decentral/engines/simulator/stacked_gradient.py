@@ -168,7 +168,7 @@ class StackedGradient:
         )
         cuda_graph = cuda_graph and not task.hooks  # a graph would keep the first step's attributes
         if cuda_graph and n <= MAX_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
-            self._graphs = CudaGraphs(model.module)
+            self._graphs = CudaGraphs(model.module, task.loss)
         if records and self.chunk > 1:
             self._recorded = RecordedPasses()
 
@@ -247,7 +247,7 @@ class StackedGradient:
         self._snapshot_constants()
         self._only_library_code &= runs_only_library_code(self._task, self._model.module)
         self._recorded = RecordedPasses() if self._recorded and self._only_library_code else None
-        self._graphs = self._graphs and CudaGraphs(self._model.module)
+        self._graphs = self._graphs and CudaGraphs(self._model.module, self._task.loss)
 
     def model_of(self, row: int) -> FlatModel:
         """Return the model with the integer buffers and Python attributes of the worker in `row`.

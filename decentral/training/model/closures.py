@@ -17,9 +17,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from decentral.errors import UserError
 from decentral.tasks.checks.outer_state import global_names, names_in
 from decentral.tasks.snapshot import is_library_class
-from decentral.utils.messages import warn_once
 
 # deepcopy leaves these unchanged, or leaves the functions within them unchanged.
 UNCOPIED = (FunctionType, MethodType, BuiltinMethodType, partial, weakref.ref, tuple)
@@ -83,8 +83,8 @@ class Rebinder:
                     continue
                 if getattr(type(layer), name) is function and not name.startswith("__"):
                     vars(layer).setdefault(name, MethodType(self.rebound(function), layer))
-                else:  # Python looks these up in the class
-                    _warn_of_original(function)
+                elif name not in ("__repr__", "__str__"):  # Python looks these up in the class
+                    _refuse_trained(function, self.parts_reached_by(function))
 
     def _rebind_items(self, container: Any, items: list[tuple[Any, Any]]) -> None:
         for key, value in items:
@@ -206,9 +206,8 @@ class Rebinder:
                 helpers[name] = value
         if not assigned:
             return parts | helpers
-        if any(id(part) in self._copies for part in parts.values()):
-            # A function with other globals would lose its assignments.
-            _warn_of_original(function)
+        # A function with other globals would lose its assignments.
+        _refuse_trained(function, [part for part in parts.values() if id(part) in self._copies])
         return {}
 
 
@@ -224,12 +223,17 @@ class _Globals(dict[str, Any]):
         return super().__getitem__(name) if name in self._own else self._original[name]
 
 
-def _warn_of_original(function: FunctionType) -> None:
-    warn_once(
-        f"{function.__qualname__} uses a layer of the model through an outer variable. In copies"
-        " such as result.model, it uses the untrained original; get the layer from `self`, or from"
-        " the arguments of the hook"
-    )
+def _refuse_trained(function: FunctionType, parts: Iterable[Any]) -> None:
+    """Raise UserError if one of `parts`, which `function` takes from the original, is trained."""
+    for part in parts:
+        tensors = part.parameters() if isinstance(part, nn.Module) else [part]
+        if any(isinstance(tensor, Tensor) and tensor.requires_grad for tensor in tensors):
+            raise UserError(
+                f"a run trains copies of the model, but {function.__qualname__} uses a layer of the"
+                " original through an outer variable; get the layer from `self`, or from the"
+                " arguments of the hook",
+                "task.name",
+            )
 
 
 def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[str]:

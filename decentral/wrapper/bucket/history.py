@@ -11,7 +11,7 @@ from contextlib import suppress
 from torch import Tensor
 
 from decentral.records.storage import Damaged, StorageError
-from decentral.utils.messages import warn
+from decentral.utils.messages import say
 from decentral.wrapper.bucket.files import FragmentFiles, create, numbers_in, read
 from decentral.wrapper.bucket.fragment import Fragment, is_short
 from decentral.wrapper.bucket.manifests import Closed, Head, Saved
@@ -106,7 +106,7 @@ def restore(files: FragmentFiles, fragment: Fragment, number: int | None = None)
         except Damaged as error:  # an older model would need this round too
             raise errors[0] if errors else error from None
         if errors:
-            warn("%s. An older model and the rounds since then give the same.", errors[0])
+            say(f"{errors[0]}. An older model and the rounds since then give the same.")
         return head
     raise errors[0] if errors else Damaged(f"{files.folder}/models is empty")
 

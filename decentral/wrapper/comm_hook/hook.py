@@ -61,7 +61,7 @@ class GradientCompression:
             launched = int(os.environ.get("WORLD_SIZE", 1))
             if (dist.get_world_size() if dist.is_initialized() else launched) > 1:
                 raise UserError(_why_no_ddp(model))
-            warn("This script runs as a single process, so no gradients are quantized.")
+            say("This script runs as a single process, so no gradients are quantized.")
         for ddp in ddp_modules:
             if _HOOKED.get(ddp) is not self:  # a Trainer may train again with the same DDP
                 self._register(ddp)

@@ -25,7 +25,7 @@ from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
 from decentral.training.synchronous import SynchronousReplica
-from decentral.utils.messages import warn
+from decentral.utils.messages import say, warn
 from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
 from decentral.wrapper.core.state import State
@@ -157,7 +157,7 @@ class Peers(Strategy):
             )
         elif is_replaced and self.algorithm.bits and not self._has_reported_replacement:
             self._has_reported_replacement = True
-            warn(
+            say(
                 "Weights were replaced. After each such change, one global average sends the whole"
                 " model despite bits."
             )
@@ -169,7 +169,7 @@ class Peers(Strategy):
         if self.mean_of_all(found.float()) <= (0.5 if self.algorithm.clip_changes else 0):
             found.zero_()
         else:
-            warn("Weights were replaced, so the outer optimizer starts anew from their mean.")
+            say("Weights were replaced, so the outer optimizer starts anew from their mean.")
             self.model.gather()
             self.replica.x.copy_(self.comm.mean(self.replica.x, self.steps))
             self.model.scatter()

@@ -22,7 +22,7 @@ from decentral.algorithms.schedules import Never
 from decentral.errors import RunError, UserError
 from decentral.records.storage import background
 from decentral.utils.host_threads import host_threads, own_cores
-from decentral.utils.messages import warn
+from decentral.utils.messages import say, warn
 from decentral.utils.wall_clock import REAL_TIME
 from decentral.wrapper.bucket import Bucket
 from decentral.wrapper.bucket.claims import Claims, block_size
@@ -437,7 +437,7 @@ class SiteStrategy(Strategy):
         except UserError:  # of another schedule, or rounded by torch
             has_more = True
         if has_more:
-            warn(
+            say(
                 "This site keeps the state of your optimizer, but not what a method has stored in"
                 " it: the bucket has the outer model and its momentum"
             )

@@ -75,6 +75,23 @@ def test_a_graph_is_recorded_at_the_second_call(graphs, monkeypatch):
     assert recorded == [("set", ((torch.Size([2]), torch.float32),))]
 
 
+def test_a_graph_is_not_replayed_after_a_variable_has_changed(graphs, monkeypatch):
+    def loss(arguments):
+        return settings["weight"] * arguments[0]
+
+    def record(self, function, arguments, key):
+        self._graphs[key] = function(arguments)
+        return True
+
+    monkeypatch.setattr(graphs, "_record", record)
+    monkeypatch.setattr(graphs, "_replay", lambda self, key, arguments: self._graphs[key])
+    settings = {"weight": 1.0}
+    calls = graphs(nn.Identity(), loss)
+    for weight in 1.0, 1.0, 1.0, 2.0, 2.0, 2.0, 3.0:
+        settings["weight"] = weight
+        assert calls(loss, (torch.ones(()),), "set") == weight
+
+
 @pytest.mark.parametrize("by_graph", [True, False])
 def test_a_config_can_turn_cuda_graphs_off(quick, monkeypatch, by_graph):
     seen = []

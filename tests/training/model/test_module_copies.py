@@ -102,10 +102,21 @@ def test_a_method_whose_class_closes_over_a_layer_uses_the_copy(said):
     assert said == []
 
 
-def test_a_reference_that_cannot_be_replaced_is_named(said):
+def test_a_reference_to_a_trained_layer_that_cannot_be_replaced_is_refused():
     script = {"model": (model := nn.Linear(1, 1))}
     exec("def hook(*_):\n global norm\n norm = model.weight.norm()", script)
     model.register_forward_hook(script["hook"])
-    copy_module(model)
-    (line,) = said
-    assert "hook uses a layer of the model through an outer variable" in line
+    with pytest.raises(decentral.UserError, match="hook uses a layer of the original"):
+        copy_module(model)
+    copy_module(model.requires_grad_(False))(torch.ones(1))
+    assert script["norm"] == model.weight.norm()
+
+
+def test_a_property_that_uses_a_trained_layer_of_the_original_is_refused():
+    layer = nn.Linear(1, 1)
+
+    class Net(nn.Sequential):
+        embedding = property(lambda self: layer.weight)
+
+    with pytest.raises(decentral.UserError, match="uses a layer of the original"):
+        copy_module(Net(layer))

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import first_line
+from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import Snapshot
 from decentral.utils.generators import drawn_since, generator_states
 from decentral.utils.messages import warn
@@ -39,12 +40,18 @@ class CudaGraphs:
     graph, and a warning gives the reason. Random numbers on the GPU are the same with and without a
     graph.
 
+    A graph has the values that global and closure variables had when it was recorded. So the graphs
+    are discarded whenever such a variable of the user's code has changed.
+
     Args:
         modules: The modules whose Python attributes the function must not modify.
+        loss: The user's loss.
     """
 
-    def __init__(self, modules: nn.Module):
+    def __init__(self, modules: nn.Module, loss: object = None):
         self._modules = modules
+        self._outer = OuterState([loss, *modules.modules()])
+        self._marks = self._outer.marks()
         self._refused = False
         self._seen: set[Hashable] = set()
         self._graphs: dict[Hashable, _Graph] = {}
@@ -58,6 +65,11 @@ class CudaGraphs:
         """
         key = key, tuple((tensor.shape, tensor.dtype) for tensor in arguments)
         if self._refused:
+            return function(arguments)
+        if (marks := self._outer.marks()) != self._marks:
+            self._marks = marks
+            self._graphs.clear()
+            self._pool = torch.cuda.graph_pool_handle()  # a pool ends with its last graph
             return function(arguments)
         if key in self._graphs:
             return self._replay(key, arguments)
