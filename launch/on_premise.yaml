@@ -20,16 +20,16 @@ file_mounts: {~/.ray/auth_token: ~/.ray/auth_token}
 initialization_commands:
   - *checkout
   - >-
-    grep -q decentral/.venv ~/.bashrc ||
-    echo 'export PATH=~/decentral/.venv/bin:$PATH RAY_AUTH_MODE=token' >> ~/.bashrc
+    line='export PATH=~/decentral/.venv/bin:$PATH RAY_AUTH_MODE=token';
+    grep -qxF "$line" ~/.bashrc || echo "$line" >> ~/.bashrc
 head_start_ray_commands:
   - ray stop
   # Version 2 of Ray's autoscaler starts no machines of this kind: ray-project/ray#57153. Without
   # --node-ip-address, Ray takes the address of the default route, which may be public.
   - >-
-    RAY_enable_autoscaler_v2=0
+    RAY_AUTH_MODE=token RAY_enable_autoscaler_v2=0
     ray start --head --port=6379 --autoscaling-config=~/ray_bootstrap_config.yaml
     --node-ip-address=$(grep -oP '"head_ip": "\K[^"]+' ~/ray_bootstrap_config.yaml)
 worker_start_ray_commands:
   - ray stop
-  - ray start --address=$RAY_HEAD_IP:6379
+  - RAY_AUTH_MODE=token ray start --address=$RAY_HEAD_IP:6379

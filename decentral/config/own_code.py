@@ -14,6 +14,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -103,6 +104,24 @@ def changed(
     if before == now:
         return []
     return [each for each in functions if used([each], before) != used([each], now)]
+
+
+def until_run(texts: Mapping[str, str]) -> dict[str, str]:
+    """Return `texts` without the statements that follow a script's last call with `auto_resume`.
+
+    They only use the result, for example for a plot, so editing them does not outdate the run.
+    """
+    script = f"{MAIN}.py"
+    with suppress(KeyError, SyntaxError, ValueError, RecursionError, MemoryError):
+        body = ast.parse(texts[script]).body
+        for index, statement in reversed([*enumerate(body)]):
+            if isinstance(statement, ast.Assign | ast.Expr) and "auto_resume" in ast.dump(
+                statement
+            ):
+                # Without its assignment, the call counts as a side effect, which `used` follows.
+                kept = [*body[:index], statement.value]
+                return {**texts, script: "\n".join(map(ast.unparse, kept))}
+    return dict(texts)
 
 
 def differing_files(functions: Sequence[str], texts: Mapping[str, str]) -> list[str]:

@@ -24,6 +24,7 @@ from decentral.config.given import (
     is_user_defined,
     key_in,
 )
+from decentral.config.limits import MAX_BYTES, MAX_VALUES, check_size
 from decentral.config.objects import is_object, name_of
 from decentral.config.paths import VARIABLE, expand_home, expand_variables
 from decentral.config.scaling import has_scaled_lr, scale_learning_rate
@@ -33,12 +34,6 @@ from decentral.config.storing import with_names
 from decentral.config.types import EPOCH, OneEpoch
 from decentral.errors import UserError
 from decentral.utils.messages import warn
-
-# These limits are needed because YAML aliases let a few lines expand to millions of values.
-MAX_BYTES = 2**18
-MAX_VALUES = 100_000
-MAX_CHARACTERS = 4096  # per string; the maximum length of a path on Linux
-MAX_LEVELS = 32
 
 IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # [address]:port, which is a malformed list in YAML
 INTEGER, FLOAT = "tag:yaml.org,2002:int", "tag:yaml.org,2002:float"
@@ -90,13 +85,23 @@ def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:
 
 
 def dump(config: Config) -> str:
-    """Serialize the config as YAML, including defaults. `load` reads it back to an equal config."""
+    """Serialize the config as YAML, including defaults. Raise UserError if it is too large.
+
+    `load` reads it back to an equal config, except for Python objects and secrets.
+    """
     raw = with_names(config).known()
     for section, key in INTERVALS:
         # With `steps`, a number would count steps, and `epoch` follows the samples.
         if config.epochs is None and isinstance(getattr(getattr(config, section), key), OneEpoch):
             raw[section][key] = EPOCH
-    return to_yaml(raw)
+    check_size(raw)
+    text = to_yaml(raw)
+    if len(text) > MAX_BYTES:
+        raise UserError(
+            f"a stored config has at most {MAX_BYTES} bytes, but this one needs {len(text)}; put"
+            " large options in a file, and pass its path"
+        )
+    return text
 
 
 # Overrides
@@ -125,7 +130,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
     Raises:
         UserError: if the path of a key passes through a value that is not a section.
     """
-    _check_size(raw)
+    check_size(raw)
     changed = dict(as_config(raw))
     for key, other in ("steps", "epochs"), ("epochs", "steps"):
         if overrides.get(key) is not None:
@@ -136,7 +141,7 @@ def override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, 
         if overrides.get(f"record.{key}") is not None and isinstance(changed.get("record"), dict):
             changed["record"].pop(other, None)
     for key, value in overrides.items():
-        _check_size(value, key)
+        check_size(value, key)
         *parents, last = key.split(".")
         is_within_option = len(parents) > 1 and parents[0] in FUNCTION_SECTIONS
         objects: dict[int, ConfigObject] = {}  # those that the key passes through, by depth
@@ -290,7 +295,7 @@ def read(path: Path) -> dict[str, Any]:
         raw = _parse(decode(content))
     except ValueError as error:
         raise UserError(f"{path} is not YAML: {' '.join(str(error).split())}") from None
-    _check_size(raw)
+    check_size(raw)
     if not isinstance(raw, dict):
         raise UserError(f"{path} must hold a mapping of keys such as workers: 8; got {raw!r:.80}")
     return raw
@@ -302,6 +307,8 @@ def to_yaml(raw: Mapping[str, Any]) -> str:
 
 class _Loader(yaml.SafeLoader):
     """A SafeLoader that reads 1e-3 and 030 as YAML 1.2 does, and rejects duplicate keys."""
+
+    _entries = 0  # of all mappings so far, which merge keys can multiply
 
     def compose_sequence_node(self, anchor: Any) -> yaml.SequenceNode:
         """Compose a YAML list. In a list of numbers such as [030, 060, 090], 090 is a number too.
@@ -323,16 +330,10 @@ class _Loader(yaml.SafeLoader):
         return node
 
     def construct_number(self, node: yaml.ScalarNode) -> int | float:
-        """Construct a number, with a warning if YAML 1.1 and YAML 1.2 read it differently."""
+        """Construct a number, with a warning if YAML reads it in base 60."""
         text = node.value
         if node.tag == INTEGER and ZERO_PADDED.fullmatch(text):
-            digits = text.replace("_", "")
-            number = int(digits)
-            before = repr(text) if {*digits} & {*"89"} else int(digits, 8)
-            if before != number:
-                message = "%s is read as %s, but earlier releases read it as %s; write %s or %s"
-                warn(message, text, number, before, number, before)
-            return number
+            return int(text.replace("_", ""))
         number = (self.construct_yaml_int if node.tag == INTEGER else self.construct_yaml_float)(
             node
         )
@@ -355,10 +356,11 @@ class _Loader(yaml.SafeLoader):
         return node
 
     def flatten_mapping(self, node: yaml.MappingNode) -> None:
-        """Expand merge keys (<<), and reject mappings that grow beyond 1000 keys."""
+        """Expand merge keys (<<), within the limit on the size of a config."""
         super().flatten_mapping(node)
-        if len(node.value) > 1000:
-            raise yaml.YAMLError("a mapping of more than 1000 keys")
+        self._entries += len(node.value)
+        if self._entries > MAX_VALUES:
+            raise yaml.YAMLError(f"its mappings have more than {MAX_VALUES} keys")
 
 
 class _Dumper(yaml.SafeDumper):
@@ -402,38 +404,3 @@ def _parse(text: str) -> Any:
         raise ValueError("it is nested too deeply") from None
     except Exception as error:  # the parser raises many types, for example for the date 2026-99-99
         raise ValueError(str(error) or type(error).__name__) from None
-
-
-def _check_size(value: Any, key: str | None = None) -> None:
-    """Raise UserError if a config `value` exceeds the limits on size or nesting depth."""
-    pending: list[tuple[Any, str | None, int]] = [(value, key, (key or "").count("."))]
-    seen = 0
-    while pending:
-        item, path, depth = pending.pop()
-        seen += 1
-        if seen > MAX_VALUES or depth > MAX_LEVELS:
-            raise UserError(
-                f"a config has at most {MAX_VALUES} values, nested {MAX_LEVELS} deep; this one"
-                " has more, perhaps through aliases (*name)",
-                None if path is None else path[:80],
-            )
-        if isinstance(item, int) and not -(2**63) <= item < 2**63:
-            raise UserError("an integer has at most 64 bits; use a smaller one", path)
-        if isinstance(item, str) and (len(item) > MAX_CHARACTERS or not _is_text(item)):
-            raise UserError(
-                f"a text has at most {MAX_CHARACTERS} characters, all of them valid; got"
-                f" {item!r:.80}",
-                path,
-            )
-        if isinstance(item, Mapping):
-            children = list(item.items())  # iterating over a scipy dok_matrix would yield its rows
-            pending += [(name, path, depth) for name, _ in children]
-        else:
-            children = enumerate(item) if isinstance(item, list | tuple) else ()
-        prefix = "" if path is None else f"{path}."
-        pending += [(child, f"{prefix}{name}", depth + 1) for name, child in children]
-
-
-def _is_text(text: str) -> bool:
-    """Return whether a string is free of null characters and surrogates."""
-    return "\0" not in text and not any("\ud800" <= character <= "\udfff" for character in text)

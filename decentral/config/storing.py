@@ -27,6 +27,7 @@ from decentral.config.given import (
     form_of,
     is_user_defined,
 )
+from decentral.config.limits import check_size
 from decentral.config.objects import ObjectName, name_of
 from decentral.config.schema import Config
 from decentral.errors import UserError
@@ -230,12 +231,23 @@ def _stored_leaf(value: Any) -> Any:
     if isinstance(value, np.generic) and _is_scalar(value.item()):
         return value.item()
     if is_dataclass(value) and not isinstance(value, type):
-        return _stored({field.name: getattr(value, field.name, None) for field in fields(value)})
+        entries = {field.name: getattr(value, field.name, None) for field in fields(value)}
+        return _stored_fields(value, entries)
     if isinstance(value, BaseModel):
-        return _stored(value.model_dump())
+        return _stored_fields(value, value.model_dump())
     if not _is_serializable(value):
         return _name_with_hashes(value)
     return set(value) if isinstance(value, set | frozenset) else value
+
+
+def _stored_fields(value: Any, entries: dict[str, Any]) -> Any:
+    """Return the stored `entries` of `value`, or its name if a config file cannot hold them."""
+    stored = _stored(entries)
+    try:
+        check_size(stored)
+    except UserError:
+        return _name_with_hashes(value)
+    return stored
 
 
 def _is_scalar(value: Any) -> bool:

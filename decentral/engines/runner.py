@@ -38,7 +38,7 @@ from decentral.engines.loop.waiting_advice import advisers
 from decentral.engines.preflight import with_evaluation, with_trial
 from decentral.engines.simulator.engine import Simulator
 from decentral.engines.simulator.stacked_pass import quiet_fallbacks
-from decentral.errors import UserError, first_line
+from decentral.errors import RunError, UserError, first_line
 from decentral.records import run_directory
 from decentral.records.notebook import default_watcher, result_of
 from decentral.records.progress import Watcher, summary_rows, summary_title
@@ -296,14 +296,15 @@ def _execute(
         experiment = build(config, resumes=resumed is not None, count_workers=count_workers)
     if resumed is not None:
         experiment = resumed.adopt(experiment)
-        if (result := _stored_result(experiment, resumed)) is not None:
+        if (result := _stored_result(experiment, resumed, auto_resume)) is not None:
             return result
     config = experiment.config
     say(describe_place(config))
     for warning in warnings:
         warn(warning)
     announce(experiment, resumes=resumed is not None)
-    output = Output(config, out, None if resumed is None else resumed.checkpoint.step, auto_resume)
+    resumes_at = None if resumed is None else resumed.checkpoint.step
+    output = Output(experiment, out, resumes_at, auto_resume)
     output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
     with (
         _advising_resume(config, out, output),
@@ -329,7 +330,14 @@ def _execute(
                 output.writer.directory.save_initial(*coordinator.initial_record())
             experiment.unread_data.restore()
             loop = TrainingLoop(coordinator, engine, output, watcher, callbacks)
-            status, model = loop.run()
+            try:
+                outcome, model = loop.run()
+            except BaseException:
+                with suppress(RunError):  # the first error is the one to report
+                    output.save_best()
+                raise
+            output.save_best()
+            status = outcome
         except BaseException as error:
             summary = _summary(experiment, coordinator, output, "failed")
             output.writer.finish(summary | {"error": str(error)})
@@ -381,12 +389,21 @@ def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -
     coordinator.has_new_lr = any(is_learning_rate(each["key"]) for each in output.writer.changes)
 
 
-def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
+def _stored_result(experiment: Experiment, resumed: Resumed, auto_resume: bool) -> Result | None:
     """Read the result of a finished run. Return None if it must continue from its checkpoint."""
     if (summary := resumed.finished_summary()) is None or resumed.repeats_evaluation():
         return None
     out = resumed.directory
     step = summary["final"]["step"]
+    if changed := run_directory.changed_code(out, experiment.config):
+        problem = f"the code of {', '.join(changed)} has changed since the run in {out} finished"
+        if auto_resume:
+            raise UserError(
+                f"{problem}. To train the new code, use another folder. To get the results of the"
+                f" old code, use {resume_command(out, experiment.config)}",
+                "--out",
+            )
+        say(f"{problem}; these are the results of the old code, in {out / run_directory.CODE}")
     try:
         model = read_module(experiment, out)
         ema_model = None if experiment.config.ema is None else read_ema(experiment, out)
@@ -407,12 +424,6 @@ def _stored_result(experiment: Experiment, resumed: Resumed) -> Result | None:
         )
         return None
     say(f"the run in {out} has already finished")
-    if changed := run_directory.changed_code(out, experiment.config):
-        warn(
-            f"the code of {', '.join(changed)} has changed since then, so these are the results of"
-            f" the old code, which is in {out / run_directory.CODE}. To train the new code, use"
-            " another folder"
-        )
     resumed.save_moved_files()
     best = BestModel(out)
     if experiment.config.record.metric_for_best_model is not None:

@@ -5,6 +5,7 @@ identifies finished runs by the content, and resuming a run requires the same co
 """
 
 import hashlib
+import math
 import os
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -17,7 +18,8 @@ from decentral.errors import UserError
 from decentral.records.run_directory import open_file
 
 BLOCK = 2**20  # bytes per read
-MAX_READ = 2**32  # above this many bytes, hash only names and sizes; reading would take minutes
+MAX_READ = 2**32  # above this many bytes, hash names, sizes and samples; reading would take minutes
+SAMPLES, SAMPLE_BYTES = 1024, 2**16
 
 
 def replace(value: Any, by: Callable[[str], str], is_custom: bool = False) -> Any:
@@ -73,6 +75,9 @@ def check_unchanged(before: Mapping[str, str], config: Config) -> dict[str, str]
         UserError: If a recorded file is missing or has changed.
     """
     now = contents(config)
+    # Up to 0.14, the hash of large data lacked its last part, which is that of the samples.
+    completed = {digest.rpartition(":")[0]: digest for digest in now.values()}
+    before = {path: completed.get(digest, digest) for path, digest in before.items()}
     for path, digest in now.items():
         if before.get(path, digest) == digest:
             continue
@@ -114,7 +119,7 @@ def content(path: str) -> str:
         if sum(sizes) > MAX_READ:
             names = [os.path.relpath(file, path) for file in files]
             digest.update(repr([*zip(names, sizes, strict=True)]).encode())
-            return f"sizes:{digest.hexdigest()}"
+            return f"sizes:{digest.hexdigest()}:{_hash_of_samples(files)}"
         for file in files:
             digest.update(f"{os.path.relpath(file, path)}\0".encode(errors="surrogateescape"))
             with open_file(Path(file), sys.maxsize) as stream:
@@ -124,6 +129,20 @@ def content(path: str) -> str:
     except OSError:
         return path
     return f"sha256:{digest.hexdigest()}"
+
+
+def _hash_of_samples(files: list[str]) -> str:
+    """Hash evenly spaced blocks, including the first and the last, of evenly spaced `files`."""
+    digest = hashlib.sha256()
+    chosen = files[:: math.ceil(len(files) / SAMPLES)]
+    gaps = SAMPLES // len(chosen)  # between the blocks of one file
+    for file in chosen:
+        last = max(0, os.path.getsize(file) - SAMPLE_BYTES)
+        with open_file(Path(file), sys.maxsize) as stream:
+            for index in range(gaps + 1):
+                stream.seek(last * index // gaps)
+                digest.update(stream.read(SAMPLE_BYTES))
+    return digest.hexdigest()
 
 
 def _files(path: str) -> Iterator[str]:

@@ -71,6 +71,7 @@ GRADIENT_NORM = "gradient_norm"
 SAMPLES, TOKENS, GPU_PEAK = "samples_per_s", "tokens_per_s", "gpu_peak_gb"
 LOSS_PART = "loss_part_"  # the prefix of a loss's other scalars in training, which are not ranked
 INITIAL = "initial.json"
+INCIDENTS = "incidents.json"
 
 # Increase this when the files change in a way that requires a conversion in compat/data.py. The
 # releases 5bfc166 and da9c37b wrote no format number.
@@ -79,20 +80,30 @@ LOCK = ".lock"
 CODE = "code"
 OUTDATED = ".outdated"  # the folder in which a sweep keeps the runs that it has repeated
 MAX_FILES = 1000  # files of user code that are read
-MAX_BYTES = 2**24  # for small files, such as summary.json
-MAX_METRICS = 2**29  # bytes of metrics.jsonl: two million records
-MAX_LINE_BYTES = 2**18
-MAX_EVALUATION_BYTES = 2**25  # one line of workers.jsonl: a million metrics
+# Every run writes or replaces these, besides config.yaml and metrics.jsonl.
+ALWAYS_WRITTEN = ("format.json", "workers.jsonl", INCIDENTS, "summary.json", CODE)
+MAX_BYTES = 2**26  # for one record, and for small files such as summary.json
+# For metrics.jsonl. A run keeps its records in memory, where they are several times as large.
+MAX_METRICS = max(2**29, psutil.virtual_memory().total // 8)
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
 
 
-def check(path: Path) -> None:
-    """Raise UserError if `path` already contains a run."""
+def check(path: Path, outputs: Sequence[str] = ()) -> None:
+    """Raise UserError if `path` contains a run, or a file that a new run would replace.
+
+    `outputs` names the files that this run writes besides `ALWAYS_WRITTEN`.
+    """
     if (path / "config.yaml").exists() or (path / "metrics.jsonl").exists():
         message = f"{path} holds a run; use another folder"
         if not has_finished(path):
             message += f", or continue it with --resume {path}"
         raise UserError(message, "--out")
+    if taken := [name for name in (*outputs, *ALWAYS_WRITTEN) if os.path.lexists(path / name)]:
+        raise UserError(
+            f"a new run replaces no files, but it would write its own {', '.join(taken)} in {path};"
+            f" use another folder, such as {path / 'run'}",
+            "--out",
+        )
 
 
 def write_format(
@@ -372,10 +383,10 @@ class RunDirectory:
             self.started = True
             # For `decentral watch`, a run with a summary is finished.
             (self.path / "summary.json").unlink(missing_ok=True)
-            for partial in self.path.glob(".*.partial"):  # left behind by a killed process
+            for partial in self.path.glob(f".{'[0-9a-f]' * 16}.partial"):  # of a killed process
                 partial.unlink()
+            self.save_config(config)  # first, because it marks the other files as those of a run
             write_format(self.path, files, directions)
-            self.save_config(config)
             if shards:
                 self._save_split(shards, labels)
             self._save_code(config, step)
@@ -422,11 +433,12 @@ class RunDirectory:
         """
         functions = own_code.functions(config)
         folder = self.path / CODE
-        texts = own_code.read(functions, as_imported=True)
+        if not (texts := own_code.read(functions, as_imported=True)):
+            return
         if step and (changed := changed_code(self.path, config)):
             old = folder.with_name(f"{CODE}_before_step_{step}")
-            remove(old)
-            folder.rename(old)
+            if not os.path.lexists(old):  # otherwise, it has the code that led to this step
+                folder.rename(old)
             warn(
                 f"the code of {', '.join(changed)} has changed since this run began; it"
                 f" continues at step {step} with the new code, and {old} keeps the old"
@@ -504,7 +516,8 @@ def changed_code(directory: Path, config: Config) -> list[str]:
     functions = own_code.functions(config)
     if not (before := read_code(directory)):
         return []
-    return own_code.changed(functions, before, own_code.read(functions, as_imported=True))
+    now = own_code.read(functions, as_imported=True)
+    return own_code.changed(functions, own_code.until_run(before), own_code.until_run(now))
 
 
 def read_code(directory: Path) -> dict[str, str]:
@@ -540,7 +553,7 @@ def read_initial(run: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]
         OSError: If the file exists but cannot be read.
     """
     try:
-        with open_file(run / INITIAL, MAX_EVALUATION_BYTES) as file:
+        with open_file(run / INITIAL) as file:
             initial = json.loads(file.read())
         record, worker_metrics = initial["record"], initial["workers"]
     except (FileNotFoundError, ValueError, RecursionError, KeyError, TypeError):
@@ -564,7 +577,7 @@ def read_workers(run: Path) -> list[dict[str, Any]]:
     """
     try:
         with open_file(run / "workers.jsonl", MAX_METRICS) as file:
-            lines = [*iter(lambda: file.readline(MAX_EVALUATION_BYTES), b"")]
+            lines = [*_lines(file)]
     except FileNotFoundError:
         return []
     rows = []
@@ -594,16 +607,24 @@ def parse(file: IO[bytes]) -> Iterator[dict[str, Any]]:
 
     Afterwards, the position is at the end of the file or at the start of an incomplete last line.
     """
-    while line := file.readline(MAX_LINE_BYTES):
+    for line in _lines(file):
         try:
             row = json.loads(line)
         except (ValueError, RecursionError):
-            if len(line) < MAX_LINE_BYTES and not line.endswith(b"\n"):
+            if not line.endswith(b"\n"):
                 file.seek(-len(line), os.SEEK_CUR)
                 return
             continue
         if _is_record(row):
             yield row
+
+
+def _lines(file: IO[bytes]) -> Iterator[bytes]:
+    """Yield the lines of `file`. Raise OSError for an oversized one, which must not get lost."""
+    while line := file.readline(MAX_BYTES + 1):
+        if len(line) > MAX_BYTES:
+            raise OSError(errno.EINVAL, f"A line has more than {MAX_BYTES} bytes")
+        yield line
 
 
 def open_file(path: Path, max_bytes: int = MAX_BYTES) -> IO[bytes]:

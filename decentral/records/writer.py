@@ -13,10 +13,15 @@ from decentral.config.schema import Config
 from decentral.errors import RunError
 from decentral.records.failures import Failure
 from decentral.records.loggers import Loggers, build
-from decentral.records.run_directory import Record, RunDirectory, open_file, write_atomically
+from decentral.records.run_directory import (
+    INCIDENTS,
+    Record,
+    RunDirectory,
+    open_file,
+    write_atomically,
+)
 from decentral.utils.messages import keep_warning, receiver
 
-INCIDENTS = "incidents.json"
 UNREADABLE = OSError, ValueError, KeyError, TypeError, RecursionError, OverflowError
 MIN_SECRET_LENGTH = 8  # a shorter value, such as "1", occurs in messages by chance
 

@@ -20,6 +20,7 @@ from decentral.engines.checkpoints.model_files import (
     ATTRIBUTES,
     holds_attributes,
     read_module,
+    set_other_attributes_aside,
     states_by_file,
 )
 from decentral.engines.evaluation.averaged_model import evaluate_module
@@ -30,7 +31,7 @@ from decentral.errors import UserError, first_line
 from decentral.records import run_directory
 from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import EMA, Record
-from decentral.utils.messages import say, warn
+from decentral.utils.messages import say, warn, warn_once
 
 KEY = "record.metric_for_best_model"
 INFO, PREFIX = "best.json", "best_"
@@ -74,6 +75,7 @@ class BestModel:
             or None. Releases up to 0.7.0 stored no `batch_size`.
         is_comparable: Whether a stored value without a `batch_size` is known to be measured as
             this run measures.
+        is_saved: Whether `module` has been written, or there is none.
     """
 
     def __init__(self, directory: Path | None):
@@ -84,7 +86,7 @@ class BestModel:
         self._directory = directory
         self._criterion: Criterion | None = None
         self._experiment: Experiment | None = None
-        self._is_saved = True
+        self.is_saved = True
 
     def start(self, experiment: Experiment, step: int) -> None:
         """Load the best model of a run that has finished `step` steps.
@@ -171,12 +173,13 @@ class BestModel:
             self.module = average_model(self._experiment.is_of_ema(name))
             self.info = {"metric": criterion.metric, "greater_is_better": sign > 0}
             self.info |= {"step": record["step"], "value": value, "batch_size": self._batch_size}
-            self._is_saved = False
-        if not self._is_saved and self._directory is not None:
+            self.is_saved = False
+        if not self.is_saved and self._directory is not None:
             try:
-                self._save(self._directory)
-            except (OSError, RuntimeError) as error:  # the next evaluation tries again
-                warn(f"cannot write the best model: {error}{note_if_full(error, self._directory)}")
+                self.save(self._directory)
+            except (OSError, RuntimeError) as error:
+                reason = f"{error}{note_if_full(error, self._directory)}"
+                warn_once(f"cannot write the best model yet, and will try again: {reason}")
 
     def evaluations_since(self, records: Sequence[Any], is_periodic: Callable[[int], bool]) -> int:
         """Count the evaluations after the best one, without extra ones such as that of a stop."""
@@ -185,11 +188,14 @@ class BestModel:
         later = takewhile(lambda record: record["step"] > info["step"], reversed(records))
         return sum(info["metric"] in record and is_periodic(record["step"]) for record in later)
 
-    def _save(self, directory: Path) -> None:
+    def save(self, directory: Path) -> None:
+        """Write the model's files and best.json. Raise OSError or RuntimeError if that fails."""
         assert self.module is not None
         assert self.info is not None
         assert self._experiment is not None
         states = states_by_file(self._experiment, self.module)
+        if ATTRIBUTES in states:
+            set_other_attributes_aside(directory / f"{PREFIX}{ATTRIBUTES}")
         for name, state in states.items():
             with run_directory.atomic(directory / f".{PREFIX}{name}.{self.info['step']}") as file:
                 torch.save(state, file)
@@ -198,7 +204,7 @@ class BestModel:
         attributes = directory / f"{PREFIX}{ATTRIBUTES}"
         if ATTRIBUTES not in states and holds_attributes(attributes):
             attributes.unlink()  # all attributes have their initial values again
-        self._is_saved = True
+        self.is_saved = True
 
     def _load(self, experiment: Experiment, directory: Path) -> None:
         remedy = _remedy(directory)

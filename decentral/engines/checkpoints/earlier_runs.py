@@ -15,12 +15,13 @@ from itertools import count
 from pathlib import Path
 
 from decentral.config.reading import load
-from decentral.engines.checkpoints import best_model, run_archive
+from decentral.engines.checkpoints import best_model, frozen_file, run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import CHECKSUMS, DEFAULT_FOLDER
 from decentral.engines.checkpoints.model_files import holds_attributes
 from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.disk_space import earlier_folders
+from decentral.records.loggers import ID_FILES
 from decentral.records.storage import Storage
 
 # The user's own files stay. config.yaml is last, because it marks the directory as a run.
@@ -103,7 +104,13 @@ def remove_records(directory: Path) -> None:
 
 def _paths_of_run(directory: Path) -> list[Path]:
     """List the `RUN_FILES` in `directory`, except a script's own files of the same names."""
-    others = set()
+    config = load(directory / "config.yaml")
+    loggers = [logger.name for logger in config.loggers]
+    others = {name for name, logger in ID_FILES.items() if logger not in loggers}
+    if not config.record.timeline:
+        others.add("timeline.json")
+    if ":" not in config.task.name:
+        others.update([task_file.NAME, frozen_file.NAME])
     if not (directory / best_model.INFO).exists():  # a run writes this before its best model
         others.update(run_archive.BEST_MODELS)
     elif not holds_attributes(directory / run_archive.BEST_ATTRIBUTES):

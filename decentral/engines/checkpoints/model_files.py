@@ -121,10 +121,9 @@ def set_aside(directory: Path, prefix: str, *, has_loss: bool, has_ema: bool) ->
             (directory / name).replace(directory / f"{prefix}{name}")
 
 
-def set_other_attributes_aside(directory: Path) -> None:
-    """Rename an attributes.pt that no run has written, before the run writes its own."""
-    path = directory / ATTRIBUTES
+def set_other_attributes_aside(path: Path) -> None:
+    """Rename the file at `path` if no run has written it, before the run writes its attributes."""
     if path.exists() and not holds_attributes(path):
         with suppress(OSError):  # writing the model will report the disk error
-            path.replace(directory / f"previous_{ATTRIBUTES}")
-            warn(f"the run writes its own {path}, so the existing one is now previous_{ATTRIBUTES}")
+            path.replace(path.with_name(f"previous_{path.name}"))
+            warn(f"the run writes its own {path}, so the existing one is now previous_{path.name}")

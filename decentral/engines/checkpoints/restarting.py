@@ -7,6 +7,7 @@ first set aside: see earlier_runs.py.
 import os
 from contextlib import ExitStack
 from pathlib import Path
+from typing import Any
 
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config
@@ -56,8 +57,11 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
         return None
     before = clipping_rule.load_stored(directory / "config.yaml")
     summary = run_directory.read_summary(directory)
-    rule = clipping_rule.inherited(config, before.gradient.clip_before_average)
-    check_same_config(before, load(config, rule) if rule else config, {})
+    derived: dict[str, Any] = {}  # keys that decentral has set in `before`
+    derived |= clipping_rule.inherited(config, before.gradient.clip_before_average)
+    if ":" in config.task.name and before.task.has_batch_size and not config.task.has_batch_size:
+        derived["task.batch_size"] = before.task.batch_size  # the task's loader may have chosen it
+    check_same_config(before, load(config, derived) if derived else config, {})
     has_same_path = before.checkpoint.path == config.checkpoint.path
     could_not_save = "checkpoint_error" in summary
     if could_not_save and summary.get("status") == "done":

@@ -43,7 +43,7 @@ from decentral.tasks.task import WithLoss
 from decentral.training.optim.elastic_schedule import shortened_options
 from decentral.training.optim.lr_schedules import check_schedule, length_option, warmup_length
 from decentral.training.optim.own_schedule import without_own_warmup
-from decentral.utils.messages import say, say_once, warn, warn_once
+from decentral.utils.messages import say, say_once, warn_once
 
 # The config keys that may change when a run is resumed.
 MAY_CHANGE = (
@@ -91,7 +91,7 @@ class Resumed(NamedTuple):
         kept |= data.kept_fragments(experiment, self.checkpoint.format)
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
             experiment = replace(experiment, config=load(experiment.config, kept))
-        self._announce_schedule(experiment)
+        self._check_added_steps(experiment)
         return replace(experiment, keeps_shards=self.checkpoint.state.get("order") is None)
 
     @property
@@ -179,19 +179,25 @@ class Resumed(NamedTuple):
             "workers",
         )
 
-    def _announce_schedule(self, experiment: Experiment) -> None:
-        """Tell the user what added steps mean for the learning rate."""
+    def _check_added_steps(self, experiment: Experiment) -> None:
+        """Say what added steps mean for the learning rate. Raise UserError if it stays at 0."""
         steps, schedule = self.config.steps, self.config.lr_schedule
         if schedule is None or experiment.make_scheduler is None or steps <= self.before.steps:
             return
-        if schedule != self.before.lr_schedule:
-            say(f"the learning rate now follows a schedule that ends at step {steps}")
         rates = check_schedule(experiment.make_scheduler, experiment.make_optimizer, steps)
-        if rates[-1] == 0 or "stretched_from" in schedule.options:
-            warn(
-                "lr_schedule cannot follow the longer run, so added steps may have the"
-                f" learning rate {rates[-1]:.3g}; start a new run, with a longer schedule"
+        is_stretched = "stretched_from" in schedule.options
+        # A decay may reach 0 in its very last step. A stretched one may be there already.
+        if not any(rates[-1:] if is_stretched else rates[-2:]):
+            raise UserError(
+                "lr_schedule cannot follow a longer run, so added steps would have the learning"
+                f" rate 0; got {steps} steps instead of {self.before.steps}. Keep the length, or"
+                " start a new run with a longer schedule",
+                "steps" if self.config.epochs is None else "epochs",
             )
+        if is_stretched:
+            say(f"the learning rate pauses until the longer schedule, to {rates[-1]:.3g}, meets it")
+        elif schedule != self.before.lr_schedule:
+            say(f"the learning rate now follows a schedule that ends at step {steps}")
 
 
 def resumed_run(directory: Path, config: Config, is_explicit: bool = False) -> Resumed:

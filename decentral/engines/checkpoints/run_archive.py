@@ -20,13 +20,14 @@ from typing import IO, Any
 from decentral.engines.checkpoints import best_model, frozen_file, task_file
 from decentral.errors import UserError
 from decentral.records import run_directory
-from decentral.records.run_directory import CODE, INITIAL, MAX_METRICS, open_file
+from decentral.records.loggers import ID_FILES
+from decentral.records.run_directory import CODE, INCIDENTS, INITIAL, MAX_METRICS, open_file
 from decentral.records.storage import BLOCK, Storage, StorageError, Written, copy_file
-from decentral.records.writer import INCIDENTS
 
 ARCHIVE, METRICS = "run.zip", "metrics.jsonl"
 # Restored in this order: complete records show that all other files are there.
 RECORDS = (
+    *ID_FILES,
     "format.json",
     task_file.NAME,
     INITIAL,
@@ -51,6 +52,8 @@ class RunFiles:
         code = run_directory.read_code(directory)
         self._contents = {f"{CODE}/{name}": text.encode() for name, text in code.items()}
         for name in RECORDS:
+            if (directory / name).is_symlink():  # it may lead to any file of this user
+                continue
             with suppress(FileNotFoundError), open_file(directory / name, MAX_METRICS) as file:
                 self._contents[name] = file.read()
         self._open = ExitStack()
@@ -144,7 +147,7 @@ def restore(
         with run_directory.atomic(directory / name) as file:
             storage.download(written.name, written, file)
     run_directory.remove(directory / CODE)
-    for name in (*RECORDS, "summary.json"):
+    for name in {*RECORDS, "summary.json"} - {*ID_FILES}:  # archives up to 0.14 lack the ids
         (directory / name).unlink(missing_ok=True)
     for name, content in contents.items():
         (directory / name).parent.mkdir(parents=True, exist_ok=True)

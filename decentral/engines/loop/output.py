@@ -1,6 +1,7 @@
 """Manage the output of a run: its records, checkpoints, and run directory."""
 
 import tempfile
+from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
@@ -8,13 +9,13 @@ from typing import Any
 
 from torch import nn
 
-from decentral.config.schema import Config
-from decentral.engines.checkpoints import frozen_file, task_file
+from decentral.engines.checkpoints import best_model, frozen_file, task_file
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoint_writer import CheckpointWriter
 from decentral.engines.checkpoints.model_files import (
     ATTRIBUTES,
     EMA_FILE,
+    LOSS_FILE,
     set_other_attributes_aside,
     states_by_file,
 )
@@ -28,6 +29,7 @@ from decentral.records import data_files, run_directory
 from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
+from decentral.tasks.task import WithLoss
 from decentral.utils.messages import say, warn, warn_once
 
 
@@ -43,12 +45,13 @@ class Output:
 
     Raises:
         UserError: If a logger is misconfigured, the checkpoint storage is not writable, or a new
-            run would overwrite an existing run.
+            run would replace an existing file.
     """
 
     def __init__(
-        self, config: Config, path: Path | None, resumes_at: int | None, auto_resume: bool
+        self, experiment: Experiment, path: Path | None, resumes_at: int | None, auto_resume: bool
     ):
+        config = experiment.config
         self._resumes_at = resumes_at
         resumes = resumes_at is not None
         self.is_resumable = resumes or auto_resume or config.checkpoint.is_periodic
@@ -58,7 +61,7 @@ class Output:
         self.writer.open_loggers(config)
         self.checkpoints = path and CheckpointWriter.of(config.checkpoint, path)
         if path and not resumes:
-            run_directory.check(path)
+            run_directory.check(path, _output_names(experiment))
         given = config.checkpoint.model_dump(exclude_defaults=True)
         if not config.checkpoint.is_periodic:
             given.pop("every", None)
@@ -179,12 +182,42 @@ class Output:
         states = {} if ema_model is None else {EMA_FILE: ema_model.state_dict()}
         states |= states_by_file(experiment, model)
         if ATTRIBUTES in states:
-            set_other_attributes_aside(directory.path)
+            set_other_attributes_aside(directory.path / ATTRIBUTES)
         try:
             _save_states(directory, states)
         except RunError:
-            _rescue(states)
+            _rescue("model", lambda path: _save_states(run_directory.RunDirectory(path), states))
             raise
+
+    def save_best(self) -> None:
+        """Write the best model if that has failed so far. Raise RunError if it fails again."""
+        if self.writer.directory is None or self.best.is_saved:
+            return
+        path = self.writer.directory.path
+        try:
+            self.best.save(path)
+        except (OSError, RuntimeError) as error:
+            message = f"cannot write the best model to {path}: {error}{note_if_full(error, path)}"
+            if _rescue("best model", self.best.save):
+                message += ". Correct that, and move the rescued files there before you resume"
+            raise RunError(message) from error
+
+
+def _output_names(experiment: Experiment) -> list[str]:
+    """List the files that this run writes, besides those of every run directory."""
+    config = experiment.config
+    names = ["model.pt"]
+    if isinstance(experiment.task.model, WithLoss):
+        names.append(LOSS_FILE)
+    if config.record.metric_for_best_model is not None:
+        names += [best_model.PREFIX + name for name in names] + [best_model.INFO]
+    if config.ema is not None:
+        names.append(EMA_FILE)
+    if config.record.timeline:
+        names.append("timeline.json")
+    if ":" in config.task.name:
+        names += [task_file.NAME, frozen_file.NAME]
+    return [*names, run_directory.INITIAL, "split.npz"]
 
 
 def _save_states(directory: run_directory.RunDirectory, states: dict[str, dict[str, Any]]) -> None:
@@ -192,9 +225,11 @@ def _save_states(directory: run_directory.RunDirectory, states: dict[str, dict[s
         directory.save_model(state, name)
 
 
-def _rescue(states: dict[str, dict[str, Any]]) -> None:
-    """Try to write the files to a temporary folder, since no checkpoint may be deleted for room."""
-    with suppress(OSError, RunError):
+def _rescue(what: str, save: Callable[[Path], None]) -> bool:
+    """Try to `save` to a temporary folder, since no checkpoint may be deleted for room."""
+    with suppress(OSError, RuntimeError):
         folder = Path(tempfile.mkdtemp(prefix="decentral-model-"))
-        _save_states(run_directory.RunDirectory(folder), states)
-        warn(f"the model could not be written to the run directory, so it is in {folder}")
+        save(folder)
+        warn(f"the {what} could not be written to the run directory, so it is in {folder}")
+        return True
+    return False

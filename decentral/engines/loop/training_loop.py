@@ -238,9 +238,9 @@ class TrainingLoop:
         if lifecycle.state is State.STOPPED and not coordinator.evaluates and self.exit is None:
             if self._saver is not None:
                 self._saver.at_end(State.STOPPED)
+            # A run without a break lacks this evaluation, so it cannot yield the best model.
             coordinator.evaluator.evaluate(coordinator.step, record)
             self._callbacks.keep_users_columns(record)
-            self._consider_best(record)
         self._output.add(record, coordinator.evaluator.worker_metrics)
         coordinator.mark_written()
 

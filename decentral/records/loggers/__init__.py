@@ -8,12 +8,13 @@ import json
 import queue
 import re
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
 from decentral.config.options import bind, choose
 from decentral.config.schema import Config
+from decentral.config.storing import with_names
 from decentral.errors import UserError
 from decentral.records.run_directory import Record, open_file, write_atomically
 from decentral.utils.imports import install_command
@@ -25,23 +26,26 @@ LOGGERS = {  # module and class
     "mlflow": ("decentral.records.loggers.mlflow", "MLflow"),
     "ray": ("decentral.records.loggers.ray", "RayMetrics"),
 }
-CLOSE_S = 60.0  # timeout for a logger to send its last records at the end of a run
+# The files in which loggers keep the identity of their dashboard's run, each with its logger.
+ID_FILES = {"mlflow.id": "mlflow", "wandb.id": "wandb", "wandb.json": "wandb"}
+MAX_BATCH = 100  # records in one call of a logger
+CLOSE_S = 60.0  # at the end of a run, the timeout for a logger to send one batch
 
 
 class Logger(Protocol):
     """The interface of a logging backend.
 
     The constructor receives the config, the run directory and the logger's options. It validates
-    them but starts nothing. An exception in `log` or `close` disables the logger without ending the
-    run.
+    them but starts nothing. An exception in `log` or `close` does not end the run, and the records
+    of a failed call are passed again.
     """
 
     def start(self, step: int) -> str:
         """Log the config and prepare for records after `step`. Return where to view the logs."""
         ...
 
-    def log(self, record: Record) -> None:
-        """Log the numbers of a record at its step."""
+    def log(self, records: Sequence[Record]) -> None:
+        """Log the numbers of each record at its step."""
 
     def close(self, status: str) -> None:
         """Finish logging. `status` is `done`, `stopped` or `failed`."""
@@ -106,13 +110,16 @@ class Loggers:
     def close(self, status: str) -> None:
         """Close all loggers with the run's final `status`: `done`, `stopped` or `failed`.
 
-        Wait up to `CLOSE_S` seconds per logger for pending records. Calling this twice is safe.
+        Wait for pending records as long as a logger makes progress. Calling this twice is safe.
         """
         threads, self._threads = self._threads, []
         for thread in threads:
             thread.put(status)
         for thread in threads:
-            thread.join(CLOSE_S)
+            sent = None
+            while thread.is_alive() and thread.sent != sent:
+                sent = thread.sent
+                thread.join(CLOSE_S)
             if thread.is_alive():
                 warn(
                     f"{thread.name} has not ended after {CLOSE_S:g} s; its last records may"
@@ -125,6 +132,7 @@ class _Thread(threading.Thread):
 
     def __init__(self, name: str, logger: Logger):
         super().__init__(name=name, daemon=True)
+        self.sent = 0  # the number of records that the logger has accepted
         self._logger = logger
         self._receiver = receiver()
         self._items: queue.SimpleQueue[Record | str] = queue.SimpleQueue()
@@ -132,19 +140,43 @@ class _Thread(threading.Thread):
 
     def put(self, item: Record | str) -> None:
         """Queue a record to log, or the run's final status, which closes the logger."""
-        if self.is_alive():  # the thread ends if its logger fails
-            self._items.put(item)
+        self._items.put(item)
 
     def run(self) -> None:
-        """Log queued records until the final status arrives. On an error, warn and exit."""
+        """Log queued records until the final status arrives, and then close the logger."""
+        pending: list[Record] = []
+        status = None
+        has_warned = False
+        while status is None:
+            item = self._items.get()
+            if isinstance(item, str):
+                status = item
+            else:
+                pending.append(item)
+            if not self._items.empty():
+                continue
+            try:
+                self._send(pending)
+            except Exception as error:
+                if status is not None:
+                    self._warn(f"lacks the last {len(pending)} records", error)
+                elif not has_warned:
+                    self._warn("failed, and gets its records again later", error)
+                    has_warned = True
         try:
-            while not isinstance(item := self._items.get(), str):
-                self._logger.log(item)
-            self._logger.close(item)
+            self._logger.close(status)
         except Exception as error:
-            self._receiver.warn(
-                f"{self.name} failed, and the run continues without it: {_first_line(error)}"
-            )
+            self._warn("lacks the end of the run", error)
+
+    def _send(self, pending: list[Record]) -> None:
+        """Pass the `pending` records to the logger, and remove those that it accepts."""
+        while batch := pending[:MAX_BATCH]:
+            self._logger.log(batch)
+            self.sent += len(batch)
+            del pending[:MAX_BATCH]
+
+    def _warn(self, problem: str, error: Exception) -> None:
+        self._receiver.warn(f"{self.name} {problem}: {_first_line(error)}")
 
 
 def scalars(record: Record) -> dict[str, float]:
@@ -160,6 +192,11 @@ def escaped(name: str, forbidden: str) -> str:
     return re.sub(forbidden, lambda match: f"_{ord(match[0]):x}_", name)
 
 
+def shown_config(config: Config) -> dict[str, Any]:
+    """Return the config as plain data for a dashboard, without `loggers`."""
+    return with_names(config).known(exclude=["loggers"])
+
+
 def hyperparameters(config: Config) -> dict[str, bool | int | float | str]:
     """Flatten the config to dotted keys such as `topology.name`, omitting `loggers`."""
     flat: dict[str, bool | int | float | str] = {}
@@ -169,9 +206,13 @@ def hyperparameters(config: Config) -> dict[str, bool | int | float | str]:
             for inner, item in value.items():
                 add(f"{key}.{inner}" if key else inner, item)
         else:
-            flat[key] = value if isinstance(value, bool | int | float | str) else json.dumps(value)
+            flat[key] = (
+                value
+                if isinstance(value, bool | int | float | str)
+                else json.dumps(value, default=str)
+            )
 
-    add("", config.known(exclude=["loggers"]))
+    add("", shown_config(config))
     return flat
 
 

@@ -5,7 +5,7 @@
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,7 +22,7 @@ from decentral.records.run_directory import Record
 
 STATUS = {"done": "FINISHED", "stopped": "KILLED", "failed": "FAILED"}
 SQLITE = "sqlite:///"
-# MLflow allows few characters in a metric's name, and the name must be a normalized relative path.
+# MLflow allows few characters in a name, and the name must be a normalized relative path.
 FORBIDDEN = r"[^\w./: -]|^/|/$|(?<=/)/|^\.(?=\.|/|$)|(?<=/)\.(?=\.?(/|$))"
 LOCK_S = 600.0  # timeout for another run to create the database
 
@@ -46,11 +46,12 @@ class MLflow:
         """Create or reopen the MLflow run, log the config, and return the run's location."""
         with _exclusive(self.tracking_uri or get_tracking_uri()) as uri:
             self._client = MlflowClient(tracking_uri=uri)
-            self._id = read_or_create(self.directory / "mlflow.id", self._new_run)
+            self._id = self._run_id()
         self._client.update_run(self._id, status="RUNNING")
         run = self._client.get_run(self._id)
         before = run.data.params
-        now = {key: str(value) for key, value in hyperparameters(self.config).items()}
+        values = hyperparameters(self.config)
+        now = {escaped(key, FORBIDDEN): str(value) for key, value in values.items()}
         self._client.log_batch(
             self._id,
             params=[Param(key, now[key]) for key in now if key not in before],
@@ -59,12 +60,12 @@ class MLflow:
         experiment = self._client.get_experiment(run.info.experiment_id).name
         return f"run {self._id} of experiment {experiment}, {self._client.tracking_uri}"
 
-    def log(self, record: Record) -> None:
-        """Log the values of `record` as MLflow metrics at the record's step."""
-        step = int(record["step"] or 0)
+    def log(self, records: Sequence[Record]) -> None:
+        """Log the values of each record as MLflow metrics at its step."""
         now_ms = int(time.time() * 1000)
         metrics = [
-            Metric(escaped(key, FORBIDDEN), value, now_ms, step)
+            Metric(escaped(key, FORBIDDEN), value, now_ms, int(record["step"] or 0))
+            for record in records
             for key, value in scalars(record).items()
         ]
         self._client.log_batch(self._id, metrics=metrics)
@@ -72,6 +73,17 @@ class MLflow:
     def close(self, status: str) -> None:
         """End the MLflow run with the `status` `done`, `stopped` or `failed`."""
         self._client.set_terminated(self._id, STATUS[status])
+
+    def _run_id(self) -> str:
+        """Return the stored id, or a new one if the store was lost with an earlier machine."""
+        path = self.directory / "mlflow.id"
+        try:
+            self._client.get_run(read_or_create(path, self._new_run))
+        except MlflowException as error:
+            if error.error_code != "RESOURCE_DOES_NOT_EXIST":
+                raise
+            path.unlink(missing_ok=True)
+        return read_or_create(path, self._new_run)
 
     def _new_run(self) -> str:
         return self._client.create_run(self._experiment_id(), run_name=self.config.name).info.run_id

@@ -6,7 +6,7 @@ The driver sets gauges such as `decentral_loss` from the records. Each worker se
 
 import importlib
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 import ray
@@ -79,10 +79,11 @@ class RayMetrics:
         others = f", and on {len(ports) - 1} other nodes" if len(ports) > 1 else ""
         return f"metrics on http://{host}:{ports[first]}/metrics{others}"
 
-    def log(self, record: Record) -> None:
-        """Set one Ray gauge for each value of `record`."""
-        for key, value in {"step": record["step"] or 0, **scalars(record)}.items():
-            self._gauges.set(key, f"{key} of the last record", float(value))
+    def log(self, records: Sequence[Record]) -> None:
+        """Set one Ray gauge for each value of the `records`."""
+        for record in records:
+            for key, value in {"step": record["step"] or 0, **scalars(record)}.items():
+                self._gauges.set(key, f"{key} of the last record", float(value))
 
     def close(self, status: str) -> None:
         """Stop refreshing the gauges. `status` is ignored."""

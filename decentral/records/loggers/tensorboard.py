@@ -1,5 +1,6 @@
 """Log to TensorBoard event files in the folder `tensorboard` of the run directory."""
 
+from collections.abc import Sequence
 from pathlib import Path
 
 from torch.utils.tensorboard import SummaryWriter
@@ -24,21 +25,20 @@ class TensorBoard:
     def start(self, step: int) -> str:
         """Open the event file, log the config, and return a message that names the folder.
 
-        If the run resumes (`step` > 0), previously logged events after `step` are hidden.
+        The events that an earlier attempt has logged after `step` are hidden.
         """
-        self._writer = SummaryWriter(
-            str(self._folder), purge_step=step + 1 if step else None, flush_secs=FLUSH_S
-        )
+        self._writer = SummaryWriter(str(self._folder), purge_step=step + 1, flush_secs=FLUSH_S)
         # add_hparams would log the hyperparameters as a separate run in a subfolder.
         for summary in hparams(hyperparameters(self._config), dict.fromkeys(COMPARED, 0.0)):
             self._writer._get_file_writer().add_summary(summary)
         self._writer.add_text("config", f"```yaml\n{dump(self._config)}```")
         return f"event files in {self._folder}"
 
-    def log(self, record: Record) -> None:
-        """Log the values of `record` as scalars at the record's step."""
-        for key, value in scalars(record).items():
-            self._writer.add_scalar(key, value, record["step"])
+    def log(self, records: Sequence[Record]) -> None:
+        """Log the values of each record as scalars at its step."""
+        for record in records:
+            for key, value in scalars(record).items():
+                self._writer.add_scalar(key, value, record["step"])
 
     def close(self, status: str) -> None:
         """Log the run's final `status` as text, and close the event file."""

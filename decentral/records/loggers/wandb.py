@@ -6,6 +6,7 @@
 import json
 import os
 import secrets
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -13,7 +14,7 @@ from typing import Literal
 import wandb
 
 from decentral.config.schema import Config
-from decentral.records.loggers import read_or_create, scalars
+from decentral.records.loggers import read_or_create, scalars, shown_config
 from decentral.records.run_directory import Record
 
 VARIABLES = {"project": "WANDB_PROJECT", "entity": "WANDB_ENTITY", "group": "WANDB_RUN_GROUP"}
@@ -46,7 +47,7 @@ class WeightsAndBiases:
             resume="allow",
             mode=self.mode,
             dir=os.environ.get("WANDB_DIR") or str(self.directory),
-            config=self.config.known(exclude=["loggers"]),
+            config=shown_config(self.config),
             allow_val_change=True,
             reinit="create_new",  # another run in this process may have a W&B run open
             settings=wandb.Settings(console="off", silent=True),
@@ -57,9 +58,10 @@ class WeightsAndBiases:
             return f"offline; wandb sync {self._run.dir.removesuffix('/files')}"
         return str(self._run.url)
 
-    def log(self, record: Record) -> None:
-        """Log the values of `record`, including its step, to the W&B run."""
-        self._run.log({"step": record["step"], **scalars(record)})
+    def log(self, records: Sequence[Record]) -> None:
+        """Log the values of each record, including its step, to the W&B run."""
+        for record in records:
+            self._run.log({"step": record["step"], **scalars(record)})
 
     def close(self, status: str) -> None:
         """Finish the W&B run, with the `status` `done`, `stopped` or `failed` in its summary."""

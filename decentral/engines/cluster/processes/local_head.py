@@ -22,6 +22,8 @@ import ray
 import torch
 from ray._private import ray_constants, services
 from ray._private.node import Node
+from ray._raylet import AuthenticationTokenLoader  # pyright: ignore
+from ray._raylet import Config as RaySettings  # pyright: ignore
 
 from decentral.engines.cluster.processes import worker_script
 from decentral.engines.cluster.processes.fork_server import (
@@ -31,7 +33,7 @@ from decentral.engines.cluster.processes.fork_server import (
 )
 from decentral.errors import RunError, UserError, WorkerError, require_attribute, set_existing
 from decentral.utils.environment import with_variables
-from decentral.utils.messages import warn
+from decentral.utils.messages import say
 
 MAX_SOCKET_PATH_BYTES = 107 if sys.platform == "linux" else 103  # limit of Unix sockets
 # The suffix that Ray appends to the folder's path, with the longest possible process id.
@@ -147,7 +149,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                     f"Ray has not started in {MAX_STARTS} attempts: {error} If the machine is busy,"
                     " try again later"
                 ) from None
-            warn("Ray has not started; trying again: %s", error)
+            say(f"Ray has not started; trying again: {error}")
 
 
 @contextmanager
@@ -240,11 +242,6 @@ def private_token() -> Iterator[None]:
 
 def reread_token() -> None:
     """Make Ray reload the authentication mode and token, which it otherwise reads only once."""
-    try:
-        from ray._raylet import AuthenticationTokenLoader  # pyright: ignore
-        from ray._raylet import Config as RaySettings  # pyright: ignore
-    except ImportError:
-        return  # a Ray without token authentication
     RaySettings.initialize("")  # first: in token mode, Ray aborts if there is no token
     AuthenticationTokenLoader.instance().reset_cache()
 

@@ -7,7 +7,6 @@ import torch.cuda.nccl
 from ray._private.worker import global_worker
 
 from decentral.errors import NodeError
-from decentral.utils.messages import warn
 
 VISIBLE = "CUDA_VISIBLE_DEVICES"
 DUMP_ON_TIMEOUT = "TORCH_NCCL_DUMP_ON_TIMEOUT"
@@ -57,12 +56,6 @@ def ignore_errors_of_other_workers() -> None:
     later. The key is never removed, so replacements would end too. Call this before the first NCCL
     group is created, which reads the variable.
     """
-    if os.environ.get(DUMP_ON_TIMEOUT, "0").lower() not in ("0", "n", "no", "f", "false"):
-        warn(
-            "Workers ignore %s, because with it an NCCL error in one worker would end all workers."
-            " Unset it to avoid this warning.",
-            DUMP_ON_TIMEOUT,
-        )
     os.environ[DUMP_ON_TIMEOUT] = "0"
 
 

@@ -27,7 +27,7 @@ from decentral.utils.wall_clock import REAL_TIME, WallClock
 CHECK_S = 2.0  # interval between health checks of the head
 HEAD_TIMEOUT_S = 30.0  # how long the head of a joined cluster may be silent: it may be restarting
 MIN_FAILED_CHECKS = 3  # consecutive failed checks before the head counts as gone
-FAILURE_HANDLER = "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"  # Ray 2.40 does not have this setting yet
+FAILURE_HANDLER = "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"  # Ray 2.52 does not have this setting yet
 REMEDY = "start the cluster again, and continue from the last checkpoint with --resume"
 
 
