@@ -33,6 +33,7 @@ from decentral.config.shipped import shipped_config, shipped_graph
 from decentral.config.storing import with_names
 from decentral.config.types import EPOCH, OneEpoch
 from decentral.errors import UserError
+from decentral.utils.masking import masked
 from decentral.utils.messages import warn
 
 IPV6 = re.compile(r"\[[0-9a-fA-F:.]+\]:\d+")  # [address]:port, which is a malformed list in YAML
@@ -302,7 +303,8 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def to_yaml(raw: Mapping[str, Any]) -> str:
-    return yaml.dump(raw, Dumper=_Dumper, sort_keys=False)
+    """Serialize plain data as YAML, with masks in place of secrets."""
+    return yaml.dump(masked(raw), Dumper=_Dumper, sort_keys=False)
 
 
 class _Loader(yaml.SafeLoader):

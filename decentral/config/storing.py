@@ -31,6 +31,7 @@ from decentral.config.limits import check_size
 from decentral.config.objects import ObjectName, name_of
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.utils.masking import MASK, masked, secrets_in
 from decentral.utils.messages import say_once, warn_once
 
 HASHES = re.compile(r" #object:(?P<content>[0-9a-f]{16}):(?P<details>\w+)$")
@@ -48,9 +49,9 @@ class ObjectChanged(UserError):
 
 
 def to_json(config: Config, exclude: Collection[str] = ()) -> dict[str, Any]:
-    """Return `config` as a checkpoint stores it, without None values and the keys in `exclude`."""
+    """Return `config` as a checkpoint stores it: without secrets, None and the keys `exclude`."""
     plain = _map_options(config, lambda key, value: _stored(value))
-    return plain.model_dump(mode="json", exclude_none=True, exclude=set(exclude))
+    return masked(plain.model_dump(mode="json", exclude_none=True, exclude=set(exclude)))
 
 
 def with_names(config: Config) -> Config:
@@ -117,6 +118,29 @@ def object_keys(config: Config) -> list[str]:
     return list(dict.fromkeys(map(_override_key, keys)))
 
 
+def secrets_of(config: Config) -> list[tuple[str, str]]:
+    """List the texts of `config` that are stored with a mask, each after its override's key."""
+    return secrets_in(config.model_dump())
+
+
+def masks_of(config: Config) -> dict[str, str]:
+    """Map each of the `secrets_of` a config to its stored form."""
+    return {text: MASK if masked(text) == text else masked(text) for _, text in secrets_of(config)}
+
+
+def require_secrets(config: Config) -> None:
+    """Raise UserError if `config` has a mask in place of a secret, because a run has stored it."""
+    stored = [key for key, text in secrets_of(config) if MASK in text and masked(text, key) == text]
+    if missing := [*dict.fromkeys(stored)]:
+        prefix = "task.arguments." if config.engine == "launch" else ""
+        overrides = " ".join(f"{key.removeprefix(prefix)}=..." for key in missing)
+        raise UserError(
+            f"has a secret, which runs do not store; got {MASK} in its place. Pass the value"
+            f" again: {overrides}",
+            missing[0],
+        )
+
+
 @contextmanager
 def snapshot_of_objects(config: Config) -> Iterator[None]:
     """Within the context, store the objects in `config` as they are now.
@@ -155,8 +179,8 @@ def with_objects(stored: Config, given: Config, unchecked: Collection[str] = ())
     def restore(key: str, old: Any) -> Any:
         if key not in options:
             return old
-        old = _stored(old)
-        new = _stored(options[key])
+        old = masked(_stored(old), key)
+        new = masked(_stored(options[key]), key)
         old_hashes = _hashes_in(old)
         new_hashes = _hashes_in(new)
         if _is_same(old, new):

@@ -16,7 +16,7 @@ from decentral.config.changes import is_learning_rate
 from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load, with_expanded_path
 from decentral.config.schema import Config
-from decentral.config.storing import snapshot_of_objects
+from decentral.config.storing import require_secrets, snapshot_of_objects
 from decentral.engines.checkpoints.best_model import BestModel
 from decentral.engines.checkpoints.checkpoints import Checkpoints, NotResumable
 from decentral.engines.checkpoints.model_files import read_ema, read_module, set_aside
@@ -226,6 +226,7 @@ def continue_run(
         config = load(directory / "config.yaml", overrides)
         if {"checkpoint", "checkpoint.path"} & overrides.keys():
             config = with_expanded_path(config, config, overrides)
+        require_secrets(config)
         refuse(engine_errors(config))
         if config.engine == "ray":
             check_cluster(config.ray.address, overrides)
@@ -246,6 +247,7 @@ def execute(
 
     `warnings` are those of `load_run`.
     """
+    require_secrets(config)
     lock = nullcontext() if out is None else run_directory.locked(out)
     with sent_to(watcher.say), lock, _hosting_workers(config):
         if out is None or not auto_resume:

@@ -16,6 +16,7 @@ from typing import Any
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.records.run_directory import open_file
+from decentral.utils.masking import masked
 
 BLOCK = 2**20  # bytes per read
 MAX_READ = 2**32  # above this many bytes, hash names, sizes and samples; reading would take minutes
@@ -41,14 +42,14 @@ def replace(value: Any, by: Callable[[str], str], is_custom: bool = False) -> An
 def paths(config: Config) -> list[str]:
     """Return the distinct paths in a config."""
     seen: dict[str, str] = {}
-    replace(config.model_dump(), lambda path: seen.setdefault(path, path))
+    replace(masked(config.model_dump()), lambda path: seen.setdefault(path, path))
     return list(seen)
 
 
 def contents(config: Config) -> dict[str, str]:
     """Return the content hash of each file that affects the result of a run, by path."""
     hashes: dict[str, str] = {}
-    chosen = config.model_dump(include={"task", "topology", "algorithm"})
+    chosen = _sections(config)
     replace(chosen, lambda path: hashes.setdefault(path, content(path)))
     return hashes
 
@@ -56,10 +57,15 @@ def contents(config: Config) -> dict[str, str]:
 def of_own_code(config: Config) -> list[str]:
     """Return the paths that the config passes to user-defined functions as options."""
     seen: dict[str, str] = {}
-    for section in config.model_dump(include={"task", "topology", "algorithm"}).values():
+    for section in _sections(config).values():
         if section is not None and ":" in str(section.get("name")):
             replace(section, lambda path: seen.setdefault(path, path))
     return list(seen)
+
+
+def _sections(config: Config) -> dict[str, Any]:
+    """Dump the sections that may name data. A secret may begin with a slash, but is no path."""
+    return masked(config.model_dump(include={"task", "topology", "algorithm"}))
 
 
 def check_unchanged(before: Mapping[str, str], config: Config) -> dict[str, str]:

@@ -42,11 +42,13 @@ from decentral.config import own_code
 from decentral.config.paths import expand_home
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config, as_name
+from decentral.config.storing import masks_of
 from decentral.errors import RunError, UserError
 from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
 from decentral.records.disk_space import DISK_FULL, note_if_full
 from decentral.utils.files import atomic
+from decentral.utils.masking import without
 from decentral.utils.messages import warn, warn_once
 from decentral.utils.version import VERSION
 
@@ -431,9 +433,9 @@ class RunDirectory:
         If the run resumes (`step` > 0) with changed code, warn and keep the old copy in another
         folder.
         """
-        functions = own_code.functions(config)
         folder = self.path / CODE
-        if not (texts := own_code.read(functions, as_imported=True)):
+        texts = own_code.read(own_code.functions(config), as_imported=True)
+        if not texts:
             return
         if step and (changed := changed_code(self.path, config)):
             old = folder.with_name(f"{CODE}_before_step_{step}")
@@ -444,7 +446,7 @@ class RunDirectory:
                 f" continues at step {step} with the new code, and {old} keeps the old"
             )
         remove(folder)
-        for name, text in texts.items():
+        for name, text in _without_secrets(texts, config).items():
             path = folder / name
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, text.encode())
@@ -517,7 +519,14 @@ def changed_code(directory: Path, config: Config) -> list[str]:
     if not (before := read_code(directory)):
         return []
     now = own_code.read(functions, as_imported=True)
-    return own_code.changed(functions, own_code.until_run(before), own_code.until_run(now))
+    before, now = (own_code.until_run(_without_secrets(texts, config)) for texts in (before, now))
+    return own_code.changed(functions, before, now)
+
+
+def _without_secrets(texts: Mapping[str, str], config: Config) -> dict[str, str]:
+    """Mask the secrets of `config` in source files, such as the script that has set them."""
+    masks = masks_of(config)
+    return {name: without(masks, text) for name, text in texts.items()}
 
 
 def read_code(directory: Path) -> dict[str, str]:

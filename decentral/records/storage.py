@@ -32,6 +32,7 @@ from fsspec.implementations.local import LocalFileSystem
 from decentral.errors import UserError
 from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import open_file
+from decentral.utils.masking import masked
 from decentral.utils.messages import warn
 from decentral.utils.states import load_safely
 
@@ -107,7 +108,7 @@ class Storage:
         **options: Options for the fsspec file system.
 
     Attributes:
-        url: The path or URL as the user wrote it.
+        url: The path or URL as the user wrote it, but without a password.
         address: An equivalent URL that does not depend on the working directory.
         pauses_s: The pauses between the attempts of a request. Local requests are not repeated.
         transferred_bytes: The bytes of all writes and downloads so far, which show their progress.
@@ -117,21 +118,22 @@ class Storage:
     """
 
     def __init__(self, url: str | Path, key: str = KEY, **options: Any):
-        self.url = str(url)
+        self._url = str(url)
+        self.url: str = masked(self._url)
         self._key = key
         self._has_failed = False
         self.pauses_s: Sequence[float] = SHORT_PAUSES_S
         self.transferred_bytes = 0
-        if "::" in self.url:  # chained file systems may run code from a file
+        if "::" in self._url:  # chained file systems may run code from a file
             raise UserError(f"must be one URL, without ::; got {self.url!r}", key)
         try:
-            self._fs, root = fsspec.core.url_to_fs(self.url, **options)
+            self._fs, root = fsspec.core.url_to_fs(self._url, **options)
         except ImportError as error:
             raise UserError(f"{self.url} needs a missing package: {error}", key) from None
         except Exception as error:  # each file system raises different exception types
             raise UserError(
                 f"must be a path, or a URL that fsspec knows, such as s3://bucket/run; got"
-                f" {self.url!r} ({error})",
+                f" {self.url!r} ({masked(str(error))})",
                 key,
             ) from None
         self._is_local = isinstance(self._fs, LocalFileSystem)
@@ -139,7 +141,7 @@ class Storage:
             raise UserError(f"must be a URL without * ? [; got {self.url!r}", key)
         self._root = root.rstrip("/")
         # fsspec would drop the account of abfs://container@account, and the host of sftp://.
-        self.address = self._fs.unstrip_protocol(self._root) if self._is_local else self.url
+        self.address = self._fs.unstrip_protocol(self._root) if self._is_local else self._url
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickle the absolute URL, so that another process opens its own connection."""
@@ -404,7 +406,7 @@ class Storage:
         try:
             if self._has_failed and not self._is_local:
                 self._has_failed = False
-                self._fs, _ = fsspec.core.url_to_fs(self.url, skip_instance_cache=True)
+                self._fs, _ = fsspec.core.url_to_fs(self._url, skip_instance_cache=True)
             yield
         except StorageError:
             raise
@@ -412,7 +414,7 @@ class Storage:
             self._has_failed = True
             kind = Denied if isinstance(error, PermissionError) else StorageError
             reason = reason_of(error) + note_if_full(error, *self.parents_of_earlier_runs)
-            raise kind(f"cannot {verb} {self.at(name)}: {reason}") from error
+            raise kind(f"cannot {verb} {self.at(name)}: {masked(reason)}") from error
 
     def _delete(self, name: str) -> None:
         """Remove a file, a folder or a link if it exists, but nothing that a link points to."""

@@ -10,6 +10,7 @@ from typing import Any
 
 from decentral.config.changes import adjustable_values
 from decentral.config.schema import Config
+from decentral.config.storing import masks_of
 from decentral.errors import RunError
 from decentral.records.failures import Failure
 from decentral.records.loggers import Loggers, build
@@ -20,10 +21,10 @@ from decentral.records.run_directory import (
     open_file,
     write_atomically,
 )
+from decentral.utils.masking import masked, without
 from decentral.utils.messages import keep_warning, receiver
 
 UNREADABLE = OSError, ValueError, KeyError, TypeError, RecursionError, OverflowError
-MIN_SECRET_LENGTH = 8  # a shorter value, such as "1", occurs in messages by chance
 
 
 class RecordWriter:
@@ -47,7 +48,7 @@ class RecordWriter:
         self._failures: list[Any] = []  # from before the run was resumed
         self._lost = 0  # workers lost before the run was resumed
         self._path = path
-        self._variables: list[str] = []  # the names of those that workers get
+        self._secrets: dict[str, str] = {}  # each with the text that replaces it
         self._loggers = Loggers({})
 
     def open_loggers(self, config: Config) -> None:
@@ -77,7 +78,8 @@ class RecordWriter:
 
         `details` are the remaining arguments of `RunDirectory.start`.
         """
-        self._variables = config.ray.env or []
+        self._secrets = {os.environ.get(name, ""): f"${name}" for name in config.ray.env or ()}
+        self._secrets |= masks_of(config)
         if self.directory is not None:
             self._failures, warnings = _incidents_until(self.directory.path, step)
             of_this_start = list(self.warnings)
@@ -135,15 +137,12 @@ class RecordWriter:
         return summary
 
     def _without_secrets(self, value: Any) -> Any:
-        """Replace the values of `ray.env` by their names, in case an error has quoted them."""
+        """Mask secrets, and name the values of `ray.env`, in case an error has quoted them."""
         if isinstance(value, Mapping):
             return {key: self._without_secrets(each) for key, each in value.items()}
         if isinstance(value, list):
             return [self._without_secrets(each) for each in value]
-        for name in self._variables if isinstance(value, str) else ():
-            if len(secret := os.environ.get(name, "")) >= MIN_SECRET_LENGTH:
-                value = value.replace(secret, f"${name}")
-        return value
+        return masked(without(self._secrets, value)) if isinstance(value, str) else value
 
 
 def _incidents_until(path: Path, step: int) -> tuple[list[Any], list[str]]:

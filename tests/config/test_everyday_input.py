@@ -61,13 +61,9 @@ def test_a_run_in_a_folder_named_tilde_continues_there(home, caplog):
 @pytest.mark.parametrize(
     ("text", "value", "warning"),
     [
-        ("010", 10, "010 is read as 10, but earlier releases read it as 8"),
-        ("-0_30", -30, "read it as -24"),
-        (
-            "[030, 060, 090]",
-            [30, 60, 90],
-            "090 is read as 90, but earlier releases read it as '090'",
-        ),
+        ("010", 10, ""),
+        ("-0_30", -30, ""),
+        ("[030, 060, 090]", [30, 60, 90], ""),
         ("1:30", 90, "YAML reads 1:30 in base 60, as 90"),
         ("007", 7, ""),
         ("0x10", 16, ""),
@@ -78,7 +74,7 @@ def test_a_run_in_a_folder_named_tilde_continues_there(home, caplog):
         ("{on: ray}", {"on": "ray"}, ""),
     ],
 )
-def test_leading_zeros_are_decimal_and_a_changed_meaning_is_told(text, value, warning, caplog):
+def test_leading_zeros_are_decimal_and_base_60_is_told(text, value, warning, caplog):
     assert parse_overrides([f"key={text}"]) == {"key": value}
     assert warning in caplog.text
     assert bool(warning) == bool(caplog.text)

@@ -123,18 +123,21 @@ class Steady:
         self.step = step
         return "here"
 
-    def log(self, record):
-        self.records.append(record)
+    def log(self, records):
+        self.records += records
 
     def close(self, status):
         self.status = status
 
 
 class Fails(Steady):
-    def log(self, record):
-        super().log(record)
-        if len(self.records) == 2:
+    has_failed = False
+
+    def log(self, records):
+        if not self.has_failed:
+            self.has_failed = True
             raise OSError("the server is gone\nwith a page of advice")
+        super().log(records)
 
 
 class CannotStart(Steady):
@@ -168,17 +171,17 @@ def test_a_logger_gets_every_record_and_how_the_run_ended(status, own, quick, tm
 
 
 @pytest.mark.slow
-def test_a_failing_logger_is_reported_once_and_the_run_continues(own, quick, tmp_path):
+def test_a_failing_logger_is_reported_once_and_gets_its_records_later(own, quick, tmp_path):
     told = Diary()
     config = quick | {"loggers": ["fails", "steady"]}
     result = decentral.run(config, out=tmp_path / "out", watcher=told)
     assert result.summary["status"] == "done"
     fails, steady = own
-    assert (len(fails.records), fails.status) == (2, None)
+    assert (len(fails.records), fails.status) == (8, "done")
     assert (len(steady.records), steady.status) == (8, "done")
     assert [line for line in told.said if "fails" in line] == [
         "fails: here",
-        "warning: fails failed, and the run continues without it: OSError: the server is gone",
+        "warning: fails failed, and gets its records again later: OSError: the server is gone",
     ]
 
 
@@ -196,9 +199,9 @@ def test_a_run_does_not_wait_for_a_logger_that_hangs(monkeypatch, said):
     free = threading.Event()
 
     class Hangs(Steady):
-        def log(self, record):
+        def log(self, records):
             free.wait()
-            super().log(record)
+            super().log(records)
 
     logger = Hangs(None, None)
     loggers = Loggers({"slow": logger})
@@ -212,6 +215,35 @@ def test_a_run_does_not_wait_for_a_logger_that_hangs(monkeypatch, said):
     free.set()
     thread.join(10)
     assert (len(logger.records), logger.status) == (1000, "done")
+
+
+def test_waiting_records_are_sent_in_batches(said):
+    free, sizes = threading.Event(), []
+
+    class Slow(Steady):
+        def log(self, records):
+            free.wait()
+            sizes.append(len(records))
+
+    loggers = Loggers({"slow": Slow(None, None)})
+    loggers.start(0)
+    for step in range(1000):
+        loggers.log({"step": step})
+    free.set()
+    loggers.close("done")
+    assert sum(sizes) == 1000
+    assert len(sizes) <= 12
+
+
+def test_a_logger_that_keeps_failing_still_gets_the_end_of_the_run(said):
+    logger = Steady(None, None)
+    logger.log = mock.Mock(side_effect=OSError("no answer from http://me:hunter22@host"))
+    loggers = Loggers({"broken": logger})
+    loggers.start(0)
+    loggers.log({"step": 1})
+    loggers.close("done")
+    assert logger.status == "done"
+    assert said[-1].endswith("last 1 records: OSError: no answer from http://me:***@host")
 
 
 # Each logger, read back.
@@ -361,6 +393,39 @@ def test_mlflow_has_every_record_the_config_and_the_status(quick, tmp_path):
     for key in ("loss", "consensus_distance", "bytes_sent", "sim_time_s", "eval_accuracy"):
         history = [(m.step, m.value) for m in client.get_metric_history(run.info.run_id, key)]
         assert history == series(rows_of(out), key), key
+
+
+@needs_mlflow
+def test_mlflow_accepts_any_name_of_a_parameter(quick, tmp_path):
+    config = load(quick | {"loggers": ["mlflow"], "task": {"name": "my:task", "opts": {"A+": 1}}})
+    build(config, tmp_path)["mlflow"].start(0)
+    assert mlflow_of(tmp_path)[1].data.params["task.opts.A_2b_"] == "1"
+
+
+@needs_mlflow
+@pytest.mark.parametrize("keeps_store", [True, False])
+def test_mlflow_continues_on_an_empty_disk(keeps_store, quick, tmp_path, monkeypatch):
+    config = quick | {"loggers": ["mlflow"], "checkpoint": {"path": str(tmp_path / "bucket")}}
+    first, second = tmp_path / "first/run", tmp_path / "second/run"
+    decentral.run(config, out=first, auto_resume=True, watcher=Diary(stop_at=12))
+    if not keeps_store:
+        monkeypatch.setenv("MLFLOW_TRACKING_URI", (tmp_path / "other").as_uri())
+    decentral.run(config, out=second, auto_resume=True)
+    assert mlflow_of(second)[1].info.status == "FINISHED"
+    assert ((first / "mlflow.id").read_text() == (second / "mlflow.id").read_text()) == keeps_store
+
+
+@needs_mlflow
+def test_a_restart_from_step_0_is_a_new_mlflow_run(quick, tmp_path):
+    out, config = tmp_path / "out", quick | {"loggers": ["mlflow"], "checkpoint": {"every": 100}}
+    crash(config, out, 6)
+    (out / "wandb.id").write_text("the script's own")
+    decentral.run(config, out=out, auto_resume=True)
+    assert mlflow_of(out / "earlier-1")[1].info.status == "FAILED"
+    client, run = mlflow_of(out)
+    steps = [m.step for m in client.get_metric_history(run.info.run_id, "loss")]
+    assert steps == list(range(3, 25, 3))
+    assert (out / "wandb.id").read_text() == "the script's own"
 
 
 @needs_mlflow
@@ -593,8 +658,8 @@ def test_a_workers_gauges_are_means_over_the_steps_since_the_last_record(gauges)
 
 
 def test_a_records_numbers_are_gauges_of_the_run(gauges, of_run):
-    of_run.log({"step": 3, "loss": 0.5, "period": None})
-    of_run.log({"step": 6, "loss": 0.25, "period": 4, "eval_accuracy": 0.75})
+    of_run.log([{"step": 3, "loss": 0.5, "period": None}])
+    of_run.log([{"step": 6, "loss": 0.25, "period": 4, "eval_accuracy": 0.75}])
     assert gauges == {
         ("decentral_step", (("run", "quick"),)): 6.0,
         ("decentral_loss", (("run", "quick"),)): 0.25,
@@ -614,7 +679,7 @@ def test_gauges_are_set_again_until_the_run_ends(gauges, of_run):
             time.sleep(0.01)
 
     before = threading.enumerate()
-    of_run.log({"step": 3, "loss": 0.5})
+    of_run.log([{"step": 3, "loss": 0.5}])
     of_worker = WorkerGauges("quick", 3)
     of_worker.show(segment(0, 1, True), report(2.0, 0.1, 0.4, deviation=9.0, stop=1), 0.6)
     shown = dict(gauges)
@@ -644,7 +709,7 @@ def test_the_grafana_dashboard_shows_exported_metrics(gauges, of_run, quick):
     from decentral.engines.cluster.worker_gauges import WorkerGauges
 
     for record in decentral.run(quick).metrics.to_dict("records"):
-        of_run.log(record)
+        of_run.log([record])
     WorkerGauges("x", 0).show(segment(0, 1, True), report(1.0, 0.1, 0.1, 1.0, 8, 1), 0.3)
     exported = {f"ray_{name}" for name, _ in gauges}
     dashboard = json.loads((ROOT / "launch/grafana.json").read_text())

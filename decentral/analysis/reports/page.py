@@ -31,6 +31,7 @@ from decentral.analysis.results.curves import Chart
 from decentral.analysis.results.final_results import Results
 from decentral.analysis.results.groups import by_method, differing, short
 from decentral.topology.draw import FRAME
+from decentral.utils.masking import masked
 from decentral.utils.version import VERSION
 
 
@@ -106,7 +107,7 @@ def html(
         changed=Table("", ["", *keys], changed),
         common=[(key, short(value)) for key, value in groups[0].config.items() if key not in keys],
         noted=noted,
-        warnings=warnings,
+        warnings=masked(warnings),  # releases up to 0.14 stored them with any password
         descriptions=[*dict.fromkeys(run.data for run in runs if run.data)],
         crossed=crossed,
         chosen=chosen,

@@ -23,6 +23,7 @@ from decentral.records import run_directory
 from decentral.records.disk_space import earlier_folders
 from decentral.records.loggers import ID_FILES
 from decentral.records.storage import Storage
+from decentral.utils.masking import masked
 
 # The user's own files stay. config.yaml is last, because it marks the directory as a run.
 RUN_FILES = (
@@ -90,7 +91,7 @@ def _is_lost_attempt(folder: Path, checkpoint_path: str | None) -> bool:
     if os.path.lexists(folder / DEFAULT_FOLDER):
         return False
     # A run whose checkpoints were set aside at `checkpoint.path` names their new location.
-    return load(folder / "config.yaml").checkpoint.path == checkpoint_path
+    return masked(load(folder / "config.yaml").checkpoint.path) == masked(checkpoint_path)
 
 
 def remove_records(directory: Path) -> None:

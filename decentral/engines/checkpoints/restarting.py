@@ -32,6 +32,7 @@ from decentral.errors import UserError
 from decentral.records import clipping_rule, run_directory
 from decentral.records.disk_space import note_if_full
 from decentral.records.storage import KEY, reason_of
+from decentral.utils.masking import masked
 from decentral.utils.messages import say, warn
 
 
@@ -62,7 +63,7 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
     if ":" in config.task.name and before.task.has_batch_size and not config.task.has_batch_size:
         derived["task.batch_size"] = before.task.batch_size  # the task's loader may have chosen it
     check_same_config(before, load(config, derived) if derived else config, {})
-    has_same_path = before.checkpoint.path == config.checkpoint.path
+    has_same_path = masked(before.checkpoint.path) == masked(config.checkpoint.path)
     could_not_save = "checkpoint_error" in summary
     if could_not_save and summary.get("status") == "done":
         missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})

@@ -232,11 +232,14 @@ def resumed_run(directory: Path, config: Config, is_explicit: bool = False) -> R
                 f" {storage.url}; move that directory away, or use one location for each run",
                 "checkpoint.path",
             )
+        models = run_archive.stored_models(checkpoint.run)
+        if not run_directory.is_run(directory):
+            run_directory.check(directory, ["model.pt", *models, *contents])
         with tempfile.TemporaryDirectory() as folder:  # a refusal must leave `directory` as it is
             run_archive.restore(Path(folder), contents, storage, {})
             resumed = _resumed_from(Path(folder), config, checkpoint, is_explicit)
         run_directory.write_atomically(directory / "config.yaml", dump(resumed.config).encode())
-        run_archive.restore(directory, contents, storage, run_archive.stored_models(checkpoint.run))
+        run_archive.restore(directory, contents, storage, models)
 
     run_directory.check_format(directory)
     newest = checkpoints.newest(restore_directory)

@@ -23,6 +23,7 @@ from decentral.records import run_directory
 from decentral.records.loggers import ID_FILES
 from decentral.records.run_directory import CODE, INCIDENTS, INITIAL, MAX_METRICS, open_file
 from decentral.records.storage import BLOCK, Storage, StorageError, Written, copy_file
+from decentral.utils.masking import masked
 
 ARCHIVE, METRICS = "run.zip", "metrics.jsonl"
 # Restored in this order: complete records show that all other files are there.
@@ -131,7 +132,9 @@ def has_other_run(directory: Path, contents: Mapping[str, bytes], location: str 
     """
     with suppress(OSError, UserError):
         is_done = run_directory.read_summary(directory).get("status") == "done"
-        if is_done or run_directory.read_config(directory).checkpoint.path != location:
+        if is_done or masked(run_directory.read_config(directory).checkpoint.path) != masked(
+            location
+        ):
             archived = [*run_directory.parse(io.BytesIO(contents[METRICS]))]
             pairs = zip(run_directory.read(directory / METRICS), archived, strict=False)
             # Only the losses count, because a repeated record has another time.

@@ -18,6 +18,7 @@ from decentral.config.storing import with_names
 from decentral.errors import UserError
 from decentral.records.run_directory import Record, open_file, write_atomically
 from decentral.utils.imports import install_command
+from decentral.utils.masking import masked
 from decentral.utils.messages import receiver, say, warn
 
 LOGGERS = {  # module and class
@@ -98,7 +99,7 @@ class Loggers:
                 message = (
                     f"{name} cannot start: {_first_line(error)}; correct that, or remove {name}"
                 )
-                raise UserError(message, "loggers") from error
+                raise UserError(message, "loggers") from None  # its text may have a password
             say(f"{name}: {where}")
             self._threads.append(_Thread(name, logger))
 
@@ -231,4 +232,4 @@ def read_or_create(path: Path, make: Callable[[], str]) -> str:
 def _first_line(error: Exception) -> str:
     """Format an error's type and first line, because some packages append a whole traceback."""
     first = (str(error).strip() or "no reason given").splitlines()[0]
-    return f"{type(error).__name__}: {first}"
+    return masked(f"{type(error).__name__}: {first}")

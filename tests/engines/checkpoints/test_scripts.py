@@ -147,9 +147,10 @@ def test_added_steps_follow_the_schedule_of_the_longer_run(
     assert [*resumed.metrics.lr[13:]] == pytest.approx([*decentral.run(config(20)).metrics.lr[13:]])
 
 
-def test_added_steps_without_a_learning_rate_cause_a_warning(small, tmp_path):
+def test_added_steps_without_a_learning_rate_are_refused(small, tmp_path):
     decentral.run(small, lr_schedule={"name": "polynomial", "total_iters": 22}, out=tmp_path)
-    assert "learning rate 0;" in decentral.resume(tmp_path, steps=40).summary["warnings"][0]
+    with pytest.raises(decentral.UserError, match="would have the learning rate 0;"):
+        decentral.resume(tmp_path, steps=40)
 
 
 def test_failures_survive_a_killed_driver(small, tmp_path, monkeypatch):

@@ -634,6 +634,9 @@ def test_rays_launcher_takes_the_cluster(name):
     assert cluster["file_mounts"] == {"~/.ray/auth_token": "~/.ray/auth_token"}
     setting = [*cluster["initialization_commands"], *cluster["docker"].get("run_options", [])]
     assert any("RAY_AUTH_MODE=token" in line for line in setting)
+    if name == "on_premise":  # it has no container, whose variables would reach every command
+        for node in "head", "worker":
+            assert cluster[f"{node}_start_ray_commands"][-1].startswith("RAY_AUTH_MODE=token ")
     commands = [key for key in cluster if key.endswith("_commands")]
     for command in [command for key in commands for command in cluster[key]]:
         subprocess.run(["bash", "-nc", command], check=True)

@@ -55,7 +55,7 @@ def _draining_ids() -> Iterable[str]:
     client = getattr(worker.global_worker, "gcs_client", None)
     if request := getattr(client, "get_draining_nodes", None):
         return request(timeout=CHECK_S)
-    if request := getattr(state.state, "get_draining_nodes", None):  # in older versions of Ray
+    if request := getattr(state.state, "get_draining_nodes", None):  # as in Ray 2.52
         return request()
     warn_once(
         f"Ray {ray.__version__} has no get_draining_nodes, so the run cannot save before a node"

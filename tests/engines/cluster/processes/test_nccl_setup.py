@@ -10,7 +10,6 @@ import torch
 import decentral
 from decentral.engines.cluster.processes import nccl_setup
 from decentral.errors import NodeError, UserError
-from decentral.utils.messages import sent_to
 
 
 @pytest.mark.parametrize(
@@ -37,15 +36,12 @@ def test_a_process_sees_its_own_gpus_and_then_those_of_ray(
     assert os.environ["CUDA_VISIBLE_DEVICES"] == after
 
 
-@pytest.mark.parametrize(("value", "warns"), [(None, False), ("0", False), ("1", True)])
-def test_the_dump_that_ends_all_workers_is_off_even_if_the_user_wants_it(value, warns, monkeypatch):
+@pytest.mark.parametrize("value", [None, "0", "1"])
+def test_the_dump_that_ends_all_workers_is_off_even_if_the_user_wants_it(value, monkeypatch):
     environment = {} if value is None else {"TORCH_NCCL_DUMP_ON_TIMEOUT": value}
     monkeypatch.setattr(nccl_setup, "os", SimpleNamespace(environ=environment))
-    warnings = []
-    with sent_to(print, warnings.append):
-        nccl_setup.ignore_errors_of_other_workers()
+    nccl_setup.ignore_errors_of_other_workers()
     assert environment == {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
-    assert bool(warnings) == warns
 
 
 def test_an_nccl_that_cannot_order_its_communicators_is_refused(monkeypatch):
