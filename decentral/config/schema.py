@@ -43,6 +43,7 @@ from decentral.config.types import (
     duration_s,
 )
 from decentral.errors import UserError
+from decentral.utils.masking import masked
 
 if TYPE_CHECKING:
     import networkx as nx
@@ -671,14 +672,15 @@ class Config(Keys):
         return self.on_worker_failure != "stop" or not self.checkpoint.is_periodic
 
     def known(self, exclude: Collection[str] = ()) -> dict[str, Any]:
-        """Return the config as a dictionary, without None values and the keys in `exclude`.
+        """Return the config as a dictionary, without secrets, None and the keys in `exclude`.
 
         For a run of `decentral launch`, only the keys that were set explicitly are included,
         because the user's training loop determines the rest.
         """
         exclude = {*exclude} if self.steps else {*exclude, "steps"}
-        return self.model_dump(
-            exclude_none=True, exclude_unset=self.engine == "launch", exclude=exclude
+        is_launched = self.engine == "launch"
+        return masked(
+            self.model_dump(exclude_none=True, exclude_unset=is_launched, exclude=exclude)
         )
 
 

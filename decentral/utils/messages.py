@@ -13,6 +13,8 @@ from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from functools import lru_cache
 
+from decentral.utils.masking import masked
+
 MAX_WARNINGS = 100  # that a receiver keeps
 MAX_SIMILAR_WARNINGS = 10  # of these, that differ only in their numbers
 LAST_SIMILAR = " (further warnings of this kind are not listed)"
@@ -20,7 +22,7 @@ Show = Callable[[str], object]
 
 
 class Receiver:
-    """Shows messages, and keeps the warnings.
+    """Shows messages, and keeps the warnings. Secrets in them are masked.
 
     Args:
         show: Shows a line.
@@ -31,13 +33,18 @@ class Receiver:
     """
 
     def __init__(self, show: Show, show_warning: Show | None = None):
-        self.say = show
+        self._show = show
         self.warnings: list[str] = []
         self._show_warning = show_warning or (lambda text: show(f"warning: {text}"))
         self._shown_once: set[str] = set()
 
+    def say(self, line: str) -> None:
+        """Show a line."""
+        self._show(masked(line))
+
     def warn(self, text: str) -> None:
         """Keep and show a warning."""
+        text = masked(text)
         keep_warning(self.warnings, text)
         self._show_warning(text)
 

@@ -43,6 +43,7 @@ from decentral.records import clipping_rule, data_files
 from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tasks.build import build_task
 from decentral.training.optim.lr_schedules import AUTO, STEP_OPTIONS, has_own_length
+from decentral.utils.masking import masked
 from decentral.utils.messages import muted
 
 EVALUATIONS = 10  # the default of `record.evaluations` in a new sweep
@@ -702,7 +703,7 @@ def identify(
         kept["send_early"] = False
     if repeat:
         kept["repeat"] = repeat
-    text = json.dumps(data_files.replace(kept, of_file), sort_keys=True)
+    text = json.dumps(data_files.replace(masked(kept), of_file), sort_keys=True)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 

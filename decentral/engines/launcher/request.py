@@ -14,6 +14,7 @@ from decentral.config.epochs import lacks_epoch
 from decentral.config.objects import name_of
 from decentral.config.reading import override
 from decentral.config.schema import Config, as_name
+from decentral.config.storing import require_secrets
 from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.loggers import build
@@ -62,6 +63,7 @@ class Request(NamedTuple):
 
     def check(self) -> None:
         """Raise UserError if the arguments are inconsistent with each other or with `out`."""
+        require_secrets(self.config)
         ray = self.config.ray
         if ray.processes_per_worker > 1 and ray.gpus_per_worker % ray.processes_per_worker:
             raise UserError(
