@@ -190,7 +190,7 @@ good.yaml --speed 9 => No such option: --speed
 --resume nowhere => not a run directory
 --resume held => holds no checkpoint
 aliases_that_multiply.yaml => a config has at most 100000 values, nested 32 deep
-merges_that_multiply.yaml => a mapping of more than 1000 keys
+merges_that_multiply.yaml => its mappings have more than 100000 keys
 a_value_in_itself.yaml => a config has at most 100000 values, nested 32 deep
 a_list_in_itself.yaml => a config has at most 100000 values, nested 32 deep
 deep_lists.yaml => nested
@@ -201,7 +201,7 @@ no_such_day.yaml => is not YAML: month must be in 1..12
 no_such_number.yaml => is not YAML
 an_object.yaml => could not determine a constructor for the tag
 a_long_text.yaml => topology.file: a text has at most 4096 characters
-too_many_bytes.yaml => it has more than 262144 bytes
+too_many_bytes.yaml => it has more than 16777216 bytes
 null_bytes.yaml => it has null characters
 """,
     "topology": r"""
@@ -242,7 +242,7 @@ FILES = {
     "no_such_number.yaml": "workers: !!int ''",
     "an_object.yaml": "name: !!python/object/apply:os.system ['exit 3']",
     "a_long_text.yaml": f"topology: {{file: {'a' * 5000}}}",
-    "too_many_bytes.yaml": "#" * 300_000,
+    "too_many_bytes.yaml": "#" * (2**24 + 1),
     "null_bytes.yaml": "\0\0\0",
     "mine.py": """
 import torch

@@ -365,15 +365,17 @@ def test_an_error_in_torch_shows_the_users_frames():
     assert "torch/nn" not in str(error.value)
 
 
-def test_a_finished_run_warns_that_its_code_was_edited(project):
+def test_a_finished_run_is_no_result_of_edited_code(project):
     config = with_task(f"{project.__name__}:task") | {"dtype": "float64"}
     decentral.run(config, out="run", auto_resume=True)
     decentral.run(config, out="run", auto_resume=True, watcher=(diary := Diary()))
     assert diary.said == ["the run in run has already finished"]
     Path(project.__file__).write_text(PROJECT.replace("smoothing = 0.0", "smoothing = 0.25"))
     del sys.modules[project.__name__]
-    decentral.run(config, out="run", auto_resume=True, watcher=(diary := Diary()))
-    assert "these are the results of the old code" in diary.said[1]
+    with pytest.raises(UserError, match=r"has changed since the run .* decentral run --resume run"):
+        decentral.run(config, out="run", auto_resume=True)
+    decentral.resume("run", watcher=(diary := Diary()))
+    assert "these are the results of the old code" in diary.said[0]
 
 
 def test_the_validation_is_printed_and_watched_and_a_folder_of_runs_is_listed(tmp_path):
