@@ -401,8 +401,8 @@ def _stored_result(experiment: Experiment, resumed: Resumed, auto_resume: bool) 
         problem = f"the code of {', '.join(changed)} has changed since the run in {out} finished"
         if auto_resume:
             raise UserError(
-                f"{problem}. To train the new code, use another folder. To get the results of the"
-                f" old code, use {resume_command(out, experiment.config)}",
+                f"{problem}. To train the new code, use another folder. The results of the old"
+                " code stay in this one, from which decentral.resume returns them",
                 "--out",
             )
         say(f"{problem}; these are the results of the old code, in {out / run_directory.CODE}")
