@@ -372,7 +372,7 @@ def test_a_finished_run_is_no_result_of_edited_code(project):
     assert diary.said == ["the run in run has already finished"]
     Path(project.__file__).write_text(PROJECT.replace("smoothing = 0.0", "smoothing = 0.25"))
     del sys.modules[project.__name__]
-    with pytest.raises(UserError, match=r"has changed since the run .* decentral run --resume run"):
+    with pytest.raises(UserError, match=r"has changed since the run .* decentral.resume returns"):
         decentral.run(config, out="run", auto_resume=True)
     decentral.resume("run", watcher=(diary := Diary()))
     assert "these are the results of the old code" in diary.said[0]
