@@ -19,8 +19,10 @@ from decentral.config.schema import TaskConfig
 from decentral.config.user_code import call_named, error_with_frames, import_function
 from decentral.errors import UserError
 from decentral.tasks import PARTITIONS, TASKS
+from decentral.tasks.checks.mistakes import check_class_labels
 from decentral.tasks.data import is_integer, labels, length, scalar_targets
 from decentral.tasks.partition import hold_out, hold_out_of_each
+from decentral.tasks.sampling.prepared import begin_epoch, sets_with_epochs
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.stream import Stream
 from decentral.tasks.task import Task, order_of, with_order
@@ -81,12 +83,27 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
         task.shards = _as_shards(task.shards, "shards")
         task.test_shards = _as_shards(task.test_shards, "test_shards")
     try:
-        return with_order(task, seed, chosen.batch_size if chosen.has_batch_size else None)
+        task = with_order(task, seed, chosen.batch_size if chosen.has_batch_size else None)
     except UserError as error:
         raise UserError(error.message, "task.name") from error
     except Exception as error:
         reason = error_with_frames(error)
         raise UserError(f"the sampler of {name} fails: {reason}", "task.name") from error
+    check_class_labels(task)
+    if sets_with_epochs(task.train):
+        _begin_first_epoch(task, seed)
+    return task
+
+
+def _begin_first_epoch(task: Task, seed: int) -> None:
+    """Set the epoch of the training data to 0. Raise UserError if the next has another length."""
+    before = task.data_snapshot()
+    try:
+        with suppress(LookupError, OSError):  # the data set may know only one epoch
+            begin_epoch(task.train, 1, seed)
+    finally:
+        before.restore()
+    begin_epoch(task.train, 0, seed)
 
 
 def _as_shards(shards: Any, name: str) -> list[Tensor] | None:

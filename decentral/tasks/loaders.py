@@ -4,7 +4,6 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
-import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import (
@@ -14,11 +13,13 @@ from torch.utils.data import (
     RandomSampler,
     SequentialSampler,
     Subset,
+    TensorDataset,
     default_collate,
 )
 
 from decentral.errors import UserError
 from decentral.tasks.batches.collation import Collate, Collated
+from decentral.tasks.sampling.prepared import WorkerInit, prepared, unwrapped
 from decentral.tasks.sampling.sampler_order import Epoch, SamplerOrder
 
 
@@ -34,6 +35,8 @@ class Loader:
         drop_last: Whether the last batch of a sampler's epoch is dropped if it is short.
         num_workers: The number of the loader's processes.
         has_ready_batches: Whether each item of the data set is a batch.
+        worker_init: The loader's `worker_init_fn`, if torch would call it.
+        lent_collate: The function that this held-out loader has put into `Task.test_collate`.
         warning: A warning about the sampler of held-out data, if any.
         order: The batches of `sampler` in one run. See `for_run`.
     """
@@ -45,6 +48,8 @@ class Loader:
     drop_last: bool
     num_workers: int
     has_ready_batches: bool = False
+    worker_init: WorkerInit | None = None
+    lent_collate: Collate | None = None
     warning: str | None = None
     order: SamplerOrder | None = None
 
@@ -69,18 +74,20 @@ class Loader:
         if size is not None and _shuffles_all(sampler, dataset):
             sampler = None
         drop_last, workers = loader.drop_last, loader.num_workers
-        return cls(dataset, collate, size, sampler, drop_last, workers, has_ready_batches)
+        runs_own_code = type(dataset) is not TensorDataset or collate is not None
+        init = loader.worker_init_fn if workers and runs_own_code else None
+        return cls(dataset, collate, size, sampler, drop_last, workers, has_ready_batches, init)
 
     def for_run(self, seed: int, batch_size: int | None = None) -> "Loader":
         """Return the loader with its `order`. `batch_size` replaces its own, if it has one."""
         if self.sampler is None:
             return self
         size = self.batch_size and (batch_size or self.batch_size)
-        data = self.data.dataset if isinstance(self.data, Collated) else self.data
+        data = unwrapped(self.data)
         return replace(self, order=SamplerOrder(self.sampler, data, seed, size, self.drop_last))
 
     def for_evaluation(self, name: str, beside: "Loader | None" = None) -> "Loader":
-        """Return the loader of the held-out set `name`, with each of its samples once in `data`.
+        """Return the loader of the held-out set `name`, with the samples of one pass in `data`.
 
         Evaluations have one batch size. If the loader `beside` has another, `data` has the batches.
         """
@@ -88,21 +95,18 @@ class Loader:
             beside is not None and beside.batch_size not in (None, self.batch_size)
         )
         is_whole = self.sampler is None or plain_pass(self.sampler) == (len(self.data), False)
+        data = prepared(self.data, self.worker_init)
         if is_whole and not has_own_batches:
-            return replace(self, sampler=None)
+            return replace(self, data=data, sampler=None)
         sampler = range(len(self.data)) if is_whole or self.sampler is None else self.sampler
         order = SamplerOrder(sampler, self.data, 0, self.batch_size, drop_last=None)
-        samples, firsts = np.unique(order.first.samples.numpy(), return_index=True)
-        warning = None
-        if not np.array_equal(samples, order.epoch(1).samples.unique()):
+        epoch, warning = order.first, None
+        samples = epoch.samples.unique()
+        if not samples.equal(order.epoch(1).samples.unique()):
             warning = (
                 f"the sampler of `{name}` draws other samples in each pass, so evaluations use the"
                 f" {len(samples)} samples of one pass; remove it to evaluate all {len(self.data)}"
             )
-        kept = torch.from_numpy(np.sort(firsts))  # the positions that repeat no earlier sample
-        bounds = torch.searchsorted(kept, order.first.bounds).unique_consecutive()
-        epoch = Epoch(order.first.samples[kept], bounds)
-        data = self.data
         if has_own_batches:
             data = InBatches(data, epoch)
         elif not epoch.samples.equal(torch.arange(len(data))):

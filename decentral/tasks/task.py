@@ -41,6 +41,7 @@ from decentral.tasks.data import (
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
 from decentral.tasks.loaders import Loader
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
+from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
@@ -144,7 +145,8 @@ class Task:
             DataLoader. By default, samples are stacked.
         check_data: False allows the data to differ between workers, and after a resume.
         test_collate: the function that evaluations use in place of `collate`, for example without
-            Mixup. It gets samples of both `test` and `train`.
+            Mixup. It gets samples of both `test` and `train`. It is required if `collate` augments
+            and a held-out set has no `collate_fn`.
         validation: held-out data in the same form as `test`, which choose the best model. Use this
             instead of the config's `task.validation` if `train` is augmented.
         before_step: a function `before_step(model, now)` that runs on each worker before each
@@ -216,16 +218,19 @@ class Task:
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
         loaders = self._unpack_loaders()
         self.train = as_dataset(self.train, "train")
+        loader = loaders.get("train")
+        if not isinstance(self.train, Stream):
+            self.train = prepared(self.train, loader and loader.worker_init)
         for name, data in self.held_out.items():
-            setattr(self, name, as_dataset(data, name))
+            setattr(self, name, prepared(as_dataset(data, name)))
         before = self.data_snapshot()
         with forked_generators():
-            self.train, sample = self._with_collator(self.train, self.collate)
+            self.train, sample = self._with_collator(self.train, self.collate, loader)
             for name, data in self.held_out.items():
                 collate = self.test_collate or self.collate
                 if name in loaders:
                     collate = loaders[name].collate or self._plain_collate(loaders)
-                setattr(self, name, self._with_collator(data, collate)[0])
+                setattr(self, name, self._with_collator(data, collate, loader)[0])
         before.restore()
         for name in {"_loaders", BEFORE_STEP, AFTER_STEP} - self.hooks.keys():
             vars(self).pop(name, None)  # stored runs identify a Task by its attributes
@@ -263,7 +268,8 @@ class Task:
             loader = Loader.of(data, f"`{name}` of a Task")
             if name != "train":
                 loader = loader.for_evaluation(name, beside=loaders.get("test"))
-            if name == "test" and self.test_shards is not None and loader.data is not data.dataset:
+            is_whole = unwrapped(loader.data) is unwrapped(data.dataset)
+            if name == "test" and self.test_shards is not None and not is_whole:
                 raise UserError("`test_shards` needs a `test` loader without a custom sampler")
             loaders[name] = loader
             setattr(self, name, loader.data)
@@ -273,7 +279,9 @@ class Task:
                 own = _only_collate(self.test_collate, "test_collate", loader, name)
                 loaders[name] = replace(loader, collate=own)
                 own = own or self._plain_collate(loaders)
-                self.test_collate = None if own == self.collate else own
+                if self.test_collate is None and own != self.collate:
+                    self.test_collate = own
+                    loaders[name] = replace(loaders[name], lent_collate=own)
             else:
                 loaders[name] = replace(loader, collate=loader.collate or test_collate)
             if loader.warning is not None:
@@ -288,12 +296,25 @@ class Task:
         is_of_loader = "train" in loaders and self.collate is loaders["train"].collate
         return default_collate if self.collate and is_of_loader else self.collate
 
-    def _with_collator(self, data: Any, collate: Collate | None) -> tuple[Data, Any]:
-        """Return `data` with its collator, and its first sample unless there is a `collate`."""
+    def _with_collator(
+        self, data: Any, collate: Collate | None, loader: Loader | None
+    ) -> tuple[Data, Any]:
+        """Return `data` with its collator, and its first sample unless there is a `collate`.
+
+        All sets share the loss. So if training has a `loader`, all get the batches of a DataLoader.
+        """
         if collate is not None:
             return with_collator(data, Collator(collate)), None
         sample = data[0]
-        collator = Collator.for_samples(sample, self._keywords(sample), bool(self.take_model))
+        names, is_open = self._keywords(sample), bool(self.take_model)
+        if loader is None:
+            collator = Collator.for_samples(sample, names, is_open)
+        else:
+            # With a sampler, the batches of one step may belong to epochs with different shapes.
+            may_stack = loader.sampler is None or not sets_with_epochs(self.train)
+            if isinstance(sample, Mapping) and is_collated(self.train):
+                may_stack = False  # stacked entries are named by the keys of `train`
+            collator = Collator.for_loader(sample, names, is_open, may_stack)
         data = with_collator(data, collator)
         metrics = {"loss": self.loss, **self.all_metrics}
         if any(f is not model_loss for name, f in metrics.items() if name not in self.take_model):
@@ -322,9 +343,9 @@ class Task:
     @property
     def evaluated_train(self) -> Data:
         """The training data, in batches as evaluations make them."""
-        if self.test_collate is None:
+        if (collate := given_test_collate(self)) is None:
             return self.train
-        return with_collator(self.train, Collator(self.test_collate))
+        return with_collator(self.train, Collator(collate))
 
     @property
     def _signature(self) -> Callable[..., Any]:
@@ -663,6 +684,12 @@ def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:
 def loaders_of(task: Task) -> Mapping[str, Loader]:
     """Return what `task` has taken from DataLoaders, by the name of the argument."""
     return task._loaders or {}
+
+
+def given_test_collate(task: Task) -> Collate | None:
+    """Return the task's `test_collate`, unless it is only the function of a held-out loader."""
+    is_lent = any(each.lent_collate is task.test_collate for each in loaders_of(task).values())
+    return None if is_lent else task.test_collate
 
 
 def order_of(task: Task) -> SamplerOrder | None:

@@ -241,14 +241,18 @@ def test_drop_last_drops_the_short_batch_of_each_epoch():
     assert (batches.tolist(), sizes.tolist()) == ([[0, 1, 2], [3, 4, 5], [0, 1, 2]], [3, 3, 3])
 
 
-def test_a_sampler_that_takes_a_share_causes_a_warning():
-    class Share(samplers.ClassGroups):
-        def __init__(self):
-            super().__init__()
-            self.num_replicas = 2
+def test_a_sampler_that_takes_a_share_is_refused():
+    class Share:
+        def __init__(self, stride):
+            self.num_replicas, self.stride = 4, stride
 
-    result = run(task_of(DataLoader(DATA, batch_sampler=Share())))
-    assert "has num_replicas=2" in result.summary["warnings"][0]
+        def __iter__(self):
+            return iter(range(0, SAMPLES, self.stride))
+
+    with pytest.raises(decentral.UserError, match="num_replicas=4, and an epoch has 10 of 37"):
+        run(task_of(DataLoader(DATA, 4, sampler=Share(4))))
+    whole = run(task_of(DataLoader(DATA, 4, sampler=Share(1))))
+    assert same_model(whole, run(task_of(DataLoader(DATA, 4))))
 
 
 # Held-out sets.
@@ -273,7 +277,8 @@ HELD_OUT = {
         BatchSampler(range(SAMPLES), 8, False),
     ),
     "subset": ({"batch_size": 9, "sampler": SubsetRandomSampler([4, 7, 30])}, [[4, 7, 30]]),
-    "batch sampler": ({"batch_sampler": UNEVEN}, [[3, 1], [0, 9, 8, 20], [30, 31, 5]]),
+    "repeats": ({"batch_size": 4, "sampler": [4, 7, 1, 2, 4, 9]}, [[4, 7, 1, 2], [4, 9]]),
+    "batch sampler": ({"batch_sampler": UNEVEN}, UNEVEN),
     "its drop_last": (
         {"batch_sampler": BatchSampler(range(SAMPLES), 8, True)},
         BatchSampler(range(SAMPLES), 8, False),
@@ -282,7 +287,7 @@ HELD_OUT = {
 
 
 @pytest.mark.parametrize("name", HELD_OUT)
-def test_a_held_out_loader_gives_its_batches_with_each_sample_once(name):
+def test_a_held_out_loader_gives_its_batches_and_drops_no_sample(name):
     options, batches = HELD_OUT[name]
     test, validation = DataLoader(DATA, **options), DataLoader(DATA, 10)
     result = run(decentral.Task(MODEL, in_batch_loss, DATA, test, validation=validation), 4)

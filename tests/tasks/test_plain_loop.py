@@ -244,6 +244,8 @@ def assert_plain(name, result):
         optimizer.zero_grad()
         for indices, seed in zip(sampler.indices(step), sampler.sample_seeds(step), strict=True):
             seed_generators(int(seed))
+            if isinstance(lazy := getattr(data, "dataset", None), Lazy):
+                lazy.rng = np.random.default_rng(random.getrandbits(32))
             (batch,) = DataLoader(
                 PAIRS if isinstance(data, Stream) else data,
                 batch_sampler=[indices.tolist()],
@@ -313,15 +315,15 @@ def test_making_a_task_opens_no_file_and_calls_no_collator():
 
 
 @pytest.mark.slow
-def test_evaluations_use_the_test_collator_or_warn():
+def test_evaluations_use_the_test_collator_and_never_mixup():
     result = run(task, **{"task.case": "mixup and a test set"})
     final, output = result.summary["final"], result.model(X)
     assert final["eval_loss"] == pytest.approx(cross_entropy(output, Y).item())
     assert final["train_loss_of_mean"] == pytest.approx(final["eval_loss"])
     assert final["eval_accuracy"] == pytest.approx((output.argmax(1) == Y).double().mean().item())
     assert "warnings" not in result.summary
-    mixed = run(Task(**case(collate=Mixup(), test=PAIRS[:24])[0]))
-    assert "`test_collate`" in mixed.summary["warnings"][0]
+    with pytest.raises(UserError, match=r"mixes or augments.*`test_collate`"):
+        run(Task(**case(collate=Mixup(), test=PAIRS[:24])[0]))
     with pytest.raises(UserError, match=r"(?s)batch of 3 samples.*`test_collate`"):
         run(Task(**case(collate=Mixup(), test=PAIRS)[0]))
 

@@ -70,8 +70,8 @@ def warn_of_equal_batches(experiment: Experiment, batches: Sequence[FirstBatches
         )
     else:
         remedy = (
-            "If the Dataset has a random generator of its own, each worker has a copy with the same"
-            " seed. Draw from the global generators of torch, NumPy or Python instead"
+            "The Dataset seems to ignore its index, and to draw from a generator that the run"
+            " cannot seed. Create that generator in __init__, as an attribute of the Dataset"
         )
     if 2 * equal > len(batches):
         effect = "so they learn no more than one worker"

@@ -6,10 +6,11 @@ from contextlib import suppress
 from typing import Any
 
 from torch import Tensor
+from torch.utils.data import default_collate
 
 from decentral.tasks import Task
 from decentral.tasks.batches.collation import target_of
-from decentral.tasks.batches.nests import is_object, nodes, stack_nests
+from decentral.tasks.batches.nests import is_numeric, is_object, nodes, stack_nests
 from decentral.tasks.data import collator_of
 from decentral.tasks.task import model_and_loss
 
@@ -19,7 +20,8 @@ def form_hint(task: Task, batch: Sequence[Any], error: Exception) -> str:
     if batch and isinstance(error, TypeError | AttributeError):
         with suppress(Exception):  # the hint must not replace the user's error
             given = task.unpacked(batch)
-            return _objects_hint(task, given, error) or _elements_hint(task, given, error)
+            hint = _objects_hint(task, given, error) or _elements_hint(task, given, error)
+            return hint or _lists_hint(task, given, error)
     return ""
 
 
@@ -41,6 +43,19 @@ def _objects_hint(task: Task, given: Any, error: Exception) -> str:
                 " the Task a `collate` function that combines a list of samples into one batch"
             )
     return ""
+
+
+def _lists_hint(task: Task, given: Any, error: Exception) -> str:
+    """Return a hint if the user's code took a DataLoader's list of tensors for one tensor."""
+    collator = collator_of(task.train)
+    if collator is None or collator.collate is not default_collate or "list" not in str(error):
+        return ""
+    if not any(isinstance(node, list) and is_numeric(node) for node in nodes(given)):
+        return ""
+    return (
+        "\nA DataLoader turns each list of numbers in a sample into a list of tensors. To get one"
+        ' tensor, let the data set return tensors, as with_format("torch") does'
+    )
 
 
 def _elements_hint(task: Task, given: Any, error: Exception) -> str:

@@ -1,5 +1,7 @@
 """The workers' shards of the training data, and their samplers, for any set of members."""
 
+import math
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
@@ -8,6 +10,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from decentral.config.epochs import steps_for_samples
 from decentral.config.schema import Config
 from decentral.engines.data.batch_size import processes_of
 from decentral.tasks import (
@@ -30,6 +33,7 @@ from decentral.tasks.sampling.data_order import (
     SampleQueue,
 )
 from decentral.tasks.sampling.earlier_queue import SortedQueue
+from decentral.tasks.sampling.prepared import sets_with_epochs
 from decentral.tasks.task import loaders_of, order_of
 
 
@@ -147,6 +151,38 @@ class TrainingData:
             local_rank: (rank, count) of this process among the processes that share a worker.
             order: The changes of the workers so far. Without it, each worker reads `shards_of`.
         """
+        sampler = self._sampler(workers, members, local_rank, order)
+        if sets_with_epochs(self.task.train):
+            sampler.epochs_at = self._epochs_of(sampler, order)
+        return sampler
+
+    def _epochs_of(self, sampler: Sampler, order: DataOrder | None) -> Callable[[int], Tensor]:
+        """Return `sampler.epochs_at`: the passes of a user's sampler, or else the run's epochs."""
+        config = self.config
+        workers = self.initial_workers if order is None else order.split
+        steps = config.steps_per_epoch or steps_for_samples(config, self.split.samples, workers)
+        if steps is None:
+            batches = math.ceil(self.split.samples / config.task.batch_size)
+        else:
+            batches = steps * config.gradient.accumulate * workers
+        # The last step may need a few batches more than the epochs have.
+        last = sys.maxsize if config.epochs is None else math.ceil(config.epochs) - 1
+
+        def epochs_at(step: int) -> Tensor:
+            if isinstance(sampler, OrderSampler):
+                return sampler.passes_at(step).clamp(max=last)
+            drawn = step * workers if order is None else order.drawn_before(step)
+            return torch.full([len(sampler.workers)], min(drawn // batches, last))
+
+        return epochs_at
+
+    def _sampler(
+        self,
+        workers: list[int],
+        members: Sequence[int] | None,
+        local_rank: tuple[int, int],
+        order: DataOrder | None,
+    ) -> Sampler:
         options = self.config.task
         seed = self.config.seed
         if (batches := order_of(self.task)) is not None:

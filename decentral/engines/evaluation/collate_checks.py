@@ -2,6 +2,7 @@
 
 import copy
 import math
+import random
 from contextlib import suppress
 from typing import Any
 
@@ -13,37 +14,83 @@ from decentral.engines.evaluation.own_models import count_test_parts
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.tasks import Data, Task, fetch, length
+from decentral.tasks.batches.collation import Collator
 from decentral.tasks.batches.nests import nodes, tensors_in
 from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
 from decentral.tasks.loaders import batch_sizes
+from decentral.tasks.task import given_test_collate, loaders_of
 from decentral.utils.generators import seed_generators
 from decentral.utils.object_walk import walk
 
 TRIALS = 4  # an augmentation may apply to only some batches
 
 
-def augmentation_warnings(task: Task, data: Data, indices: Tensor) -> list[str]:
-    """Return a warning if `collate` changes the first sample's floats at random, or mixes them."""
-    collator = collator_of(data)
-    if collator is None or task.collate is None or task.test_collate is not None:
-        return []
+def check_unaugmented(experiment: Experiment) -> None:
+    """Raise UserError if held-out samples would get the random augmentation of training."""
+    task = experiment.task
+    held_out = experiment.evaluation_data.held_out
+    if experiment.split.validation is not None and _has_random_samples(*held_out["validation"]):
+        raise UserError(
+            "holds out training samples, but these are augmented at random. Remove it, and pass"
+            " samples without augmentation as Task(..., validation=data)",
+            "task.validation",
+        )
+    if task.collate is None or given_test_collate(task) is not None:
+        return
+    for prefix, (data, indices) in held_out.items():
+        name = "test" if prefix == "eval" else prefix
+        loader, collator = loaders_of(task).get(name), collator_of(data)
+        has_own_collate = loader is not None and loader.collate is not None
+        if has_own_collate or collator is None or collator.collate is not task.collate:
+            continue
+        order = torch.randperm(len(indices), generator=torch.Generator().manual_seed(0))
+        if _augments(collator, data, indices[order[: experiment.config.task.batch_size]]):
+            raise UserError(
+                f"the {name} samples would get the collator of training, which mixes or augments"
+                " them. Give the Task a `test_collate`, such as torch.utils.data.default_collate,"
+                " or the same function if evaluations need its random changes",
+                "task.name",
+            )
 
-    def first_rows(samples: list[Any], seed: int) -> list[Tensor]:
+
+def _has_random_samples(data: Data, indices: Tensor) -> bool:
+    """Return whether the first of the samples at `indices` change from one read to the next."""
+
+    def read(seed: int) -> list[bytes]:
+        seed_generators(seed)
+        leaves = nodes(samples_at(data, indices[:TRIALS].tolist()))
+        arrays = (leaf.double().numpy() if isinstance(leaf, Tensor) else leaf for leaf in leaves)
+        return [array.tobytes() for array in arrays if hasattr(array, "tobytes")]
+
+    with suppress(Exception):  # the samples may be on another machine
+        return not in_memory(data) and any(read(seed + 1) != read(seed) for seed in range(TRIALS))
+    return False
+
+
+def _augments(collator: Collator, data: Data, indices: Tensor) -> bool:
+    """Return whether `collator` changes floats at random, or mixes samples. It may reorder them."""
+
+    def floats(samples: list[Any], seed: int) -> list[Tensor]:
         seed_generators(seed)
         tensors = tensors_in(collator([*map(copy.deepcopy, samples)]))
-        return [t[0] for t in tensors if t.is_floating_point() and t.shape[:1] == (len(samples),)]
+        return [t for t in tensors if t.is_floating_point() and t.shape[:1] == indices.shape]
 
-    with suppress(Exception):  # the function may refuse a repeated sample
+    def differ(a: Tensor, b: Tensor) -> bool:
+        if a.shape != b.shape:
+            return False
+        return not a.sort(0).values.allclose(b.sort(0).values, 1e-3, 1e-5, equal_nan=True)
+
+    with suppress(Exception):  # the function may refuse this batch
         samples = samples_at(data, indices.tolist())
-        alone = first_rows(samples[:1] * len(samples), 0)
-        for seed in range(TRIALS if alone else 0):
-            pairs = zip(alone, first_rows(samples, seed), strict=True)
-            if any(a.shape == b.shape and not a.allclose(b, 1e-3, 1e-5, True) for a, b in pairs):
-                return [
-                    "`collate` mixes or augments samples, also in evaluations; give the Task a"
-                    " `test_collate`, such as torch.utils.data.default_collate"
-                ]
-    return []
+        first = floats(samples, 0)
+        for seed in range(1, 1 + TRIALS):
+            if any(map(differ, first, floats(samples, seed))):
+                return True
+            # In another order, samples are mixed with other partners.
+            reordered = floats(random.Random(seed).sample(samples, len(samples)), 0)
+            if any(map(differ, map(Tensor.flatten, first), map(Tensor.flatten, reordered))):
+                return True
+    return False
 
 
 def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> bool:
@@ -80,27 +127,6 @@ def lost_sample_warnings(task: Task, data: Data, samples: Tensor, size: int) -> 
             return [
                 f"`collate` seems to drop samples from a batch of {len(samples)}, so evaluations"
                 f" may miss them; set record.batch_size={size}, as in training"
-            ]
-    return []
-
-
-def validation_warnings(experiment: Experiment) -> list[str]:
-    """Return a warning if the held-out training samples change from one read to the next."""
-    if experiment.split.validation is None:
-        return []
-    data, indices = experiment.evaluation_data.held_out["validation"]
-
-    def read(seed: int) -> list[bytes]:
-        seed_generators(seed)
-        leaves = nodes(samples_at(data, indices[:TRIALS].tolist()))
-        arrays = (leaf.double().numpy() if isinstance(leaf, Tensor) else leaf for leaf in leaves)
-        return [array.tobytes() for array in arrays if hasattr(array, "tobytes")]
-
-    with suppress(Exception):  # the samples may be on another machine
-        if not in_memory(data) and any(read(seed + 1) != read(seed) for seed in range(TRIALS)):
-            return [
-                "task.validation holds out training samples, which are augmented at random; give"
-                " the Task a `validation` set without augmentation instead"
             ]
     return []
 

@@ -12,15 +12,16 @@ from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.utils.data import Dataset
+from torch.utils.data import Dataset, default_collate
 
 from decentral.errors import UserError
 from decentral.tasks.batches.nests import is_flat, is_numeric, is_object, nodes, stack, stack_nests
+from decentral.tasks.batches.own_generators import generators_among, parts_of, seed_own
 from decentral.utils.generators import generator_states, set_generator_states
 from decentral.utils.messages import warn_once
 
@@ -55,6 +56,7 @@ class Collator:
         self.collate = collate
         self.keys = keys
         self._is_tried = keys is not None
+        self._generators = generators_among(parts_of(collate))
         self.stacked_keys = ordered_keys(dict.fromkeys(keys or (), 0))
         self.convert: Callable[[Any], Any] | None = None
         self.convert_for_metric: dict[str, Callable[[Any], Any]] = {}
@@ -89,6 +91,29 @@ class Collator:
         optional = {key for key in keys if not is_numeric(sample[key])} - {*names, *TARGET_KEYS}
         return cls(partial(_stack_columns, optional), keys)
 
+    @classmethod
+    def for_loader(
+        cls, sample: Any, names: Sequence[str], is_open: bool, may_stack: bool
+    ) -> "Collator | None":
+        """Return a collator for the batches of a DataLoader without `collate_fn`.
+
+        Stacking is faster, and gives the same batches if all entries are tensors, arrays or
+        numbers. It is used then, if `may_stack`. The other arguments are those of `for_samples`.
+        """
+        keys, entries = None, sample
+        if isinstance(sample, Mapping):
+            if not is_open:  # the user's code cannot see the other entries
+                keys = cast(Collator, cls.for_samples(sample, names, is_open)).keys
+            entries = [sample[key] for key in keys or sample]
+        is_plain = isinstance(entries, tuple | list) and all(
+            is_numeric(entry) and not isinstance(entry, tuple | list) for entry in entries
+        )
+        if not (is_plain and may_stack):
+            with suppress(TypeError):  # torch has no batch for objects such as images
+                default_collate([_own_copy(sample, keys)])
+                return cls(default_collate, keys)
+        return cls.for_samples(sample, names, is_open)
+
     def __call__(self, samples: Sequence[Any]) -> Batch:
         if self.collate is None:
             return tuple(stack([sample[key] for sample in samples]) for key in self.stacked_keys)
@@ -114,6 +139,7 @@ class Collator:
     def _collated(self, samples: Sequence[Any], keys: Sequence[str] | None) -> Batch:
         """Call the function. It gets copies of dicts, which it may change."""
         assert self.collate is not None
+        seed_own(self._generators)
         batch = self.collate([_own_copy(sample, keys) for sample in samples])
         if isinstance(batch, Mapping):
             converted = {key: _as_tensor(value) for key, value in batch.items()}

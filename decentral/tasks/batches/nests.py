@@ -98,7 +98,10 @@ def pinned(nest: Any) -> Any:
 
 def stack(values: Sequence[Any]) -> Tensor:
     """Stack one element of several samples. Raise UserError if their shapes differ."""
-    tensors = [torch.as_tensor(value) for value in values]
+    tensors = [
+        torch.as_tensor(value, dtype=torch.float64 if type(value) is float else None)
+        for value in values
+    ]
     if other := [each.shape for each in tensors if each.shape != tensors[0].shape]:
         raise UserError(
             f"the samples of a batch must have one shape; got {[*tensors[0].shape]} and"

@@ -6,7 +6,9 @@ from typing import Any
 from torch import nn
 from torch.utils.data import Subset
 
-from decentral.tasks.batches.collation import Collated
+from decentral.errors import UserError
+from decentral.tasks.data import known_labels
+from decentral.tasks.sampling.prepared import unwrapped
 from decentral.tasks.task import Task
 
 
@@ -17,21 +19,38 @@ def task_warnings(task: Task, workers: int) -> Iterator[str]:
             "SyncBatchNorm does not synchronize between workers, so each normalizes its own batch,"
             " unlike in DDP; if these batches are small, use GroupNorm or a larger task.batch_size"
         )
+
+
+def check_class_labels(task: Task) -> None:
+    """Raise UserError if a held-out set numbers a class differently than the training set."""
     trained = _class_labels(task.train)
     for name, data in task.held_out.items():
-        labels = _class_labels(data)
-        for each in [c for c in labels if trained.get(c, labels[c]) != labels[c]][:1]:
-            yield (
-                f"the class {each!r} has the label {trained[each]} in `train`, but {labels[each]}"
-                f" in `{name}`, so the {name} metrics are wrong unless you convert the labels;"
-                " give both data sets the same classes"
-            )
+        for each, label in _class_labels(data).items():
+            if trained.get(each, label) != label:
+                raise UserError(
+                    f"all data sets must number their classes alike, but {each!r} has the label"
+                    f" {trained[each]} in `train`, and {label} in `{name}`. Convert the labels of"
+                    f" `{name}` with a target_transform. If they are already converted, give it the"
+                    " `class_to_idx` of `train`",
+                    "task.name",
+                )
 
 
 def _class_labels(data: Any) -> dict[str, int]:
+    """Return the label of each class name, or {} if the labels are unknown or converted."""
+    data = unwrapped(data)
+    while type(data).__getitem__ is Subset.__getitem__:
+        data = unwrapped(data.dataset)
+    labels = _listed_labels(data)
+    if not labels or getattr(data, "target_transform", None) is not None:
+        return {}
+    stored = known_labels(data)
+    is_converted = stored is not None and int(stored.max()) not in labels.values()
+    return {} if is_converted else labels
+
+
+def _listed_labels(data: Any) -> dict[str, int]:
     """Return the label of each class name, if `data` lists them as torchvision's data sets do."""
-    while isinstance(data, Subset | Collated):
-        data = data.dataset
     if isinstance(labels := getattr(data, "class_to_idx", None), Mapping):
         return {**labels}
     names = getattr(data, "classes", None)

@@ -242,17 +242,24 @@ class OrderSampler(Sampler):
     def sizes_at(self, step: int) -> list[int]:
         return self._at(step)[1]
 
+    def passes_at(self, step: int) -> Tensor:
+        """Return the pass of the user's sampler that has each batch of `step`, int64 [workers]."""
+        return self._batches.epochs_at(self._positions(step))
+
+    def _positions(self, step: int) -> Tensor:
+        positions = self._order.drawn_before(step) + self._rows
+        if self._whole_batches is None:
+            return positions
+        return positions * self._whole_batches + self._local_rank[0]
+
     def _at(self, step: int) -> tuple[Tensor, list[int]]:
         """Return the `indices` and the `sizes_at` of `step`."""
         assert step >= self._order.since, "earlier batches were read by other members"
         if step not in self._drawn:
             if len(self._drawn) == MAX_CACHED_BLOCKS:
                 del self._drawn[next(iter(self._drawn))]
-            rank, processes = self._local_rank
-            positions = self._order.drawn_before(step) + self._rows
-            if self._whole_batches is not None:
-                positions, rank, processes = positions * self._whole_batches + rank, 0, 1
-            indices, sizes = self._batches.batches(positions)
+            rank, processes = self._local_rank if self._whole_batches is None else (0, 1)
+            indices, sizes = self._batches.batches(self._positions(step))
             if processes > 1:  # a short batch repeats samples, so that all processes get as many
                 sizes = -(-sizes // processes)
                 places = torch.arange(rank, int(sizes.max()) * processes, processes)

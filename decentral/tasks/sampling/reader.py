@@ -26,6 +26,7 @@ from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import pinned, tensors_in
 from decentral.tasks.data import Data, in_memory
 from decentral.tasks.sampling.forking import OpenFile, Pickled, open_files, separate_from
+from decentral.tasks.sampling.prepared import begin_epoch
 from decentral.tasks.sampling.sampler import Sampler, read
 from decentral.tasks.stream import Stream
 from decentral.utils.activity import note_activity, share_activity
@@ -81,6 +82,8 @@ class Reader:
         """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
         if not self._processes or step < self._next:
             return self._read_here(step)
+        if (epochs_at := self._sampler.epochs_at) is not None:  # evaluations read in this process
+            begin_epoch(self._data, int(epochs_at(step)[-1]), self._sampler.run_seed)
         try:
             return self._take_prefetched(step)
         except Exception as error:
@@ -143,7 +146,7 @@ class Reader:
 
 
 def _read_step(data: Data, sampler: Sampler, step: int) -> Batch:
-    return read(data, sampler.indices(step), lambda: sampler.sample_seeds(step))
+    return read(data, sampler.indices(step), sampler, lambda of_step: of_step(step))
 
 
 def _differing(first: list[Tensor], second: list[Tensor]) -> set[int]:

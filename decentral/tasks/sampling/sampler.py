@@ -2,7 +2,7 @@
 
 A batch depends only on (seed, worker, step), and on the changes of the workers (data_order.py).
 This holds even if a Dataset draws random numbers: the generators of torch, NumPy and Python are
-seeded before each worker's samples are read.
+seeded before each worker's samples are read, and so are the Dataset's own (prepared.py).
 """
 
 from collections.abc import Callable, Mapping, Sequence
@@ -16,6 +16,7 @@ from decentral.errors import UserError
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import stack
 from decentral.tasks.data import Data, fetch, in_memory, is_collated
+from decentral.tasks.sampling.prepared import begin_epoch
 from decentral.tasks.stream import MAX_SAMPLES
 from decentral.utils.counter_random import SHUFFLE_BLOCK, hash64, shuffled, uniform_index
 from decentral.utils.generators import seed_generators
@@ -45,6 +46,8 @@ class Sampler:
     """
 
     is_uneven = False  # whether batches may differ in size; see `sizes_at`
+    # Maps a step to the epoch of each worker's batch, int64 [workers], if the data need to know it.
+    epochs_at: Callable[[int], Tensor] | None = None
 
     def __init__(
         self,
@@ -76,6 +79,7 @@ class Sampler:
 
         `local_rank` is (rank, count) of this process among the processes that share a worker.
         """
+        self.run_seed = seed
         self._local_rank = local_rank
         # Local rank 0 uses the same seeds as a worker with a single process.
         rank_key = (local_rank[0],) if local_rank[0] else ()
@@ -229,14 +233,20 @@ def shard_in_epoch(shard: Tensor, seed: int, worker: int, epoch: int) -> Tensor:
     return shard[shuffled(key[None], len(shard))[0]]
 
 
-def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> Batch:
+def read(
+    data: Data,
+    indices: Tensor,
+    sampler: Sampler,
+    select: Callable[[Callable[[int], Tensor]], Tensor],
+) -> Batch:
     """Read one batch for each worker.
 
     Args:
         data: the data set.
         indices: the samples to read, [workers, batch].
-        seeds: a function that returns each worker's seed, int64 [workers]. It is called only for a
-            Dataset that is not in memory.
+        sampler: provides the seeds and the epochs, unless the data are in memory.
+        select: takes a function of the step, such as `sampler.sample_seeds`, and returns its value
+            for each of these batches, [workers].
 
     Returns:
         One tensor [workers, batch, ...] for each element of a sample. For data that `is_collated`,
@@ -245,7 +255,11 @@ def read(data: Data, indices: Tensor, seeds: Callable[[], Tensor]) -> Batch:
     if in_memory(data):
         return fetch(data, indices)
     batches = []
-    for worker_indices, seed in zip(indices, seeds().tolist(), strict=True):
-        seed_generators(seed)
+    seeds = select(sampler.sample_seeds).tolist()
+    epochs = None if sampler.epochs_at is None else select(sampler.epochs_at).tolist()
+    for row, worker_indices in enumerate(indices):
+        if epochs is not None:
+            begin_epoch(data, epochs[row], sampler.run_seed)
+        seed_generators(seeds[row])
         batches.append(fetch(data, worker_indices))
     return tuple(map(list if is_collated(data) else stack, zip(*batches, strict=True)))

@@ -5,13 +5,12 @@ batch by its position without reading a sample. `run` and `launch` deal out thes
 """
 
 import copy
-import random
+import math
 import reprlib
 import zlib
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable
-from contextlib import suppress
 from itertools import islice
 from typing import Any, NamedTuple
 
@@ -21,16 +20,17 @@ from torch import Tensor
 from torch.utils.data import Dataset, DistributedSampler
 
 from decentral.errors import UserError, first_line
-from decentral.tasks.snapshot import RANDOM_STATES
+from decentral.tasks.batches.own_generators import generators_among, seed_own
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import forked_generators, seed_generators
-from decentral.utils.messages import warn_once
 from decentral.utils.object_walk import walk
 
 _EPOCHS = int.from_bytes(b"sampler", "little")  # separates this from other uses of the seed
 # A sampler is taken to be endless if an epoch exceeds both limits, or else the third.
 MAX_PASSES, MIN_LIMIT, MAX_SAMPLES = 20, 2**21, 2**31
 MAX_CACHED_SAMPLES = 2**22  # of earlier epochs; asynchronous workers may be far apart
+MAX_SHARE = 0.75  # of the samples: half for one of two processes, and some padding
+LENGTH_NOISE = 0.01  # the relative amount by which shuffling may change the length of an epoch
 
 
 class Epoch(NamedTuple):
@@ -71,6 +71,7 @@ class SamplerOrder:
         self._cached: dict[int, Epoch] = {}
         self._restart()
         self.first = self.epoch(0)
+        self._check_whole()
 
     def checksum(self) -> str:
         """Return a hash of the first epoch, which does not depend on a chosen batch size."""
@@ -87,13 +88,48 @@ class SamplerOrder:
             self._list_next()
         return self._cached[number]
 
+    def mean_batches(self, epochs: float) -> float:
+        """Return the mean number of batches of the first `epochs` epochs.
+
+        If the lengths hardly differ, return the first, which stays the same if a run is extended.
+        """
+        first, count = self.first.batches, math.ceil(epochs)
+        noise = max(1, LENGTH_NOISE * first)
+        if count == 1:
+            return first
+        # Listing all epochs of a large sampler takes long.
+        if self._declares_one_length(count) and abs(self.epoch(1).batches - first) <= noise:
+            return first
+        last = self.epoch(count - 1).batches
+        mean = (self._starts[count] - (count - epochs) * last) / epochs
+        return first if abs(mean - first) <= noise else mean
+
+    def _declares_one_length(self, epochs: int) -> bool:
+        """Return whether the sampler has a `len`, which is the same in the first `epochs`."""
+        self._restart()
+        lengths = set()
+        with forked_generators():
+            for number in range(epochs):
+                self._begin(number)
+                lengths.add(self._declared_length())
+        self._restart()
+        return len(lengths) == 1 and 0 not in lengths
+
+    def epochs_at(self, positions: Tensor) -> Tensor:
+        """Return the epoch of the batch at each of the ascending `positions`, int64 [k]."""
+        self._list_until(int(positions[-1]))
+        return torch.searchsorted(torch.tensor(self._starts), positions, right=True) - 1
+
+    def _list_until(self, position: int) -> None:
+        while self._starts[-1] <= position:
+            self.epoch(len(self._starts) - 1)
+
     def batches(self, positions: Tensor) -> tuple[Tensor, Tensor]:
         """Return the batches at ascending `positions` [k], and their sizes, int64 [k].
 
         The batches are int64 [k, largest size]. Shorter ones are filled by repeating their samples.
         """
-        while self._starts[-1] <= int(positions[-1]):
-            self.epoch(len(self._starts) - 1)
+        self._list_until(int(positions[-1]))
         found = []
         while len(positions):
             number = bisect_right(self._starts, int(positions[0])) - 1
@@ -126,6 +162,21 @@ class SamplerOrder:
             if self._drop_last is None and getattr(part, "__dict__", {}).get("drop_last") is True:
                 part.drop_last = False
 
+    def _check_whole(self) -> None:
+        """Raise UserError if the sampler takes the share of one of several processes."""
+        if len(self.first.samples) > MAX_SHARE * len(self._dataset):
+            return
+        for part in self._parts_of(self._sampler):
+            for name in "num_replicas", "num_processes", "world_size":
+                count = getattr(part, "__dict__", {}).get(name)
+                if isinstance(count, int) and count > 1 and isinstance(part, Iterable):
+                    raise UserError(
+                        "a sampler must describe all the data, because the run divides its batches"
+                        f" among the workers. But {type(part).__name__} has {name}={count}, and an"
+                        f" epoch has {len(self.first.samples)} of {len(self._dataset)} samples."
+                        f" Build it with {name}=1"
+                    )
+
     def _parts_of(self, sampler: Any) -> list[Any]:
         return [*walk([sampler], {id(self._dataset)}, lambda part: not isinstance(part, Dataset))]
 
@@ -133,19 +184,21 @@ class SamplerOrder:
     def _name(self) -> str:
         return type(self._original).__name__
 
+    def _begin(self, number: int) -> None:
+        """Set the sampler's epoch, and seed the global generators and its own."""
+        parts = [part for part in self._parts_of(self._sampler) if not isinstance(part, Dataset)]
+        seed_generators(int(hash64(_EPOCHS, self._seed, number)) % 2**63)
+        # Inner samplers come first, so that an outer sampler can override their epoch.
+        for part in reversed(parts):
+            if callable(getattr(type(part), "set_epoch", None)):
+                part.set_epoch(number)
+        seed_own(generators_among(parts))
+
     def _list_next(self) -> None:
         """List the next epoch, and drop old ones from the cache."""
         number = self._next
-        parts = [part for part in self._parts_of(self._sampler) if not isinstance(part, Dataset)]
         with forked_generators():
-            seed_generators(int(hash64(_EPOCHS, self._seed, number)) % 2**63)
-            # Inner samplers come first, so that an outer sampler can override their epoch.
-            for part in reversed(parts):
-                if callable(getattr(type(part), "set_epoch", None)):
-                    part.set_epoch(number)
-            for part in parts:
-                if isinstance(part, RANDOM_STATES):
-                    _seed(part, random.getrandbits(32))
+            self._begin(number)
             epoch = self._listed()
         self._next += 1
         if self._next == len(self._starts):
@@ -200,15 +253,18 @@ class SamplerOrder:
                 " lists as batch_sampler, and let the data set look up other keys by a number"
             ) from None
 
+    def _declared_length(self) -> int:
+        """Return the sampler's `len`, which may be only an estimate, or 0 if it has none."""
+        try:
+            return len(self._sampler)  # pyright: ignore
+        except OverflowError:
+            return MAX_SAMPLES + 1
+        except (TypeError, NotImplementedError, AttributeError):
+            return 0
+
     def _limit(self) -> int:
         """Return the number of samples beyond which an epoch is taken to be endless."""
-        declared = 0
-        # The length of a sampler may be missing, or only an estimate.
-        with suppress(TypeError, NotImplementedError, AttributeError):
-            try:
-                declared = len(self._sampler)  # pyright: ignore
-            except OverflowError:
-                declared = MAX_SAMPLES + 1
+        declared = self._declared_length()
         if declared > MAX_SAMPLES:
             raise self._endless_error()
         size = len(self._dataset)
@@ -222,25 +278,7 @@ class SamplerOrder:
 
 
 def _undo_sharding(part: Any) -> None:
-    """Let a DistributedSampler yield all samples. Warn of any other sampler that takes a share."""
+    """Let a DistributedSampler yield all samples."""
     if getattr(type(part), "__iter__", None) is DistributedSampler.__iter__:
         part.num_replicas, part.rank = 1, 0
         part.num_samples = part.total_size = len(part.dataset)
-        return
-    for name in "num_replicas", "num_processes", "world_size":
-        count = getattr(part, "__dict__", {}).get(name)
-        if isinstance(count, int) and count > 1 and isinstance(part, Iterable):
-            warn_once(
-                f"a sampler must describe all the data, but {type(part).__name__} has"
-                f" {name}={count}, so the run may train on one share only. Build it for one process"
-            )
-
-
-def _seed(generator: Any, seed: int) -> None:
-    """Seed one of the `RANDOM_STATES`."""
-    if isinstance(generator, torch.Generator):
-        generator.manual_seed(seed)
-    elif isinstance(generator, np.random.Generator):
-        generator.bit_generator.state = type(generator.bit_generator)(seed).state
-    else:
-        generator.seed(seed)

@@ -42,7 +42,7 @@ def sampler(workers):
 
 def drawn(workers, step):
     own = sampler(workers)
-    return read(Noisy(), own.indices(step), lambda: own.sample_seeds(step))
+    return read(Noisy(), own.indices(step), own, lambda of_step: of_step(step))
 
 
 def test_a_worker_reads_what_it_reads_among_all():
@@ -63,7 +63,7 @@ def test_a_worker_reads_what_it_reads_among_all():
 
 def test_tensors_in_memory_need_no_seeds():
     x = torch.arange(6).view(3, 2)
-    (taken,) = read((x,), torch.tensor([[2, 0]]), lambda: pytest.fail("nothing draws"))
+    (taken,) = read((x,), torch.tensor([[2, 0]]), None, lambda _: pytest.fail("nothing draws"))
     assert taken.tolist() == [[[4, 5], [0, 1]]]
 
 

@@ -1,0 +1,124 @@
+"""Does for a data set what a DataLoader's processes and a training loop do before they read it."""
+
+import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import torch
+from torch.utils.data import ConcatDataset, Subset, get_worker_info
+from torch.utils.data._utils import worker as torch_worker
+
+from decentral.errors import UserError, set_existing
+from decentral.tasks.batches.collation import Collated
+from decentral.tasks.batches.own_generators import generators_among, parts_of, seed_own
+from decentral.tasks.data import samples_at
+from decentral.utils.counter_random import hash64
+from decentral.utils.generators import forked_generators, seed_generators
+
+WorkerInit = Callable[[int], None]
+_EPOCHS = int.from_bytes(b"dataset", "little")  # separates this from other uses of the seed
+
+
+class Prepared(Subset[Any]):
+    """All samples of a data set that has a `worker_init_fn`, `set_epoch` or its own generators.
+
+    Each process that reads acts as the only process of a DataLoader. A `DataSnapshot` restores the
+    attributes together with the data set, so the preparation is repeated after a trial.
+    """
+
+    def __init__(self, dataset: Any, worker_init: WorkerInit | None):
+        super().__init__(dataset, range(len(dataset)))
+        self._worker_init = worker_init
+        self._process: int | None = None  # in which `worker_init` was called
+        self._begun: tuple[int, int] | None = None  # the epoch, and the seed of its run
+        self._generators: list[Any] = []
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_process": None}
+
+    def __getitem__(self, index: Any) -> Any:
+        return self.__getitems__([index])[0]
+
+    def __getitems__(self, indices: list[int]) -> list[Any]:
+        with self._as_loader_process():
+            if self._process != os.getpid():
+                self._start_process()
+            seed_own(self._generators)
+            return samples_at(self.dataset, indices)
+
+    def begin_epoch(self, epoch: int, seed: int) -> None:
+        """Call `set_epoch` unless `epoch` has begun, with equal random numbers on all workers."""
+        if (epoch, seed) == self._begun:
+            return
+        with forked_generators():
+            seed_generators(int(hash64(_EPOCHS, seed, epoch)) % 2**63)
+            for part in reversed(sets_with_epochs(self.dataset)):  # an outer set may override
+                part.set_epoch(epoch)
+        if (size := len(self.dataset)) != len(self):  # pyright: ignore[reportArgumentType]
+            raise UserError(
+                f"a data set must keep its length, but set_epoch({epoch}) changes it from"
+                f" {len(self)} to {size}. Let the loader's sampler choose the samples of an epoch"
+            )
+        self._begun = epoch, seed
+        self._process = None  # a DataLoader starts new processes for each epoch
+
+    def _start_process(self) -> None:
+        if self._worker_init is not None:
+            threads = torch.get_num_threads()
+            with forked_generators():  # the function often seeds them, but each batch has its seed
+                self._worker_init(0)
+            if torch.get_num_threads() != threads:  # this process also trains
+                torch.set_num_threads(threads)
+        self._generators = generators_among(parts_of(self.dataset))
+        self._process = os.getpid()
+
+    @contextmanager
+    def _as_loader_process(self) -> Iterator[None]:
+        """Let `get_worker_info` describe this process, if the loader has a `worker_init_fn`."""
+        if self._worker_init is None:
+            yield
+            return
+        before = get_worker_info()
+        seed = torch.initial_seed()
+        info = torch_worker.WorkerInfo(id=0, num_workers=1, seed=seed, dataset=self.dataset)
+        set_existing(torch_worker, _worker_info=info)
+        try:
+            yield
+        finally:
+            set_existing(torch_worker, _worker_info=before)
+
+
+def prepared(data: Any, worker_init: WorkerInit | None = None) -> Any:
+    """Return the data set `data` as a `Prepared` if it needs that, and otherwise unchanged."""
+    inner = data.dataset if isinstance(data, Subset) else data
+    if isinstance(data, Prepared) or isinstance(inner, Prepared):
+        return data
+    parts = [] if isinstance(data, list) else parts_of(data)
+    if worker_init is not None or generators_among(parts) or sets_with_epochs(data):
+        return Prepared(data, worker_init)
+    return data
+
+
+def unwrapped(data: Any) -> Any:
+    """Return the user's own data set."""
+    while isinstance(data, Collated | Prepared):
+        data = data.dataset
+    return data
+
+
+def sets_with_epochs(data: Any) -> list[Any]:
+    """Return the data sets with `set_epoch` among `data` and its inner sets, outermost first."""
+    found = [data] if callable(getattr(type(data), "set_epoch", None)) else []
+    if isinstance(data, Subset | Collated):
+        return found + sets_with_epochs(data.dataset)
+    for inner in data.datasets if isinstance(data, ConcatDataset) else ():
+        found += sets_with_epochs(inner)
+    return found
+
+
+def begin_epoch(data: Any, epoch: int, seed: int) -> None:
+    """Tell a task's training `data` the epoch of the next batch, in a run with this `seed`."""
+    data = data.dataset if isinstance(data, Collated) else data
+    if isinstance(data, Prepared):
+        data.begin_epoch(epoch, seed)
