@@ -53,6 +53,7 @@ ALLOWED = {
     "engines/simulator/pass_sizes.py": "the base class of convolutions",
     "engines/simulator/fast/recording.py": "a trick for speed, with a fallback",
     "engines/simulator/fast/replay.py": "a trick for speed, with a fallback",
+    "tasks/sampling/prepared.py": "what `get_worker_info` returns to a `worker_init_fn`",
     "tasks/snapshot.py": "notices writes into large tensors",
     "wrapper/accelerated.py": "what an Accelerator saves",
     "wrapper/saving/state.py": "pytree",

@@ -370,7 +370,7 @@ def split_task(config: Config) -> tuple[Config, Task, Split]:
     samples = sum(map(len, shards))
     if (order := order_of(task)) is not None:
         processes = processes_of(config) if loaders_of(task)["train"].batch_size is None else 1
-        samples = order.first.batches * config.task.batch_size // processes
+        samples = int(order.mean_batches(config.epochs or 1) * config.task.batch_size) // processes
     return config, task, Split(shards, validation, samples)
 
 

@@ -292,7 +292,7 @@ def of_data(workers, seed, data: str):
         ("sim", "stream", None),
         ("sim", "constant", None),
         ("sim", "own generator", None),
-        ("ray", "own generator", "global generators"),
+        ("ray", "own generator", None),
         pytest.param("ray", "by rank", "argument `worker`", marks=pytest.mark.nightly),
         pytest.param("ray", "global generator", None, marks=pytest.mark.nightly),
     ],

@@ -29,15 +29,22 @@ def test_sync_batchnorm_gets_a_warning_with_several_workers(workers):
     assert ("SyncBatchNorm does not" in str(result.summary.get("warnings"))) == (workers > 1)
 
 
-@pytest.mark.parametrize(("classes", "is_shifted"), [("abc", False), ("bcd", True)])
-def test_a_test_set_with_other_labels_gets_a_warning(classes, is_shifted):
+def test_a_test_set_with_other_labels_is_refused_unless_they_are_converted():
     class Folder(TensorDataset):
         pass
 
-    train, test = Folder(*DATA), Folder(*DATA)
-    train.class_to_idx, test.classes = {"a": 0, "b": 1, "c": 2, "d": 3}, [*classes]
-    summary = run(nn.Linear(4, 4), Subset(train, range(8)), test).summary
-    assert ("'b' has the label 1 in `train`, but 0" in str(summary.get("warnings"))) == is_shifted
+    def run_with(**attributes):
+        train, test = Folder(*DATA), Folder(*DATA)
+        train.class_to_idx = {"a": 0, "b": 1, "c": 2, "d": 3}
+        vars(test).update(attributes)
+        return run(nn.Linear(4, 4), Subset(train, range(8)), test)
+
+    with pytest.raises(UserError, match="'b' has the label 1 in `train`, and 0 in `test`"):
+        run_with(classes=[*"bcd"])
+    run_with(classes=[*"abc"])
+    run_with(classes=[*"xyz"])
+    run_with(classes=[*"bcd"], target_transform=lambda label: label + 1)
+    run_with(classes=[*"bc"], targets=[1, 2] * 4)
 
 
 def test_abbreviated_accuracies_should_be_high():

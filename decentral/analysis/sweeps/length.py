@@ -17,7 +17,8 @@ def counted_in_steps(config: Config) -> Config:
     """Return `config` with its epochs converted to steps. This may build the task."""
     if not lacks_epoch(config):
         return config
-    key = repr((config.task, config.task.has_batch_size, config.workers, config.seed))
+    task = config.task
+    key = repr((task, task.has_batch_size, config.workers, config.seed, config.epochs))
     if key not in _samples:
         built, _, split = split_task(config)
         _samples[key] = built.task.batch_size, split.samples

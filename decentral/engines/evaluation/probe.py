@@ -22,11 +22,10 @@ from decentral.engines.evaluation.batch_trials import (
 )
 from decentral.engines.evaluation.class_scores import are_class_scores
 from decentral.engines.evaluation.collate_checks import (
-    augmentation_warnings,
+    check_unaugmented,
     drops_last,
     keeps_all_samples,
     lost_sample_warnings,
-    validation_warnings,
 )
 from decentral.engines.evaluation.outputs import (
     REMEDY,
@@ -257,9 +256,9 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             "the loss requires the training mode, so it is evaluated in that mode, except for"
             " layers such as dropout and norms"
         )
-    messages += augmentation_warnings(task, data, samples) if count else ()
+    check_unaugmented(experiment)
     messages += lost_sample_warnings(task, data, samples, config.task.batch_size)
-    messages += [*trial.warnings(), *validation_warnings(experiment)]
+    messages += trial.warnings()
     return replace(plan, warnings=(*plan.warnings, *messages), notes=tuple(notes))
 
 

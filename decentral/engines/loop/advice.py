@@ -75,7 +75,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
     if config.steps_per_epoch is not None:
         line = f"an epoch has {config.steps_per_epoch} steps, and the run has {config.steps}"
         if order_of(experiment.task) is not None:
-            line += ", by the length of the sampler's first pass"
+            line += ", by the mean length of the sampler's passes"
         samples = experiment.split.samples
         workers = experiment.initial_workers
         if config.steps_per_epoch != steps_for_samples(config, samples, workers):

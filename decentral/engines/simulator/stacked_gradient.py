@@ -653,9 +653,8 @@ class StackedGradient:
         indices = drawn(lambda number: sampler.indices(number)[:, :size])
         if self._passes_read:
             return (indices,)
-        seeds = functools.partial(drawn, sampler.sample_seeds)
         with nullcontext() if in_memory(self._task.train) else self._reading():
-            return self._model.cast(read(self._task.train, indices, seeds))
+            return self._model.cast(read(self._task.train, indices, sampler, drawn))
 
     def _first_batch(self) -> tuple[Tensor, ...]:
         """Load the first micro-batch. Padding could make the batch of a user's sampler invalid."""

@@ -323,8 +323,8 @@ def test_a_validation_set_of_the_user_chooses_the_best_model():
     assert read_sweep(CONFIG | {"task": validated, "compare": compare}).points
     with pytest.raises(UserError, match="its own validation set"):
         run(task, **{"task.validation": 0.2})
-    (warning,) = run(classifier(train=Noisy(X)), **{"task.validation": 0.2}).summary["warnings"]
-    assert "augmented at random" in warning
+    with pytest.raises(UserError, match="augmented at random"):
+        run(classifier(train=Noisy(X)), **{"task.validation": 0.2})
 
 
 def test_a_model_that_is_recalibrated_on_augmented_data_is_the_evaluated_one():
