@@ -13,13 +13,13 @@ from torch.nn.functional import pad
 from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
 
 from decentral.tasks import Task
-from decentral.tasks.batches.nests import map_leaves
-from decentral.tasks.metrics import numbers_of
+from decentral.tasks.batches.nests import map_leaves, tensors_in
+from decentral.tasks.metrics import entries_of, numbers_of, own_copy
+from decentral.tasks.target_counts import TargetCounts
 from decentral.utils.messages import warn_once
 
-# Limits of each gathered tensor. A language model's logits exceed the second with a single token.
-MAX_BYTES = 2**26
-MAX_SAMPLE_BYTES = 2**16
+# The outputs and targets of a set are gathered up to this size. Joining them takes as much again.
+MAX_BYTES = 2**30
 IGNORED_TARGET = -100  # pads integers, as in the collators of transformers
 REMEDY = (
     "That is wrong for a metric that is not a mean over samples, such as F1; pass such a metric as"
@@ -35,13 +35,24 @@ class Prediction(NamedTuple):
     weight: float
 
 
-def small_leaves(output: Any, batch_size: int, samples: int) -> tuple[bool, ...]:
-    """Return which leaves of a batch's `output` can be gathered for a set of `samples` samples."""
-    limit = batch_size * min(MAX_SAMPLE_BYTES, MAX_BYTES / samples)
-    return tuple(
-        isinstance(leaf, Tensor) and leaf.shape[:1] in ((), (batch_size,)) and leaf.nbytes <= limit
-        for leaf in tree_leaves(output)
-    )
+def leaf_choices(output: Any, target: Any, batch_size: int, samples: int) -> list[tuple[bool, ...]]:
+    """List the choices of the leaves of a batch's `output` to gather, from the smallest upwards.
+
+    Each choice adds the next larger leaves, as long as a set of `samples` samples fits MAX_BYTES.
+    The first choice has only the scalars.
+    """
+    sizes = []
+    for leaf in tree_leaves(output):
+        if isinstance(leaf, Tensor) and leaf.shape[:1] in ((), (batch_size,)):
+            sizes.append(leaf.nbytes if leaf.ndim else 0)
+        else:
+            sizes.append(math.inf)
+    available = MAX_BYTES * batch_size / samples - sum(t.nbytes for t in tensors_in(target))
+    choices = []
+    for limit in sorted({0, *sizes}):
+        if not choices or sum(size for size in sizes if size <= limit) <= available:
+            choices.append(tuple(size <= limit for size in sizes))
+    return choices
 
 
 def prediction_of(
@@ -107,12 +118,49 @@ def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> d
         f"The metric {name} is averaged over batches, because their shapes differ and it does not"
         f" ignore the target {IGNORED_TARGET}. {REMEDY}."
     )
-    results = [(numbers_of(name, task.score(name, *batch)), _size(batch[1])) for batch in batches]
+    results = [(numbers_on(task, name, batch), _size(batch[1])) for batch in batches]
     samples = sum(size for _, size in results)
     return {
         key: sum(numbers.get(key, math.nan) * size for numbers, size in results) / samples
         for key in results[0][0]
     }
+
+
+def numbers_on(task: Task, name: str, batch: tuple[Any, Any]) -> dict[str, float]:
+    """Compute the entries of the metric `name` on a copy of an output and its target."""
+    return numbers_of(name, task.score(name, *own_copy(batch)))
+
+
+def is_sample_mean(task: Task, name: str, output: Any, target: Any) -> bool | None:
+    """Return whether the metric `name` of a batch is the mean of its values on single samples.
+
+    A cross entropy is weighted by its number of targets, as in `Task.evaluate`. Return None if this
+    batch cannot tell, because all its samples have nearly the same value.
+    """
+    size = _size(target)
+
+    def weighted_entries(rows: slice) -> dict[str, tuple[float, float]]:
+        def select(leaf: Any) -> Any:
+            if not isinstance(leaf, Tensor) or leaf.shape[:1] != (size,):
+                return leaf
+            is_rounded = leaf.dtype in (torch.float16, torch.bfloat16)
+            return leaf[rows].float() if is_rounded else leaf[rows]
+
+        batch = own_copy(map_leaves(select, (output, target)))
+        with TargetCounts(evaluates=True) as means:
+            entries = entries_of(name, task.score(name, *batch))
+        counts = {key: means.count_of(value) for key, value in entries.items()}
+        return {k: (float(entries[k]), 1 if n is None else float(n)) for k, n in counts.items()}
+
+    singles = [weighted_entries(slice(row, row + 1)) for row in range(size)]
+    is_shown = True
+    for key, (whole, _) in weighted_entries(slice(None)).items():
+        values, weights = np.array([each[key] for each in singles if each[key][1]]).T
+        scale = np.abs(np.nan_to_num(values)).max()
+        if not np.isclose(np.average(values, weights=weights), whole, 0, 1e-4 * scale, True):
+            return False
+        is_shown = is_shown and bool(np.ptp(values) > 1e-2 * scale)
+    return True if is_shown else None
 
 
 def as_one_batch(predictions: Sequence[Prediction]) -> tuple[Any, Any]:
@@ -148,7 +196,7 @@ def _is_unchanged(task: Task, name: str, batch: Any, padded: Any) -> bool:
     if all(a is b for a, b in zip(tree_leaves(batch), tree_leaves(padded), strict=True)):
         return True
     try:
-        before, after = (numbers_of(name, task.score(name, *each)) for each in (batch, padded))
+        before, after = (numbers_on(task, name, each) for each in (batch, padded))
     except Exception:  # the user's function rejects the padding
         return False
     return are_close(before, after, equal_nan=True)

@@ -28,14 +28,16 @@ from decentral.engines.evaluation.collate_checks import (
     lost_sample_warnings,
 )
 from decentral.engines.evaluation.outputs import (
+    MAX_BYTES,
     REMEDY,
     are_close,
     as_one_batch,
     can_join,
+    is_sample_mean,
+    leaf_choices,
     metric_of_all,
     on_cpu,
     prediction_of,
-    small_leaves,
 )
 from decentral.engines.evaluation.queues import find_queues
 from decentral.engines.evaluation.scoring import (
@@ -57,7 +59,7 @@ from decentral.tasks.batches.collation import Batch, Collated, require_target, s
 from decentral.tasks.batches.nests import map_leaves, moved, tensors_in
 from decentral.tasks.data import is_collated, is_integer
 from decentral.tasks.loaders import batch_sizes
-from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of
+from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbers_of, own_copy
 from decentral.tasks.own_test import random_parts
 from decentral.tasks.target_counts import CROSS_ENTROPIES, TargetCounts, loss_factors
 from decentral.tasks.task import (
@@ -239,6 +241,19 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     plan = with_last_batches(plan, loss_of, experiment, may_resize)
     messages = []
     notes = [*of_batches, *trial.notes]
+    for name in trial.too_large if count > plan.batch_size else ():
+        with checking_collectives(), single_process(), torch.no_grad():
+            is_mean = trial.is_mean(name, data, trial_samples[:MIN_TRIAL_SAMPLES])
+        if is_mean is None:
+            trial.averaged[name] = "the model's outputs are too large to keep"
+        elif not is_mean:
+            raise UserError(
+                f"the metric {name} is not a mean over samples, so it needs the outputs of all"
+                f" {count:,} held-out samples at once, but these exceed {MAX_BYTES / 2**30:g} GiB."
+                " Pass an object with `update`, `compute` and `reset`, such as a torchmetrics"
+                " object. For a mean over batches, pass a function of (model, batch)",
+                "task.name",
+            )
     for name, reason in trial.averaged.items() if count > plan.batch_size else ():
         line = (
             f"the metric {name} is averaged over batches of {plan.batch_size} samples"
@@ -350,6 +365,7 @@ class _MetricTrial:
 
     Attributes:
         averaged: Maps each metric that can only be averaged over batches to the reason.
+        too_large: The metric functions that need more of the outputs than can be gathered.
         notes: Messages that require no action.
     """
 
@@ -362,12 +378,14 @@ class _MetricTrial:
         self._on_cpu: list[str] = []
         self.batch = batch
         self.averaged: dict[str, str] = {}
+        self.too_large: list[str] = []
         self.notes: list[str] = []
         self._needs_grad = self._loss_trains = False
         self._metrics: list[str] = []
         self._gathered: list[str] = []
         self._unmergeable: list[str] = []
-        self._kept: tuple[bool, ...] = ()
+        # The remaining choices of the leaves to gather. The first suffices for the metrics so far.
+        self._choices: list[tuple[bool, ...]] = [()]
         self._output: Any = None
         self._entries: dict[str, tuple[str, ...]] = {}
         self._compared: list[Compared] = []
@@ -387,7 +405,7 @@ class _MetricTrial:
             loss_trains=self._loss_trains,
             metrics=tuple(self._metrics),
             gathered=tuple(self._gathered),
-            kept=self._kept,
+            kept=self._choices[0],
             unmergeable=tuple(self._unmergeable),
             on_cpu=tuple(self._on_cpu),
             entries=self._entries,
@@ -521,8 +539,8 @@ class _MetricTrial:
             arguments = self._module, self.batch, ["loss"], keep, self._loss_trains
             self.attempt(lambda: self._task.evaluate(*arguments))
         self._compared = means.compared
-        self._kept = small_leaves(self._output, size_of(self.batch), samples)
         scores, target = scores_of(self._output), target_of(self._task.unpacked(self.batch))
+        self._choices = leaf_choices(self._output, target, size_of(self.batch), samples)
         if isinstance(scores, Tensor) and isinstance(target, Tensor) and is_integer(target):
             self._is_sequence = target.ndim > 1 and scores.shape[:-1] == target.shape
             if self._is_sequence:
@@ -539,16 +557,18 @@ class _MetricTrial:
             output = self.attempt(lambda: self._task.forward(self._module, read(indices)))
             return [tensor.shape[1:] for tensor in tensors_in(output)]
 
+        names = [*self._gathered, *self.too_large]
         # Repeating the samples keeps their padding. A model may squeeze a batch of one.
         half, needs_grad = torch.arange(max(2, size // 2)) % size, self._needs_grad
         try:
-            if not self._gathered or shapes(half) == shapes(half.repeat(2)):
+            if not names or shapes(half) == shapes(half.repeat(2)):
                 return False
         except Exception:  # the model or the collator takes only some sizes
             self._needs_grad = needs_grad
             return False
-        self.averaged |= dict.fromkeys(self._gathered, "a sample's output depends on its batch")
+        self.averaged |= dict.fromkeys(names, "a sample's output depends on its batch")
         self._gathered = []
+        self.too_large = []
         return True
 
     def _checked(self, name: str, result: Any) -> dict[str, float]:
@@ -607,7 +627,8 @@ class _MetricTrial:
         results = []
         for model in self._module, None:
             with suppress(Exception), torch.no_grad():
-                results.append(numbers_of(name, task.score(name, output, target, model)))
+                result = task.score(name, own_copy(output), own_copy(target), model)
+                results.append(numbers_of(name, result))
         return len(results) == 1 or (len(results) == 2 and not are_close(*results, equal_nan=True))
 
     def _try_on_enough_samples(self, name: str) -> None:
@@ -627,7 +648,8 @@ class _MetricTrial:
     def _growing_outputs(self) -> Iterator[tuple[Any, Any]]:
         """Yield the joined outputs and targets of 1, 2, 4, ... and finally all held-out batches."""
         task, size = self._task, size_of(self.batch)
-        if not (all(self._kept) and can_join(self._output, self._target, size)):
+        kept = self._choices[-1]
+        if not (all(kept) and can_join(self._output, self._target, size)):
             return
         data, samples = max(
             self._experiment.evaluation_data.held_out.values(), key=lambda each: len(each[1])
@@ -640,9 +662,7 @@ class _MetricTrial:
             with torch.set_grad_enabled(self._needs_grad):
                 output = task.forward(self._module, batch)
             target = require_target(task.unpacked(batch))
-            predictions.append(
-                prediction_of(output, target, self._kept, 1, task.loss is model_loss)
-            )
+            predictions.append(prediction_of(output, target, kept, 1, task.loss is model_loss))
             if number.bit_count() == 1 or number == count:
                 yield moved(as_one_batch(predictions), self._device, self._model.dtype)
 
@@ -652,15 +672,19 @@ class _MetricTrial:
         if is_stateful(self._task.all_metrics[name]):
             if not self._can_merge(name, output, target):
                 self._unmergeable.append(name)
-        elif self._can_gather(name, output, target):
+            return
+        self._try_function(name, output, target)
+        if not can_join(self._output, self._target, size_of(self.batch)):
+            self.averaged[name] = "the model's outputs cannot be joined"
+        elif self._choose_leaves(name, output, target):
             self._gathered.append(name)
         else:
-            self.averaged[name] = "the model's outputs are too large or cannot be joined"
+            self.too_large.append(name)
 
-    def _can_gather(self, name: str, output: Any, target: Any) -> bool:
-        """Return whether the metric function `name` works on the gathered part of the output."""
+    def _try_function(self, name: str, output: Any, target: Any) -> None:
+        """Compute the metric function `name`, and note whether it requires the CPU."""
         try:
-            value = self._task.score(name, output, target)
+            value = self._task.score(name, *own_copy((output, target)))
         except Exception:
             if self._device == "cpu":
                 raise
@@ -672,13 +696,31 @@ class _MetricTrial:
             except Exception:
                 self._on_cpu.append(name)
         self._checked(name, value)
+
+    def _choose_leaves(self, name: str, output: Any, target: Any) -> bool:
+        """Gather as much of the output as the metric `name` needs. Return False if it cannot."""
+        for index, kept in enumerate(self._choices):
+            try:
+                prediction = prediction_of(output, target, kept, 1, self._task.loss is model_loss)
+                metric_of_all(self._task, name, [prediction] * 2)
+            except Exception:  # the user's function needs a leaf that is not kept
+                continue
+            del self._choices[:index]
+            return True
+        return False
+
+    def is_mean(self, name: str, data: Data, samples: Tensor) -> bool | None:
+        """Return `is_sample_mean` for the metric `name` on `samples`, or None if that fails."""
         try:
-            is_loss = self._task.loss is model_loss
-            prediction = prediction_of(output, target, self._kept, 1, is_loss)
-            metric_of_all(self._task, name, [prediction] * 2)
-        except Exception:  # the user's function needs a leaf that is not kept
-            return False
-        return can_join(self._output, self._target, size_of(self.batch))
+            batch = self._model.cast(fetch(data, samples))
+            with torch.set_grad_enabled(self._needs_grad):
+                output = self._task.forward(self._module, batch)
+            pair = output, require_target(self._task.unpacked(batch))
+            return is_sample_mean(
+                self._task, name, *(on_cpu(pair) if name in self._on_cpu else pair)
+            )
+        except Exception:  # the model or the metric takes only some sizes
+            return None
 
     def _can_merge(self, name: str, output: Any, target: Any) -> bool:
         """Return whether merged copies of a metric object give the result of a single one."""

@@ -12,6 +12,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 import decentral
 from decentral.config.reading import load
+from decentral.engines.evaluation import outputs
 from decentral.engines.preflight import prepare
 from tests.helpers.layered import as_format
 from tests.helpers.runs import Diary, rows_of, same_model, saved, summary_of
@@ -129,19 +130,72 @@ class LanguageModel(nn.Embedding):
         return {"loss": of_tokens(logits, labels), "logits": logits}
 
 
-def test_the_logits_of_a_language_model_are_not_gathered():
+def test_only_the_outputs_that_the_metrics_need_are_gathered():
     data = (Y[100:160].view(-1, 2),) * 2
-    metrics = {
-        "perplexity": lambda output, target: output["loss"].exp(),
-        "peak": lambda output, target: output["logits"].max(),
-    }
+    metrics = {"perplexity": lambda output, target: output["loss"].exp()}
     config = config_of(decentral.Task(LanguageModel(2, 20_000), None, data, data, metrics=metrics))
-    plan = prepare(load(config)).evaluation
-    assert (plan.kept, plan.gathered) == ((True, False), ("perplexity",))
-    summary = decentral.run(config, steps=1).summary
-    final, warning = summary["final"], summary["warnings"][0]
+    assert prepare(load(config)).evaluation.kept == (True, False)
+    final = decentral.run(config, steps=1).summary["final"]
     assert final["eval_perplexity"] == pytest.approx(math.exp(final["eval_loss"]))
-    assert warning.startswith("the metric peak is averaged over batches of 7 samples")
+
+
+def test_a_metric_of_large_outputs_is_that_of_the_whole_test_set():
+    data = (Y[100:160].view(-1, 2),) * 2
+    metrics = {"peak": lambda output, target: output["logits"].max()}
+    task = decentral.Task(LanguageModel(2, 20_000), None, data, data, metrics=metrics)
+    result = decentral.run(config_of(task), steps=1)
+    assert result.summary["final"]["eval_peak"] == result.model.weight.max().item()
+    assert "warnings" not in result.summary
+
+
+def test_outputs_that_cannot_be_kept_allow_only_a_mean_over_samples(monkeypatch):
+    monkeypatch.setattr(outputs, "MAX_BYTES", 2000)
+    result = decentral.run(config_of(task_of(metrics={"mean": cross_entropy})))
+    expected = cross_entropy(result.model(X), Y).item()
+    assert result.summary["final"]["eval_mean"] == pytest.approx(expected)
+    assert "warnings" not in result.summary
+    task = task_of(metrics={"peak": lambda output, target: output.max()})
+    with pytest.raises(decentral.UserError, match="peak is not a mean over samples"):
+        decentral.run(config_of(task))
+
+
+def test_a_cross_entropy_of_outputs_that_cannot_be_kept_counts_its_targets(monkeypatch):
+    monkeypatch.setattr(outputs, "MAX_BYTES", 2000)
+    inputs, targets = X[:200].view(40, 5, 5), Y[:200].view(40, 5).clone()
+    targets[::3, 2:] = -100
+    data = inputs, targets
+    task = decentral.Task(task_of().model, of_tokens, data, data, metrics={"again": of_tokens})
+    result = decentral.run(config_of(task))
+    expected = of_tokens(result.model(inputs), targets).item()
+    assert result.summary["final"]["eval_again"] == pytest.approx(expected)
+
+
+def erasing(output, target):
+    return output.zero_().sum() + target.zero_().sum()
+
+
+def erasing_the_batch(model, batch):
+    return erasing(*batch)
+
+
+class Erasing(Counted):
+    def update(self, output, target):
+        erasing(output, target)
+
+
+@pytest.mark.parametrize("size", [7, 203])
+@pytest.mark.parametrize("metric", [erasing, erasing_the_batch, Erasing()])
+def test_a_metric_that_changes_its_arguments_affects_no_other(metric, size):
+    class Loss(Counted):
+        def update(self, output, target):
+            self.samples += cross_entropy(output, target, reduction="sum") / len(X)
+
+    metrics = {"first": cross_entropy, "erasing": metric, "object": Loss(), "last": cross_entropy}
+    config = config_of(task_of(metrics=metrics), record={"batch_size": size})
+    result = decentral.run(config)
+    expected = cross_entropy(result.model(X), Y).item()
+    for name in "loss", "first", "object", "last", "first_workers", "object_workers":
+        assert result.summary["final"][f"eval_{name}"] == pytest.approx(expected), name
 
 
 def noisy_spread(output, target):
@@ -223,7 +277,7 @@ def with_files(workers, seed, folder: str):
 def files_config(folder, **changes):
     config = config_of(with_files, steps=11, **changes)
     config["task"]["folder"] = str(folder / "files")
-    config["record"]["worker_test_samples"] = 21  # so workers 0 and 1 do not test on sample 202
+    config["record"]["worker_test_samples"] = 21  # so the workers do not test on sample 202
     (folder / "files").mkdir()
     return config
 
@@ -269,7 +323,7 @@ def test_without_a_directory_failed_evaluations_warn_and_return_the_model(tmp_pa
     result = decentral.run(config, **{"record.evaluate_every": 8})
     assert same_model(result, expected)
     assert "a test file is damaged" in result.summary["evaluation_error"]
-    assert len(result.summary["warnings"]) == 3  # one is of the evaluation before the average
+    assert len(result.summary["warnings"]) == 2
 
 
 def forces(model, batch):
