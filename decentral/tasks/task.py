@@ -40,7 +40,7 @@ from decentral.tasks.data import (
 )
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
 from decentral.tasks.loaders import Loader
-from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, trained_loss
+from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, own_copy, trained_loss
 from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.snapshot import DataSnapshot
@@ -413,7 +413,10 @@ class Task:
                 needs_target = metric is not model_loss and name not in overrides
                 target = require_target(self.unpacked(batch)) if needs_target else None
                 output = self.forward(model, batch) if output is None else output
-                call = partial(_apply, metric, output, target)
+                if name == "loss" or name in overrides:
+                    call = partial(_apply, metric, output, target)
+                else:
+                    call = partial(_apply, metric, *own_copy((output, target)))
             try:
                 values.append(call())
             except Exception as error:
@@ -442,7 +445,7 @@ class Task:
         collator = collator_of(self.train)
 
         def call() -> Tensor:
-            given = self.unpacked(batch)
+            given = self.unpacked(batch) if name == "loss" else own_copy(self.unpacked(batch))
             if collator is not None and name in collator.convert_for_metric:
                 given = collator.convert_for_metric[name](given)
             return metric(model, for_loss(given, self._signature))
