@@ -111,6 +111,7 @@ class Experiment:
         trial: The result of trying the task, or None before that.
         keeps_shards: Whether the run was begun by a release in which workers always kept their
             shards. Such a run has no `DataOrder`.
+        stored_directions: The directions of the metrics with which a resumed run has begun.
         restored_tensors: The frozen tensors that a resume has replaced in `task`, by name.
     """
 
@@ -133,6 +134,7 @@ class Experiment:
     initial_workers: int
     trial: Trial | None = None
     keeps_shards: bool = False
+    stored_directions: Mapping[str, bool] = field(default_factory=dict)
     restored_tensors: Mapping[str, Tensor] = field(default_factory=dict)
 
     @property

@@ -61,7 +61,7 @@ def criterion_of(experiment: Experiment) -> Criterion | None:
         raise UserError(f"the task has no metric {given!r}; {allowed(given, names)}", KEY)
     name = columns[column]
     if (greater := directions_of(experiment).get(name)) is None:
-        message = f"the name {name} does not say which direction is better; set true or false"
+        message = f"the metric {name} does not say which direction is better; set true or false"
         raise UserError(message, "record.greater_is_better")
     return Criterion(column, greater)
 

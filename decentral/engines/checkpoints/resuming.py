@@ -92,6 +92,8 @@ class Resumed(NamedTuple):
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
             experiment = replace(experiment, config=load(experiment.config, kept))
         self._check_added_steps(experiment)
+        directions = run_directory.read_directions(self.directory)
+        experiment = replace(experiment, stored_directions=directions)
         return replace(experiment, keeps_shards=self.checkpoint.state.get("order") is None)
 
     @property
