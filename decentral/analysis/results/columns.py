@@ -239,25 +239,33 @@ def changing(groups: Sequence[Group]) -> list[str]:
     return [name for name in SETTINGS if name in changing]
 
 
-def parse_targets(words: Sequence[str], groups: Sequence[Group]) -> list[tuple[str, float]]:
-    """Parse targets such as `["eval_loss=0.1"]` into `[("eval_loss", 0.1)]`.
+def parse_targets(words: Sequence[str], groups: Sequence[Group]) -> list[tuple[str, float, bool]]:
+    """Parse targets such as `eval_loss=0.1` or `eval_f1>=0.9` into (column, value, must rise).
 
     Raises:
-        UserError: If a column is unknown or a value is not a finite number.
+        UserError: If a column or its direction is unknown, or a value is not a finite number.
     """
     targets = []
-    known = measured(groups, [word.partition("=")[0] for word in words])
+    known = measured(groups, [word.partition("=")[0].rstrip("<>") for word in words])
     for word in words:
-        column, _, number = word.partition("=")
+        left, _, number = word.partition("=")
+        column = left.rstrip("<>")
         try:
             value = float(number)
         except ValueError:
             value = math.nan
-        targets.append((column, value))
         if column not in known or not math.isfinite(value):
             raise UserError(
                 f"must be COLUMN=NUMBER, such as {known[0]}=0.9, with one of the columns"
                 f" {', '.join(known)}; got {word!r}",
                 "--target",
             )
+        higher = higher_is_better(column, groups) if left == column else left.endswith(">")
+        if higher is None:
+            raise UserError(
+                f"the runs do not say which direction of {column} is better; write"
+                f" '{column}>={number}' or '{column}<={number}'",
+                "--target",
+            )
+        targets.append((column, value, higher))
     return [*dict.fromkeys(targets)]

@@ -110,7 +110,7 @@ class Results:
 def final_results(
     groups: Sequence[Group],
     baseline: Group,
-    targets: Sequence[tuple[str, float]],
+    targets: Sequence[tuple[str, float, bool]],
     asked: Collection[str] = (),
     picked: Collection[str] = (),
     *,
@@ -123,7 +123,7 @@ def final_results(
     Args:
         groups: The groups to compare.
         baseline: One of `groups`.
-        targets: (column, value) pairs. Each adds the steps, bytes and simulated time to reach it.
+        targets: The result of `parse_targets`. Each adds the steps, bytes and time to reach it.
         asked: Optional columns that the user requested.
         picked: The keys for which a sweep has picked the best value.
         references: See `Results`.

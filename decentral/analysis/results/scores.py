@@ -63,12 +63,14 @@ def final_column(name: str, groups: Sequence[Group]) -> Column:
     )
 
 
-def cost(axis: names.Axis, column: str, target: float, groups: Sequence[Group]) -> Column:
+def cost(
+    axis: names.Axis, column: str, target: float, higher: bool, groups: Sequence[Group]
+) -> Column:
     """Build a table column for the cost until the metric `column` reaches `target`.
 
-    `axis` selects the kind of cost, such as steps, bytes or time.
+    `axis` selects the kind of cost, such as steps, bytes or time. `higher` says whether the
+    metric must rise to the target.
     """
-    higher = bool(names.higher_is_better(column, groups))
     goal = f"{names.title(column, groups)} {'≥' if higher else '≤'} {target:g}"
     name = f"{axis.column} to {column} {target:g}"
     title = f"{axis.title} to {goal}"

@@ -1,4 +1,4 @@
-"""Explains when the spread of a metric over the workers includes sampling noise."""
+"""Explains when a metric of the workers' own models is that of a part of the test set."""
 
 from collections.abc import Collection, Sequence
 
@@ -14,7 +14,6 @@ def explanation(groups: Sequence[Group], columns: Collection[str]) -> str:
         return ""
     part, whole = min(part for part, _ in sizes), max(whole for _, whole in sizes)
     return (
-        f"each worker was evaluated on a different subset of as few as {part:,} test samples, so"
-        " the worst worker is behind by chance, even among identical models; to compare workers,"
-        f" set record.worker_test_samples={whole}"
+        f"the workers' own models were evaluated on as few as {part:,} test samples, so their"
+        f" values include sampling noise; to use all, set record.worker_test_samples={whole}"
     )

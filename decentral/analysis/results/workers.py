@@ -17,7 +17,8 @@ def columns(
     """Compute statistics over the workers for each per-worker metric of a run.
 
     For `eval_accuracy`, the columns are `eval_accuracy_SUFFIX` with the suffixes `workers` (the
-    mean), `worst`, `best`, `spread` (the standard deviation), `p10`, `median` and `p90`.
+    mean), `worst`, `best`, `spread` (the standard deviation), `p10`, `median` and `p90`. A metric
+    without a direction has no `worst` and no `best`.
 
     Args:
         rows: One mapping per evaluation, with its `step` and a list of worker values per metric.
@@ -30,9 +31,10 @@ def columns(
     result: dict[str, np.ndarray] = {}
     for row in rows:
         for name, values in per_worker_metrics(row).items():
-            ends = [values.min(), values.max()]
-            worst, best = ends if direction_of(name, directions) else reversed(ends)
-            statistics = {"workers": values.mean(), "worst": worst, "best": best}
+            statistics = {"workers": values.mean()}
+            if (higher := direction_of(name, directions)) is not None:
+                ends = [values.min(), values.max()]
+                statistics["worst"], statistics["best"] = ends if higher else reversed(ends)
             statistics |= {"spread": values.std()}
             statistics |= {key: np.quantile(values, share) for key, share in QUANTILES.items()}
             for suffix, value in statistics.items():

@@ -21,7 +21,6 @@ from decentral.engines.cluster.model_pieces import ReceivedModel
 from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_evaluation import Request
 from decentral.engines.evaluation.averaged_model import columns_of
-from decentral.engines.evaluation.own_models import count_test_parts
 from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationError, EvaluationInterrupted, WorkerError
 from decentral.records.run_directory import TRAIN_LOSS
@@ -137,12 +136,9 @@ class SharedEvaluation:
         """Return per-worker lists of local model metrics like `evaluate`, without averaging."""
         if not self._is_test_set_risky:
             return _own_metrics(self._evaluate([*self._members()], [], grace_s))
-        # One worker for each part of the test set goes first.
-        parts = count_test_parts(self._experiment)
-        first = {worker % parts: worker for worker in self._members()}.values()
-        others = [worker for worker in self._members() if worker not in first]
+        first, *others = self._members()  # all read the same samples, so one worker goes first
         answers: Answers = {}
-        for workers in filter(None, [[*first], others]):
+        for workers in filter(None, [[first], others]):
             if TEST in self.suspects.samples:
                 raise EvaluationError(self.suspects.describe(TEST))
             results = self._evaluate(workers, [], grace_s)

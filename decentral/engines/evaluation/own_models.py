@@ -34,7 +34,7 @@ def own_metrics(
 ) -> dict[str, list[float]]:
     """Evaluate the local models of `workers`, with parameters `x` [m, D] and `buffers` [m, B].
 
-    Each worker uses only a part of a large test set: see `record.worker_test_samples`.
+    All workers use the same part of a large test set: see `record.worker_test_samples`.
     `members` lists all present workers, and defaults to all workers.
 
     Returns:
@@ -48,7 +48,7 @@ def own_metrics(
     plan = experiment.evaluation
     names = plan.names
     count = count_test_parts(experiment)
-    values = evaluate_workers(model, task, plan, x, buffers, workers, count, before_batch)
+    values = evaluate_workers(model, task, plan, x, buffers, count, before_batch)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     if (own_test := experiment.evaluation_data.own_test_of(members)) is not None:
@@ -59,7 +59,7 @@ def own_metrics(
 
 
 def count_test_parts(experiment: Experiment) -> int:
-    """Return the number n of parts of the test set. Worker i evaluates its model on part i % n."""
+    """Return the number of parts of the test set. Local models are evaluated on the first."""
     assert experiment.task.test is not None, "the caller has checked it"
     return math.ceil(length(experiment.task.test) / experiment.evaluation_data.worker_test_size)
 
@@ -69,17 +69,21 @@ def columns(
 ) -> dict[str, float]:
     """Summarize each per-worker metric as its mean, `NAME_workers`, and its worst, `NAME_worst`.
 
-    Losses are included if `with_losses` is set, or if there are no other metrics.
+    A metric without a direction has no worst value. Losses are included if `with_losses` is set, or
+    if there are no other metrics.
     """
     names = [name for name in metrics if name != "workers"]
     names = [name for name in names if with_losses or not name.endswith(LOSSES)] or names
     result = {}
     for name in names:
         values = metrics[name]
-        worst = min(values) if direction_of(name, directions) else max(values)
+        result[f"{name}_workers"] = math.fsum(values) / len(values)
+        if (higher := direction_of(name, directions)) is None:
+            continue
+        worst = min(values) if higher else max(values)
         if any(map(math.isnan, values)):  # min and max skip a NaN, unless it comes first
             worst = math.nan
-        result |= {f"{name}_workers": math.fsum(values) / len(values), f"{name}_worst": worst}
+        result[f"{name}_worst"] = worst
     return result
 
 
@@ -89,25 +93,18 @@ def evaluate_workers(
     plan: EvaluationPlan,
     x: Tensor,
     buffers: Tensor,
-    workers: Sequence[int],
     part_count: int = 1,
     before_batch: BeforeBatch | None = None,
 ) -> Tensor:
     """Return the test loss and metrics of m local models, as float64 [1 + metrics, m].
 
-    `x` [m, D] and `buffers` [m, B] are the parameters and buffers of `workers`. The test set is
-    split into `part_count` random parts, and worker i is evaluated on part `i % part_count`.
+    `x` [m, D] and `buffers` [m, B] are their parameters and buffers. The test set is split into
+    `part_count` random parts, and all models are evaluated on the first.
     """
     assert task.test is not None, "the caller has checked it"
-    parts = random_parts(length(task.test), part_count)
-    numbers = torch.tensor(workers) % part_count
-    values = torch.empty(len(plan.names), len(x), dtype=torch.float64)
-    for number in numbers.unique().tolist():
-        rows = (numbers == number).nonzero().flatten().to(x.device)
-        models = (x, buffers) if len(rows) == len(x) else (x[rows], buffers[rows])
-        scoring = Scoring(task, plan, task.test, parts[number], before_batch=before_batch)
-        values[:, rows.cpu()] = scoring.of_models(model, *models)
-    return values
+    samples = random_parts(length(task.test), part_count)[0]
+    scoring = Scoring(task, plan, task.test, samples, before_batch=before_batch)
+    return scoring.of_models(model, x, buffers)
 
 
 def _evaluate_on_local_tests(

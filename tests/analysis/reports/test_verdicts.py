@@ -202,14 +202,14 @@ def test_the_curves_of_one_method_differ_in_their_markers(add):
 
 
 @pytest.mark.parametrize("samples", [20, 10_000])
-def test_the_worst_of_identical_workers_is_explained_if_it_is_behind(quick, samples):
+def test_a_report_says_if_workers_were_evaluated_on_a_part_of_the_test_set(quick, samples):
     keys = {"algorithm": PARALLEL, "record.worker_test_samples": samples}
     final = decentral.run(quick, out="run", **keys).summary["final"]
-    is_behind = final["eval_accuracy_worst"] < final["eval_accuracy"] - 1e-6
+    assert final["eval_accuracy_worst"] == pytest.approx(final["eval_accuracy_workers"])
     told = []
     decentral.figure("run", y="eval_accuracy_worst", say=told.append)
     table = write(["run"], "report", figures=False).with_name("table.md").read_text()
-    assert is_behind == (samples == 20) == ("20 test samples" in table) == bool(told)
+    assert (samples == 20) == ("20 test samples" in table) == bool(told)
 
 
 class TestTransientStage:

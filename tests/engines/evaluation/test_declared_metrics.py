@@ -2,6 +2,7 @@
 
 import json
 import math
+from functools import partial
 
 import pytest
 import torch
@@ -137,7 +138,7 @@ def test_a_metric_may_expect_sorted_keys_although_the_loss_does_not(caplog):
         ("f1", False, False),
         ("f1", True, True),  # a mean over batches is wrong
         ("error", True, False),
-        ("brier_score", False, True),  # the name suggests the wrong direction
+        ("brier_score", False, False),
     ],
 )
 def test_a_metric_causes_a_warning_only_if_the_user_should_act(name, takes_model, warns):
@@ -291,7 +292,8 @@ def test_each_member_of_a_collection_has_a_column_and_a_direction():
 def test_the_best_model_the_worst_worker_and_reports_use_the_declared_direction(tmp_path):
     task = classifier(metrics={"log_score": cross_entropy, "other": cross_entropy})
     record = {"evaluate_every": 2, "metric_for_best_model": "log_score"}
-    assert "{log_score: true, other: false}" in run(task, record=record).summary["warnings"][0]
+    with pytest.raises(UserError, match="log_score does not say which direction is better"):
+        run(task, record=record)
     for name, lr in ("bad", 1e-3), ("good", 0.2):
         keys = {"record": record | {"greater_is_better": {"log_score": False}}, "optimizer.lr": lr}
         result = run(task, out=tmp_path / name, **keys)
@@ -303,6 +305,28 @@ def test_the_best_model_the_worst_worker_and_reports_use_the_declared_direction(
     cells = zip(*(line.split(" | ") for line in (head, bad, good)), strict=True)
     bold = {title: ("*" in a, "*" in b) for title, a, b in cells}
     assert (bold[r"test log\_score"], bold["test other"]) == ((False, True), (False, False))
+
+
+def test_a_metric_without_a_direction_has_no_worst_worker_and_its_target_needs_one(tmp_path):
+    result = run(classifier(metrics={"fid_score": cross_entropy}), out=tmp_path / "run")
+    assert "eval_fid_score_workers" in result.metrics
+    assert "eval_fid_score_worst" not in result.metrics
+    assert "warnings" not in result.summary
+    write = partial(decentral.write_report, [tmp_path / "run"], tmp_path / "report", figures=False)
+    with pytest.raises(UserError, match="write 'eval_fid_score>=9' or 'eval_fid_score<=9'"):
+        write(targets="eval_fid_score=9")
+    for sign, shown in ("<=", "≤ 9"), (">=", "≥ 9"):
+        assert shown in write(targets=f"eval_fid_score{sign}9").with_name("table.md").read_text()
+
+
+def test_a_resumed_run_keeps_the_directions_that_it_has_stored(tmp_path):
+    task = classifier(metrics={"error": cross_entropy})
+    record = {"evaluate_every": 2, "metric_for_best_model": "error"}
+    keys = {"out": tmp_path, "checkpoint": {"every": 2}, "auto_resume": True}
+    run(task, record=record | {"greater_is_better": False}, **keys)
+    result = run(task, record=record, steps=12, **keys)
+    assert result.summary["best"]["value"] == result.metrics.eval_error.min()
+    assert result.summary["final"]["step"] == 12
 
 
 class Noisy(torch.utils.data.TensorDataset):

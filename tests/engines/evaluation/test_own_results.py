@@ -9,9 +9,12 @@ import torch
 from torch import nn
 
 import decentral
+from decentral.config.reading import load
 from decentral.engines.evaluation.own_models import columns
+from decentral.engines.experiment import build
 from decentral.records.run_directory import read_workers
-from decentral.tasks.own_test import select_worker_test_samples
+from decentral.tasks import fetch
+from decentral.tasks.own_test import random_parts, select_worker_test_samples
 
 UNEQUAL = {"task.partition": {"kind": "dirichlet", "alpha": 0.1}}
 
@@ -59,14 +62,15 @@ def test_own_figures_by_hand(sizes):
     assert last.own_accuracy_workers == pytest.approx(sum(own) / 2)
 
 
-def test_equal_models_have_equal_results_on_the_whole_test_set(quick):
+def test_equal_models_have_equal_results_on_any_part_of_the_test_set(quick):
     """Digits have 360 test samples."""
     config = quick | {"algorithm": {"name": "parallel_sgd"}, "topology": None, "steps": 3}
     part, whole = (decentral.run(config, **{"record.worker_test_samples": n}) for n in (90, 360))
     accuracy = whole.metrics.eval_accuracy.iloc[-1]
     assert whole.workers.eval_accuracy.tolist() == pytest.approx([accuracy] * 4)
-    assert part.workers.eval_accuracy.nunique() > 1
-    assert part.workers.eval_accuracy.mean() == pytest.approx(accuracy)
+    inputs, target = fetch(build(load(config)).task.test, random_parts(360, 4)[0])
+    expected = torch.nn.functional.cross_entropy(part.model(inputs.double()), target).item()
+    assert part.workers.eval_loss.tolist() == pytest.approx([expected] * 4, rel=1e-5)
 
 
 @pytest.mark.slow
