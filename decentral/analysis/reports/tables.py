@@ -420,6 +420,7 @@ def _escaped(table: Table, escape: Callable[[str], str], bold: str) -> list[list
 
 
 def _escape_markdown(text: str) -> str:
+    text = " ".join(text.splitlines())  # a line break would end the row
     return re.sub(r"([\\`*_\[\]|#~$!])", r"\\\1", html.escape(text, quote=False))
 
 

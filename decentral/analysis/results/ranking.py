@@ -17,7 +17,7 @@ from decentral.analysis.results.runs import ROUNDING, Run, sweeps_of
 from decentral.analysis.results.scores import Column, final_column
 from decentral.analysis.results.statistics import comparable, comparable_means
 from decentral.analysis.results.sweep_config import VALIDATION
-from decentral.records.run_directory import DISTANCE, GAP, OF_TRAINING, TRAIN_LOSS
+from decentral.records.run_directory import DISTANCE, EMA, GAP, OF_TRAINING, TRAIN_LOSS
 
 MAIN = (GAP, "eval_accuracy", "eval_loss", TRAIN_LOSS, "loss")  # see `_main_metric`
 MIN_ROUNDING = 1e-7  # relative; accuracies are computed in float32
@@ -69,7 +69,9 @@ def loss_column(runs: Sequence[Run]) -> str:
     metric = _pick_metric(runs)
     if metric is not None and not metric.startswith(VALIDATION):
         return metric
-    losses = "eval_loss", "validation_loss", GAP, TRAIN_LOSS
+    losses = ["eval_loss", "validation_loss", GAP, TRAIN_LOSS]
+    if any(metric in run.ema_columns for run in runs):  # the sweep tunes the moving average
+        losses = [name + EMA for name in losses]
     return next((name for name in losses if any(name in run.columns for run in runs)), "loss")
 
 

@@ -34,7 +34,7 @@ from decentral.records.summary import LOSSES_OF_MEAN, has_diverged
 from decentral.utils.messages import say
 
 BEST = "best_"  # the prefix of the best model's columns
-MAX_COLUMNS = 200
+MAX_VALUES = 2**28  # records times columns; a small file with sparse columns could fill the memory
 MAX_SPLIT = 2**30  # bytes of split.npz, compressed or not; enough for 130 million samples
 MAX_MAGNITUDE = 1e100  # a run with larger values has diverged, and their squares would overflow
 STATUSES = ("done", "stopped", "failed")
@@ -234,7 +234,8 @@ def read(path: Path) -> Run:
     derived = workers.columns([*initial_worker_rows, *worker_rows], columns["step"], directions)
     summary = records.read_summary(path)
     derived |= _of_best_model(summary.get("best"), columns, config)
-    has_changed = bool((columns["workers"] != config.workers).any() or summary.get("failures"))
+    present = columns.get("workers", np.empty(0))  # a run may fail before its first record
+    has_changed = bool((present != config.workers).any() or summary.get("failures"))
     if config.steps_per_epoch is not None and config.steps_per_epoch <= MAX_MAGNITUDE:
         columns.setdefault("epoch", _epochs(columns, config.steps_per_epoch, has_changed))
     optional = derived.keys() - columns.keys()
@@ -378,12 +379,15 @@ def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:
         name for row in rows for name, value in row.items() if value is None or is_number(value)
     )
     names = dict.fromkeys(["step", *numeric])
-    if len(names) > MAX_COLUMNS:
-        raise UserError(f"metrics.jsonl has {len(names)} columns, more than {MAX_COLUMNS}")
-    columns = {
-        name: np.array([number(row[name]) if name in row else math.nan for row in rows], float)
-        for name in names
-    }
+    if len(names) * len(rows) > MAX_VALUES:
+        raise UserError(
+            f"metrics.jsonl has {len(rows):,} records of {len(names):,} columns, more than"
+            f" {MAX_VALUES:,} values"
+        )
+    columns = {name: np.full(len(rows), math.nan) for name in names}
+    for index, row in enumerate(rows):
+        for name in row.keys() & columns.keys():
+            columns[name][index] = number(row[name])
     if "rounds_closed" in columns:  # recorded by sites
         columns[records.ROUNDS] = np.where(columns["step"] == 0, 0.0, columns["rounds_closed"])
     steps = columns["step"]

@@ -135,7 +135,11 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     with muted():  # `_run_unfinished` gives the reasons
         waiting = {job.point.identity for job in _unfinished(_jobs(sweep.points, run_dirs))}
     starting = waiting & {point.identity for point in first_round}
-    review = task_versions.review(sweep.points, run_dirs.keys() - waiting, starting, directory)
+    kept_runs = {identity: path for identity, path in run_dirs.items() if identity not in waiting}
+    for job in _jobs(sweep.points, run_dirs) if sweep.resumes_runs else ():
+        if _can_resume(job):
+            kept_runs[job.point.identity] = job.directory
+    review = task_versions.review(sweep.points, kept_runs, starting, directory)
     waiting |= {point.identity for point in review.outdated}
     unfinished = [point for point in first_round if point.identity in waiting]
     _check_one_machine(first_round, unfinished)
@@ -427,7 +431,7 @@ def _check_pick_metric(experiment: Experiment, by: str) -> None:
         raise UserError(f"the task has no metric {metric!r}; {allowed(by, columns)}", key)
     if metric not in directions_of(experiment):
         raise UserError(
-            f"the name {metric} does not say which direction is better; set"
+            f"the metric {metric} does not say which direction is better; set"
             f" 'record.greater_is_better={{{metric}: true}}', or false",
             key,
         )

@@ -317,9 +317,11 @@ def update(points: Sequence[Point], places: dict[str, Path]) -> None:
         with open_file(place / "config.yaml") as file:
             text = file.read().decode(errors="replace")
         if is_new or any(path not in text for path in paths):
-            config = point.config
+            config, stored = point.config, load(place / "config.yaml")
+            if stored.task.batch_size != config.task.batch_size:  # that of a DataLoader
+                config = load(config, {"task.batch_size": stored.task.batch_size})
             if point.budget is not None:
-                config = with_steps(config, load(place / "config.yaml").steps)
+                config = with_steps(config, stored.steps)
             write_atomically(place / "config.yaml", dump(config).encode())
     if renamed:
         warn(

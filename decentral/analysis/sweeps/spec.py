@@ -7,6 +7,7 @@ once, even if the sweep is extended later or files are moved.
 
 import hashlib
 import json
+import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -202,6 +203,7 @@ def read_sweep(
     points = _expand(raw, compare, shared, old_clipping)
     shared.check()
     _check_points(points, compare)
+    _check_step_times(points, compare)
     notes = [*shared.messages()]
     is_unequal = evaluation_batch.batches_matter([point.config for point in points])
     size = evaluation_batch.shared_batch_size([p.config for p in points], directory, is_unequal)
@@ -398,11 +400,16 @@ def _expand(
     points: dict[str, Point] = {}
     references: dict[str, Point] = {}  # the one-machine runs
     methods_with: dict[str, dict[str, int]] = {}  # by identity: the `repeat` of each method
-    cells = product(compare.methods or [None], product(*compare.grid.values()), compare.all_seeds)
+    methods = compare.methods or [None]
+    count = math.prod(map(len, [methods, *compare.grid.values(), compare.all_seeds]))
+    if count > MAX_POINTS:
+        raise UserError(
+            f"a sweep has at most {MAX_POINTS} points; got {count:,}. Try fewer values or seeds",
+            "compare.grid",
+        )
+    cells = product(methods, product(*compare.grid.values()), compare.all_seeds)
     of_file = cache(data_files.content), cache(describes_network)
-    for count, (method, values, seed) in enumerate(cells):
-        if count >= MAX_POINTS:
-            raise UserError(f"a sweep has at most {MAX_POINTS} points; try fewer", "compare.grid")
+    for method, values, seed in cells:
         method_keys = compare.methods[method] if method is not None else {}
         cell = dict(zip(compare.grid, values, strict=True)) | {"seed": seed}
         changes = _changes(cell, method_keys)
@@ -747,6 +754,27 @@ def _check_points(points: Sequence[Point], compare: CompareConfig) -> None:
             "needs samples that are held out; set task.validation=0.1, or choose by the training"
             " loss: compare.pick.by=train_loss_of_mean",
             "compare.pick.by",
+        )
+
+
+def _check_step_times(points: Sequence[Point], compare: CompareConfig) -> None:
+    """Raise UserError if runs of a race inherit one step time for different batches or models."""
+    if compare.budget is None or compare.budget.seconds is None:
+        return
+    labels: dict[str, str] = {}  # the first run with each batch size and model
+    for point in points:
+        has_own_time = _lookup(configs.override({}, point.cell), COMPUTE) is not None
+        if point.config.network.compute_ms and not has_own_time:
+            task = point.config.task
+            work = [task.batch_size, task.options.get("model")]
+            labels.setdefault(json.dumps(work, default=str, sort_keys=True), point.label)
+    if len(labels) > 1:
+        first, second, *_ = labels.values()
+        raise UserError(
+            f"a race needs the step time of each batch size and model, but {first} and {second}"
+            " differ in these and share one time. List each in compare.methods, with its own"
+            f" {COMPUTE}",
+            COMPUTE,
         )
 
 

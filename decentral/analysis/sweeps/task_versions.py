@@ -5,10 +5,11 @@ a fingerprint of each task, and which runs were trained on it.
 """
 
 import hashlib
+import inspect
 import re
 import sys
-from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -23,14 +24,14 @@ from decentral.config.schema import Config
 from decentral.engines.checks.lost_settings import fingerprint_of
 from decentral.engines.experiment import build
 from decentral.errors import UserError
-from decentral.records.run_directory import open_file, write_atomically
+from decentral.records.run_directory import open_file, read_config, write_atomically
 from decentral.tasks import Task
 from decentral.tasks.checks.fingerprint import differences, differing
+from decentral.tasks.task import loaders_of
 from decentral.utils.generators import forked_generators
 from decentral.utils.messages import muted
 
 NAME = "tasks.json"
-MAX_REPEATS = 2  # commands in a row that repeat runs because their fingerprint has changed
 REMEDY = "To run them again, delete their folders in points/"
 
 
@@ -40,9 +41,10 @@ class Version(BaseModel, ser_json_inf_nan="constants"):
     Attributes:
         seed: The seed for which the task was built.
         fingerprint: The summary of its data and of its initial model.
-        definitions: The user's classes and functions in the task whose files a run does not copy.
+        definitions: The user's classes, functions and modules (`module:*`) that the task uses,
+            and whose files a run does not copy.
         code: The source files of the `definitions`.
-        repeats: The number of commands in a row that have found another fingerprint.
+        loader_size: The `batch_size` of the training DataLoader. None if it has a batch sampler.
         runs: The identities of the points that have this version.
     """
 
@@ -50,7 +52,7 @@ class Version(BaseModel, ser_json_inf_nan="constants"):
     fingerprint: dict[str, Any]
     definitions: list[str]
     code: dict[str, str]
-    repeats: int = 0
+    loader_size: int | None = None
     runs: list[str] = []
 
 
@@ -82,13 +84,17 @@ class Review:
 
 
 def review(
-    points: Sequence[Point], finished: Collection[str], starting: Collection[str], directory: Path
+    points: Sequence[Point],
+    finished: Mapping[str, Path],
+    starting: Collection[str],
+    directory: Path,
 ) -> Review:
     """Build each of the user's tasks, and compare it with what the finished runs have loaded.
 
     Args:
         points: The runs of the sweep in `directory`.
-        finished: The identities of the runs that have a result, and whose code is unchanged.
+        finished: The directories of the runs that have a result or can be resumed, and whose
+            copied code is unchanged, by identity.
         starting: The identities of the runs that start in any case, unlike those of finalists.
         directory: The directory of the sweep. Nothing is written to it.
     """
@@ -101,8 +107,8 @@ def review(
             by_task[task_key(point.config)].append(point)
     result = Review()
     for members in by_task.values():
-        done = {point.identity for point in members if point.identity in finished}
-        before = [v.model_copy(update={"runs": sorted(done.intersection(v.runs))}) for v in stored]
+        done = {p.identity: finished[p.identity] for p in members if p.identity in finished}
+        before = [v.model_copy(update={"runs": sorted(done.keys() & v.runs)}) for v in stored]
         before = [version for version in before if version.runs]
         try:
             _review_task(members, done, starting, before, result)
@@ -113,13 +119,14 @@ def review(
 
 def _review_task(
     points: Sequence[Point],
-    finished: set[str],
+    finished: Mapping[str, Path],
     starting: Collection[str],
     before: Sequence[Version],
     result: Review,
 ) -> None:
     """Add to `result` the `points` of one task, whose `finished` runs had the versions `before`."""
-    config = points[0].config
+    # Only a config without a batch size shows the one of the task's DataLoader.
+    config = min((point.config for point in points), key=lambda each: each.task.has_batch_size)
     if before:
         config = config.model_copy(update={"seed": before[0].seed})
     name = config.task.name
@@ -139,38 +146,47 @@ def _review_task(
             f" finished runs had the same data; seed the task's random generators. {REMEDY}"
         )
     recorded = {identity for version in before for identity in version.runs}
-    unverified = finished - recorded
+    unverified = finished.keys() - recorded
     if unverified and (recorded or any(point.identity in starting for point in points)):
         result.warnings.append(
             f"finished runs have no record of the data that {name} has loaded, so the sweep assumes"
             f" that these data are unchanged. {REMEDY}"
         )
-    kept = set(unverified)
+    changes = {}  # by the identity of each outdated run
+    for point in points:
+        run = finished.get(point.identity)
+        if run is not None and _has_other_batch_size(run, point.config, now.loader_size):
+            changes[point.identity] = "its batch size"
     for version in before:
         data = differences(version.fingerprint | dict.fromkeys(random), now.fingerprint)
-        code = own_code.changed(version.definitions, version.code, now.code)
-        if data and not code and version.repeats >= MAX_REPEATS:
-            result.warnings.append(
-                f"{name} has changed in {data} again, as in the last {MAX_REPEATS} commands, so its"
-                " finished runs are kept. If the change is not intended, sort the task's files and"
-                " sets, and seed its random generators."
-                f" {REMEDY}"
-            )
-            result.loaded |= dict.fromkeys(version.runs, _label(config, version))
-            result.versions.append(version)
-            kept.update(version.runs)
-            now.repeats = version.repeats
-        elif data or code:
-            change = f"the code of {', '.join(code)}" if code else data
-            result.notes.append(
-                f"{name} has changed in {change}: {len(version.runs)} finished runs start again"
-            )
-            result.outdated += [point for point in points if point.identity in version.runs]
-            if not code:
-                now.repeats = max(now.repeats, version.repeats + 1)
+        modules = [each for each in version.definitions if each.endswith(":*")]
+        code = own_code.changed(
+            version.definitions, version.code, own_code.read(modules) | now.code
+        )
+        if data or code:
+            names = ", ".join(each.removesuffix(":*") for each in code)
+            changes |= dict.fromkeys(version.runs, f"the code of {names}" if code else data)
+    for change, count in Counter(changes.values()).items():
+        result.notes.append(f"{name} has changed in {change}: {count} finished runs start again")
+    result.outdated += [point for point in points if point.identity in changes]
+    kept = unverified - changes.keys()
     now.runs = [point.identity for point in points if point.identity not in kept]
     result.loaded |= dict.fromkeys(now.runs, _label(config, now))
     result.versions.append(now)
+
+
+def _has_other_batch_size(run: Path, config: Config, loader_size: int | None) -> bool:
+    """Return whether `run` has trained with another batch size than `config` would now.
+
+    A config that sets the default size has the identity of one that leaves it to a DataLoader.
+    """
+    try:
+        trained = read_config(run).task.batch_size
+    except UserError:  # the results leave out a damaged run
+        return False
+    if config.task.has_batch_size:
+        return trained != config.task.batch_size
+    return loader_size not in (None, trained)
 
 
 def _label(config: Config, version: Version) -> str:
@@ -191,11 +207,15 @@ def _version_of(config: Config) -> Version:
         fingerprint = {} if task.check_data is False else fingerprint_of(experiment)
     copied = own_code.read(own_code.functions(config))
     definitions = [name for name in _own_definitions(task) if own_code.read([name]).keys() - copied]
+    definitions += _named_modules(config, definitions)
+    loader = loaders_of(task).get("train")
+    size = experiment.config.task.batch_size
     return Version(
         seed=config.seed,
         fingerprint=fingerprint,
         definitions=definitions,
         code=own_code.read(definitions),
+        loader_size=None if loader is None or loader.batch_size is None else size,
     )
 
 
@@ -207,7 +227,38 @@ def _own_definitions(task: Task) -> list[str]:
     for part in parts:
         definition = part if hasattr(part, "__qualname__") else type(part)
         module = str(getattr(definition, "__module__", None))
-        file = getattr(sys.modules.get(module), "__file__", None)
-        if file and module != own_code.MAIN and not {*Path(file).parts} & {*own_code.INSTALLED}:
+        if _is_own_module(module):
             names.add(f"{module}:{definition.__qualname__.partition('.')[0]}")
     return sorted(names)
+
+
+def _named_modules(config: Config, definitions: Sequence[str]) -> list[str]:
+    """Return `module:*` for each other loaded module that the task's code or options name.
+
+    Such a module is in another folder than the task, or is imported through `importlib`. In the
+    second case its name may be computed, so all loaded modules of a named package count.
+    """
+    unseen = [*filter(_is_own_module, sorted(sys.modules))]
+    modules: list[str] = []
+    while True:
+        functions = [config.task.name, *definitions, *modules]
+        texts = own_code.read(functions)
+        statements = [statement for _, statement in own_code.used(functions, texts)]
+        quoted = re.findall(r"'([\w.:]+)'", " ".join([repr(config.task.options), *statements]))
+        words = {*re.findall(r"\w+", " ".join([*functions, *quoted]))}
+        depth = 1 if words & {"import_module", "__import__"} else None
+        named = [module for module in unseen if words.issuperset(module.split(".")[:depth])]
+        unseen = [module for module in unseen if module not in named]
+        new = [f"{m}:*" for m in named if own_code.read([f"{m}:*"]).keys() - texts.keys()]
+        if not new:
+            return modules
+        modules += new
+
+
+def _is_own_module(name: str) -> bool:
+    """Return whether the loaded module `name` is a file of the user, other than the script."""
+    if name.partition(".")[0] in (own_code.MAIN, "decentral", "torch"):
+        return False
+    # Lazy modules import more of their package if they are asked for a missing attribute.
+    file = inspect.getattr_static(sys.modules.get(name), "__file__", None)
+    return isinstance(file, str) and not {*Path(file).parts} & {*own_code.INSTALLED}

@@ -1,6 +1,5 @@
 """Warnings about a sweep whose runs are not what its author may expect, or cannot be compared."""
 
-import json
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -33,20 +32,6 @@ def config_warnings(sweep: Sweep) -> Iterator[str]:
             " batches of different sizes; to compare them, run the sweep in a new directory, with"
             " at most one value of record.batch_size"
         )
-    if sweep.compare.budget is None or sweep.compare.budget.seconds is None:
-        return
-    first_with: dict[float, tuple[str, str]] = {}  # by the time of one batch
-    for point in sweep.points:
-        config = point.config
-        work = json.dumps([config.task.batch_size, config.task.options.get("model")], default=str)
-        batch_ms = (config.network.compute_ms or 0) / config.gradient.accumulate
-        label, other = first_with.setdefault(batch_ms, (point.label, work))
-        if other != work:
-            yield (
-                f"{label} and {point.label} differ in their batch size or model, but a batch takes"
-                " the same time in both; set network.compute_ms for each"
-            )
-            return
 
 
 def validity_warnings(comparison: Comparison) -> Iterator[str]:

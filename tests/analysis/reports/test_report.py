@@ -180,9 +180,22 @@ def test_an_observing_key_separates_groups_if_a_sweep_or_a_figure_varies_it(fake
 
 
 @pytest.mark.slow
+def test_a_run_with_hundreds_of_columns_is_reported(quick, tmp_path):
+    row = record(10, 1.0, **{f"eval_class_{n}": n + 0.5 for n in range(268)})
+    folder = write_run(tmp_path / "run", quick, [record(5, 2.0), row])
+    page = write([folder], tmp_path / "out", figures=False, columns=["eval_class_267"])
+    assert "267.5" in page.with_name("table.csv").read_text()
+
+
+def test_a_line_break_in_the_name_of_a_column_stays_within_its_cell(quick, tmp_path):
+    folder = write_run(tmp_path / "run", quick, [record(10, 1.0, **{"two\nlines": 3.0})])
+    table = write([folder], tmp_path / "out", figures=False).with_name("table.md").read_text()
+    assert "| two lines |" in table
+
+
 def test_a_users_column_with_the_name_of_a_monitor_remains_a_result(fake, tmp_path):
     folder = fake("a", [record(9, 1.0, tokens_per_s=7.0)])
-    write([folder], tmp_path / "out", figures=False, targets=["tokens_per_s=7"])
+    write([folder], tmp_path / "out", figures=False, targets=["tokens_per_s<=7"])
     assert ",tokens_per_s,1,1,7.0," in (tmp_path / "out/table.csv").read_text()
     write([folder], tmp_path / "out", figures=False, columns=["tokens_per_s"])
     assert "tokens per second" in (tmp_path / "out/table.tex").read_text()
@@ -289,7 +302,9 @@ def test_targets_are_reached_or_not(fake, tmp_path):
     assert first_at(a, "loss", 2.0, "step") == 10
     assert first_at(b, "loss", 2.0, "sim_time_s") == math.inf
     assert first_at(b, "eval_accuracy", 0.9, "bytes_sent", higher=True) == 5000
-    found = tables.finals(final_results(made, made[0], [("loss", 3.0), ("eval_accuracy", 0.9)]))
+    found = tables.finals(
+        final_results(made, made[0], [("loss", 3.0, False), ("eval_accuracy", 0.9, True)])
+    )
     shown = dict(zip(found.head, found.rows[0], strict=True))
     assert shown["steps to workers' loss on their own batches ≤ 3"] == "2.5 to 7.5 ± 3.5"
     assert shown["steps to test accuracy ≥ 0.9"] == "1 of 2 reach it"

@@ -59,6 +59,32 @@ def with_plugin(workers, seed):
     return decentral.Task(nn.Linear(3, 3), loss, (x[:40], x[:40]), (x[40:], x[40:]))
 
 
+def with_loader(workers, seed):
+    task = fixed(workers, seed)
+    loader = torch.utils.data.DataLoader(task.train, 2, shuffle=True)
+    return decentral.Task(task.model, task.loss, loader, task.test)
+
+
+def likelihood(output, target):
+    return -torch.distributions.Normal(output, 1.0).log_prob(target).mean()  # refuses NaN
+
+
+def unstable(workers, seed):
+    x = torch.randn(61, 3)
+    return decentral.Task(nn.Sequential(nn.Linear(3, 8), nn.Linear(8, 3)), likelihood, (x, x))
+
+
+JOB = """
+import importlib, torch, decentral
+import model_library
+def task(workers, seed, kind: str):
+    file = model_library if kind == "sibling" else importlib.import_module(f"model_zoo.{kind}_net")
+    x = torch.randn(61, 3)
+    return decentral.Task(file.network(), torch.nn.functional.mse_loss, (x, x), (x, x))
+"""
+NETWORK = "from torch import nn\ndef network(): return nn.Sequential(nn.Linear(3, 3), nn.{}())"
+
+
 def matching(model, batch):
     scores = model(batch[0]) @ batch[1].T
     return nn.functional.cross_entropy(scores, torch.arange(len(scores)))
@@ -124,6 +150,13 @@ class TestJudgedModel:
         assert choice.score == comparison.table.validation_loss_ema.min()
         assert results_in(*comparison.best.directory).main.name == "eval_loss_ema"
 
+    def test_the_worth_is_that_of_the_moving_average_that_ranks_the_runs(self):
+        compare = rates(0.3) | {"pick": {"keys": ["optimizer.lr"], "by": "loss_ema"}}
+        keys = {"ema": 0.5, "task.validation": 0.25}
+        table = sweep(fixed, compare | {"one_machine": [0.25, 8]}, **keys).table
+        own, short, long = table.eval_loss_ema
+        assert table.worth[0] == pytest.approx(0.25 * 32 ** ((short - own) / (short - long)))
+
     def test_a_best_moving_average_decides(self):
         keys = {"ema": 0.5, "record.metric_for_best_model": "loss_ema"}
         comparison = self.picked("optimizer.lr", [0.1, 0.3], **keys)
@@ -151,7 +184,54 @@ class TestJudgedModel:
         assert "clip_norm=1000 ties exactly with gradient.clip_norm=2000" in warning
 
 
+def test_a_run_that_fails_before_its_first_record_ends_neither_the_sweep_nor_its_report():
+    table = sweep(unstable, rates(0.01, 1e30), **{"record.every": 12}).table
+    assert table.status.tolist() == ["done", "failed"]
+    assert decentral.write_report(["sweep"], "report", figures=False).exists()
+
+
 class TestLoadedTask:
+    @pytest.mark.parametrize(
+        ("kind", "file"),
+        [("sibling", "library/model_library.py"), ("small", "model_zoo/small_net.py")],
+    )
+    def test_runs_start_again_if_a_file_that_builds_the_model_has_changed(self, runner, kind, file):
+        Path("model_job.py").write_text(JOB)
+        for path in map(Path, ["library/model_library.py", "library/model_plots.py", file]):
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(NETWORK.format("Sigmoid"))
+        sys.path[:0] = str(Path.cwd()), str(Path("library").absolute())
+
+        def loss_after_editing(path):
+            Path(path).write_text(NETWORK.format("Tanh"))
+            importlib.invalidate_caches()
+            importlib.import_module("model_plots")
+            table = sweep(
+                fixed, rates(0.1), **{"task.name": "model_job:task", "task.kind": kind}
+            ).table
+            for name in [name for name in sys.modules if name.startswith("model_")]:
+                del sys.modules[name]
+            return table.eval_loss[0]
+
+        old = loss_after_editing("notes.txt")
+        assert (loss_after_editing("library/model_plots.py"), len(runner.jobs)) == (old, 1)
+        assert loss_after_editing(file) != old
+        loss_after_editing(file)
+        assert len(runner.jobs) == 2
+
+    @pytest.mark.parametrize("budget", [None, {"seconds": 0.05}])
+    def test_the_batch_size_of_a_loader_is_not_that_of_the_default(self, runner, budget):
+        for size, trained, jobs in (
+            (None, 2, 1),
+            (None, 2, 1),
+            (32, 32, 2),
+            (32, 32, 2),
+            (None, 2, 3),
+        ):
+            compare = rates(0.1) | {"budget": budget}
+            (run,) = sweep(with_loader, compare, **{"task.batch_size": size}).runs
+            assert (run.config.task.batch_size, len(runner.jobs)) == (trained, jobs)
+
     def test_runs_start_again_only_if_their_data_have_changed(self, runner):
         write_rows(0)
         old = sweep(from_file, rates(0.1)).table.eval_loss[0]
@@ -181,15 +261,14 @@ class TestLoadedTask:
         assert len(runner.jobs) == 1
         assert "each call of" in text_of("warnings.yaml")
 
-    def test_data_that_change_with_each_command_are_not_repeated_for_ever(self, runner):
+    def test_data_that_change_with_each_command_never_leave_old_results(self, runner):
         for seed in range(3):
             write_rows(seed)
             sweep(from_file, rates(0.1))
         write_rows(3)
         comparison = sweep(from_file, rates(0.1, 0.3))
-        assert len(runner.jobs) == 4
-        assert "different data" in paragraph(comparison.results)
-        assert "different data" in text_of("winner.yaml")
+        assert len(runner.jobs) == 5
+        assert "different data" not in paragraph(comparison.results)
 
     def test_runs_without_a_record_of_their_data_are_kept(self, runner):
         sweep(fixed, rates(0.1))

@@ -66,15 +66,23 @@ def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(t
     assert decentral.compare(config, out=tmp_path).table.equals(result.table)
 
 
-def test_accumulated_batches_take_their_time_and_a_larger_batch_gets_a_warning():
+def test_accumulated_batches_take_their_time_and_a_larger_batch_needs_its_own():
     ten = PARALLEL | {"gradient.accumulate": 10}
     methods = {"one": PARALLEL, "ten": ten, "measured": ten | {"network.compute_ms": 30}}
     sweep = read_sweep(race(methods=methods))
     assert [point.config.network.compute_ms for point in sweep.points] == [5, 50, 30]
     assert not [*config_warnings(sweep)]
     methods["larger"] = PARALLEL | {"task.batch_size": 40}
-    (warning,) = config_warnings(read_sweep(race(methods=methods)))
-    assert "set network.compute_ms for each" in warning
+    with pytest.raises(UserError, match="one seed=0 and larger seed=0 differ"):
+        read_sweep(race(methods=methods))
+    methods["larger"] |= {"network.compute_ms": 5}  # a GPU may take no longer
+    assert len(read_sweep(race(methods=methods)).points) == 4
+
+
+def test_a_huge_grid_is_refused_before_it_is_built():
+    grid = dict.fromkeys(["optimizer.lr", "task.batch_size", "workers"], range(1, 1001))
+    with pytest.raises(UserError, match="got 1,000,000,000"):
+        read_sweep(race(grid={key: [*values] for key, values in grid.items()}))
 
 
 SCHEDULES = {
