@@ -372,7 +372,7 @@ class RecordConfig(Keys):
     value on the validation set, or else on the test set."""
     greater_is_better: Annotated[bool | dict[str, bool], WrapValidator(_one_error)] | None = None
     """Whether that metric should be high, or the same for any metrics, as in `{dice: true}`. By
-    default a metric's `higher_is_better` decides, or else its name, with a warning."""
+    default a metric's `higher_is_better` decides. Without either, the metric is only recorded."""
     early_stopping_patience: PositiveInt | None = None
     """The run finishes after this many evaluations in a row without a better model."""
     batch_size: PositiveInt | None = None
@@ -381,7 +381,7 @@ class RecordConfig(Keys):
     worker_test_samples: PositiveInt | None = None
     """The number of test samples on which each worker's local model is evaluated; by default
     10,000 / `workers`, but at least 100. From 10 million parameters on, a quarter of the test set
-    replaces the 10,000 if that is less. Workers get different samples."""
+    replaces the 10,000 if that is less. All workers get the same samples."""
     train_samples: PositiveInt | None = None
     """The number of training samples on which the averaged model is evaluated; by default the size
     of the test set, but at least 2,000. From 10 million parameters on, it is a quarter of the test

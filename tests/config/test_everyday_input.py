@@ -143,5 +143,6 @@ def test_a_metric_may_have_any_name():
     metrics = {"RMSE [mm]": nn.functional.mse_loss}
     task = decentral.Task(nn.Linear(2, 2), nn.functional.mse_loss, (x, x), (x, x), metrics=metrics)
     changes = {"task": task, "record.metric_for_best_model": "RMSE [mm]"}
+    changes["record.greater_is_better"] = False
     final = decentral.run(small_config(), **changes).summary["final"]
     assert final["eval_RMSE [mm]"] == final["eval_loss"]

@@ -179,6 +179,7 @@ def test_a_value_that_is_not_finite_is_never_the_best(bad):
     steps, own = [0], task(3, 0)
     own.metrics = {"error": lambda output, target: steps[-1] if steps[-1] else bad}
     keys = BEST | {"task.name": own, "record.metric_for_best_model": "error"}
+    keys["record.greater_is_better"] = False
     result = run(keys, callbacks=[lambda progress: steps.append(progress.step)])
     assert not math.isfinite(result.metrics.eval_error[0])
     assert (result.summary["best"]["step"], result.summary["best"]["value"]) == (10, 5)

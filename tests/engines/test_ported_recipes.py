@@ -10,7 +10,6 @@ from torch.utils.data import Subset, TensorDataset
 
 import decentral
 from decentral import UserError
-from decentral.records.directions import direction_of
 
 pytestmark = pytest.mark.slow
 
@@ -45,11 +44,6 @@ def test_a_test_set_with_other_labels_is_refused_unless_they_are_converted():
     run_with(classes=[*"xyz"])
     run_with(classes=[*"bcd"], target_transform=lambda label: label + 1)
     run_with(classes=[*"bc"], targets=[1, 2] * 4)
-
-
-def test_abbreviated_accuracies_should_be_high():
-    names = ["eval_top5_worst", "acc5", "Acc@1", "top5_error", "top1_err", "laptop5"]
-    assert [direction_of(name, {}) for name in names] == [True, True, True, False, None, None]
 
 
 def test_the_advice_on_adafactor_leads_to_the_steps_of_transformers():

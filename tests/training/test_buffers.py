@@ -187,7 +187,7 @@ def test_accuracies_do_not_depend_on_the_size_of_a_pass(quick, monkeypatch, at_o
     assert task.test is not None
     inputs, target = fetch(task.test, torch.arange(length(task.test)))
     flat.takes_vmap, flat.sample_bytes = True, 1
-    found = evaluate_workers(flat, task, plan, x, buffers, [0, 1, 2, 3, 4])[1]
+    found = evaluate_workers(flat, task, plan, x, buffers)[1]
     for row in range(5):
         state = flat.state_dict(x[row], buffers[row], {})
         flat.module.load_state_dict(state)
