@@ -10,7 +10,7 @@ layer. Restoring the flag alone would keep the model from building that cache ag
 
 from collections import Counter, OrderedDict, defaultdict, deque
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import islice
 from operator import attrgetter
@@ -250,6 +250,20 @@ def load_values(model: nn.Module, loss: Any, state: Mapping[str, Any]) -> None:
             current.extend(value)
         else:
             entries[key] = value
+
+
+def stored_attributes(obj: Any) -> dict[str, Any]:
+    """Return copies of those attributes of `obj` that a checkpoint can hold."""
+    stored = {}
+    for name, value in vars(obj).items():
+        with suppress(_CannotStore):
+            stored[name] = _stored(value, for_cpu=False)
+    return stored
+
+
+def restore_attributes(obj: Any, stored: Mapping[str, Any], device: torch.device) -> None:
+    """Give `obj` its `stored_attributes`. Tensors that were not on the CPU go to `device`."""
+    vars(obj).update({name: _loaded(value, device) for name, value in stored.items()})
 
 
 def _holders(model: nn.Module, loss: Any) -> dict[str, _Holder]:
