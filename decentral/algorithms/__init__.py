@@ -1,8 +1,8 @@
 """The training methods. Each is a preset of a step rule, an averaging schedule and optional parts.
 
 A step rule is a class in rules/. It is written against a `Replica`, so the same code runs on
-stacked workers in the simulator and on one worker of a cluster. Rules are stateless: they keep
-their tensors in `replica.state`.
+stacked workers in the simulator and on one worker of a cluster. Built-in rules are stateless: they
+keep their tensors in `replica.state`.
 """
 
 import inspect

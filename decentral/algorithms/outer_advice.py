@@ -1,24 +1,18 @@
-"""Recommends DiLoCo's outer learning rate and momentum for a number of rounds and workers.
+"""The default settings of outer steps, which depend on the number of rounds and workers.
 
-The defaults of `diloco` are those of its paper. They move the model up to lr / (1 - momentum) = 7
-times as far as the workers did. That overshoots in a short run with the inner learning rate of
-DDP. `decentral plan`, `decentral profile` and the warning about the defaults take better values
-from here. benchmarks/methods/outer_settings.py has the measurements, which cover only `diloco`.
+The settings of DiLoCo's paper move the model up to lr / (1 - momentum) = 7 times as far as the
+workers did. That overshoots with the inner learning rate of DDP.
+benchmarks/methods/outer_settings.py has the measurements, which cover only `diloco`.
 """
 
-import inspect
-import math
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from decentral.algorithms.algorithm import Algorithm
 from decentral.algorithms.outer import GASLoC
 from decentral.algorithms.rules.outer_steps import OuterSteps
-from decentral.algorithms.with_everyone import diloco
 
-MAX_ROUNDS = 300  # the longest run that was measured
-# A user who sets one of these options gets no warning.
-OUTER_OPTIONS = ("lr", "momentum", "outer", "schedule")
+DILOCO_PERIOD = 500
 
 
 class OuterSettings(NamedTuple):
@@ -40,40 +34,29 @@ def outer_settings(rounds: float | None, workers: int) -> OuterSettings:
     return OuterSettings(0.7, 0.7 if rounds is None or rounds < 60 else 0.8)
 
 
-class Objection(NamedTuple):
-    """The reason why the default outer settings do not suit a run, and the recommended settings."""
+def default_keep(delay: int) -> float:
+    """Return the default share of the local model that an outer step keeps.
 
-    reason: str
-    better: OuterSettings
-
-    @property
-    def arguments(self) -> str:
-        """The recommended settings as arguments of `decentral.wrap`: `lr=0.7, momentum=0.5`."""
-        return f"lr={self.better.lr}, momentum={self.better.momentum}"
-
-    @property
-    def keys(self) -> str:
-        """The recommended settings as command-line overrides, such as `algorithm.lr=0.7`."""
-        return f"algorithm.lr={self.better.lr} algorithm.momentum={self.better.momentum}"
-
-
-def against_defaults(method: Mapping[str, Any], steps: float, workers: int) -> Objection | None:
-    """Return an objection if a DiLoCo run uses default outer settings that do not suit its length.
-
-    `method` holds the `name` and the options that the user has set. `steps` is per worker, and is
-    zero, negative or infinite if unknown.
+    With a `delay`, 0 would discard the steps that workers take during the exchange.
     """
-    if method["name"] != "diloco" or any(method.get(name) is not None for name in OUTER_OPTIONS):
-        return None
-    if workers < 2 or not 0 < steps < math.inf:
-        return None
-    period = method.get("period") or inspect.signature(diloco).parameters["period"].default
-    rounds = int(steps // period)
-    if not 0 < rounds <= MAX_ROUNDS:
-        return None
-    averages = "1 round" if rounds == 1 else f"{rounds} rounds"
-    reason = f"diloco has {averages}, for which its default outer momentum is too high"
-    return Objection(reason, outer_settings(rounds, workers))
+    return 0.5 if delay else 0.0
+
+
+def method_defaults(
+    name: str, options: Mapping[str, Any], steps: int | None, workers: int
+) -> dict[str, float]:
+    """Return the settings of outer steps that the `options` of the method `name` omit.
+
+    `steps` is the length of the run, or None if it is unknown.
+    """
+    if name in ("noloco", "sparseloco") and options.get("delay") and "keep" not in options:
+        return {"keep": default_keep(options["delay"])}
+    if name != "diloco" or options.keys() & {"momentum", "outer"}:
+        return {}
+    period = options.get("period", DILOCO_PERIOD)
+    is_valid = isinstance(period, int) and period > 0  # the options are validated later
+    rounds = steps / period if steps and is_valid and "schedule" not in options else None
+    return {"momentum": outer_settings(rounds, workers).momentum}
 
 
 def discarded_steps(algorithm: Algorithm) -> str | None:

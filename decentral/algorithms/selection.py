@@ -11,6 +11,7 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS, SCHEDULES, Algorithm, Averaging
 from decentral.algorithms.other_names import refuse_other_name
 from decentral.algorithms.outer import OUTER, choose_outer
+from decentral.algorithms.outer_advice import method_defaults
 from decentral.algorithms.schedules import Never
 from decentral.algorithms.stability import require_stable
 from decentral.config.choices import Choices
@@ -44,7 +45,7 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     compatibility is checked separately, by `method_errors` in validation.py.
     """
     chosen = config.algorithm
-    options = chosen.options
+    options = chosen.options | outer_defaults(config, config.workers)
     accepted = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
     parts = {part: options.pop(part) for part in PARTS if part in options and part not in accepted}
     if "schedule" in parts and chosen.name in SCHEDULED_BY_PERIOD:
@@ -65,6 +66,16 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     algorithm = replace(algorithm, name=chosen.name, **built, **bind(_shared, shared, "algorithm"))
     algorithm.schedule.seed = config.seed
     return algorithm
+
+
+def outer_defaults(config: Config | Choices, workers: int) -> dict[str, float]:
+    """Return the settings of outer steps that `config` omits, for a run of `workers`."""
+    steps = None
+    if isinstance(config, Config):
+        steps = config.steps
+        if config.over is not None:  # like real sites, which do not know their number
+            workers = 1
+    return method_defaults(config.algorithm.name, config.algorithm.options, steps, workers)
 
 
 def participation_of(config: Config, algorithm: Algorithm) -> Participation | None:

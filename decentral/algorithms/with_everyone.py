@@ -9,6 +9,7 @@ from typing import Any
 from decentral.algorithms.algorithm import Algorithm, local, parallel, with_ddp_recipe
 from decentral.algorithms.outer import IsoLoCo, SlowMo, choose_outer
 from decentral.algorithms.outer import diloco as diloco_step
+from decentral.algorithms.outer_advice import DILOCO_PERIOD, default_keep, outer_settings
 from decentral.algorithms.rules.fedprox import FedProx
 from decentral.algorithms.rules.outer_steps import OuterSteps
 from decentral.algorithms.rules.proxskip import ProxSkip
@@ -120,15 +121,16 @@ def slowmo(period: PositiveInt, beta: Fraction = 0.5, alpha: Positive = 1.0) -> 
     return local(Every(period), "Wang et al. 2020, arXiv 1910.00643", SlowMo(beta, alpha))
 
 
-def diloco(period: PositiveInt = 500, lr: Positive = 0.7, momentum: Fraction = 0.9) -> Algorithm:
+def diloco(
+    period: PositiveInt = DILOCO_PERIOD, lr: Positive = 0.7, momentum: Fraction | None = None
+) -> Algorithm:
     """Workers train alone for hundreds of steps, and then take an outer step together.
 
     Take it for large models on slow networks. The local optimizer is usually AdamW. The outer
-    optimizer is SGD with Nesterov momentum on the mean pseudo-gradient. The defaults are the
-    paper's. Short runs do better with less momentum, and `decentral plan --hosts` recommends a
-    value.
+    optimizer is SGD with Nesterov momentum on the mean pseudo-gradient. The default `momentum` is
+    0.5, and up to 0.8 in long runs of more than four workers. The paper uses 0.9.
     """
-    outer = diloco_step(lr, momentum)
+    outer = diloco_step(lr, outer_settings(None, 1).momentum if momentum is None else momentum)
     return local(Every(period), "Douillard et al. 2023, arXiv 2311.08105", outer)
 
 
@@ -166,13 +168,15 @@ def sparseloco(
     lr: Positive = 1.0,
     fragments: PositiveInt = 1,
     delay: Count = 0,
-    keep: Fraction = 0.0,
+    keep: Fraction | None = None,
 ) -> Algorithm:
     """DiLoCo that sends only the largest few percent of the pseudo-gradient, with two bits each.
 
     Take it on the slowest networks. The unsent remainder accumulates, and replaces outer momentum.
-    A short run ends before much of that remainder is sent.
+    A short run ends before much of that remainder is sent. The default `keep` is 0.5 with a
+    `delay`, and otherwise 0.
     """
+    keep = default_keep(delay) if keep is None else keep
     step = diloco_step(lr, momentum=0.0)
     rule = OuterSteps(step, period, fragments, delay, keep, TopKTwoBits(density), decay)
     rule.equation = "e <- decay e + phi - theta;  phi <- phi - lr mean Q(e);  e <- e - Q(e)"

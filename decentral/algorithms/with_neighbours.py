@@ -11,6 +11,7 @@ from pydantic import Field
 from decentral.algorithms.algorithm import Algorithm, gossip, with_ddp_recipe
 from decentral.algorithms.outer import GASLoC
 from decentral.algorithms.outer import diloco as diloco_step
+from decentral.algorithms.outer_advice import default_keep
 from decentral.algorithms.rules.a2cid2 import A2CiD2
 from decentral.algorithms.rules.ad_psgd import ADPSGD
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
@@ -233,13 +234,15 @@ def noloco(
     momentum: Fraction = 0.5,
     fragments: PositiveInt = 1,
     delay: Count = 0,
-    keep: Fraction = 0.0,
+    keep: Fraction | None = None,
     wire: dict[str, Any] | None = None,
 ) -> Algorithm:
     """Workers train alone, and every `period` steps take an outer step with a neighbour.
 
-    Take it when all-reduces are too slow even for DiLoCo, with the topology random_matchings.
+    Take it when all-reduces are too slow even for DiLoCo, with the topology random_matchings. The
+    default `keep` is 0.5 with a `delay`, and otherwise 0.
     """
+    keep = default_keep(delay) if keep is None else keep
     outer = diloco_step(lr, momentum, nesterov=False)
     outer.equation = "m <- beta m + lr (W theta - phi);  phi <- phi + m;  theta <- phi"
     source = "Kolehmainen et al. 2025, arXiv 2506.10911"

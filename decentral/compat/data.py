@@ -68,6 +68,24 @@ def kept_reading(task: Any, stored_format: int) -> dict[str, int]:
     return {"task.reading": 1 if stored_format <= 4 else task.options.get("reading", 2)}
 
 
+def earlier_method_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
+    """Return the changed defaults that a method's `options` omit, as they were up to 0.14."""
+    if name in ("noloco", "sparseloco") and options.get("delay") and "keep" not in options:
+        return {"keep": 0.0}
+    if name == "diloco" and not options.keys() & {"momentum", "outer"}:
+        return {"momentum": 0.9}
+    return {}
+
+
+def earlier_schedule_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
+    """Return the changed defaults that a schedule's `options` omit, as they were up to 0.14."""
+    if name == "polynomial" and "total_iters" not in options:
+        return {"total_iters": 5}
+    if name == "constant" and not options.keys() & {"factor", "total_iters"}:
+        return {"factor": 1 / 3}
+    return {}
+
+
 def is_before_0_6(stored_format: int) -> bool:
     """Return whether release 0.5 or an earlier one wrote checkpoints of this format."""
     return stored_format < 7

@@ -566,8 +566,9 @@ class Config(Keys):
     """The run ends if fewer workers than this remain; `workers: {min: 4, max: 16}` sets it."""
     on_worker_failure: Literal["replace", "shrink", "stop"] = "replace"
     """What to do when a worker fails: start a replacement, continue without it, or stop the run."""
-    on_not_finite: Literal["warn", "stop"] = "warn"
-    """What to do when a loss or model becomes infinite or NaN: warn and continue, or stop."""
+    on_not_finite: Literal["warn", "stop", "continue"] = "warn"
+    """What to do when a loss or model becomes infinite or NaN. `warn` fails only if no worker's
+    model is finite, `stop` fails at once, and `continue` never fails, as in a sweep."""
     steps: PositiveInt = 0  # until epochs.py has set it
     """The number of steps that each worker takes. Set this or `epochs`."""
     epochs: Annotated[float, Field(gt=0, le=1e9)] | None = None
@@ -622,7 +623,8 @@ class Config(Keys):
     loggers: Section[list[Named], Sequence[str | Mapping[str, Any]]] = default([])
     """Additional destinations for records, such as `[tensorboard]`; see docs/run_directory.md."""
     dtype: Literal["float32", "float64", "bfloat16"] = "float32"
-    """The precision of parameters and gradients; bfloat16 costs accuracy (docs/simulator.md)."""
+    """The precision of parameters and gradients; by default float64 if your own model has it.
+    bfloat16 costs accuracy (docs/simulator.md)."""
     sim: Section[SimConfig, None] = default(SimConfig())
     """Options of the simulator."""
     ray: Section[RayConfig, None] = default(RayConfig())

@@ -28,6 +28,7 @@ _PACKAGES = tuple(
     for folder in (os.path.dirname(os.path.dirname(__file__)), os.path.dirname(torch.__file__))
 )
 _LIBRARIES = tuple(os.path.join(sysconfig.get_path(name), "") for name in ("stdlib", "purelib"))
+_FALSE = ("no", "n", "off", "false", "f", "0", "none", "null", "disabled")
 
 
 def call_named(
@@ -155,12 +156,20 @@ def option_warnings(config: Config) -> Iterator[str]:
                     f" {parameter.default!r:.80}. To pass None, make None the default; otherwise"
                     " set the key to the value that you want"
                 )
+
+
+def check_flags(config: Config) -> None:
+    """Raise UserError if a user's function would take a text such as "no" for true."""
+    for key in FUNCTION_SECTIONS:
+        if (function := user_function(config, key)) is None:
+            continue
         for name, default in untyped_parameters(function).items():
-            value = section.options.get(name)
-            if isinstance(default, bool) and isinstance(value, str) and value:
-                yield (
-                    f"{key}.{name} is the text {value!r:.80}, which counts as true; set true or"
-                    " false, or annotate the parameter if it takes a text"
+            value = getattr(config, key).options.get(name)
+            if isinstance(default, bool) and isinstance(value, str) and value.lower() in _FALSE:
+                raise UserError(
+                    f"must be true or false; got the text {value!r}, which Python counts as true."
+                    " Set false, or annotate the parameter if it takes a text",
+                    f"{key}.{name}",
                 )
 
 

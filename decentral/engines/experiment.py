@@ -15,9 +15,11 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.independence import require_independent_workers
 from decentral.algorithms.selection import (
     choose_algorithm,
     choose_topology,
+    outer_defaults,
     participation_of,
     topology_of_members,
 )
@@ -33,9 +35,11 @@ from decentral.algorithms.validation import (
     simulated_site_errors,
     task_errors,
 )
+from decentral.config.defaults import with_options
 from decentral.config.epochs import lacks_epoch, steps_for_samples, with_samples
 from decentral.config.scaling import rescale_of, scaled_for
 from decentral.config.schema import Config
+from decentral.config.user_code import check_flags
 from decentral.engines.clock.options import clock_options
 from decentral.engines.data.batch_size import processes_of, with_batch_size
 from decentral.engines.data.evaluation_data import EvaluationData
@@ -76,7 +80,7 @@ from decentral.training.model.module_copies import cast_module, copy_module, fro
 from decentral.training.model.own_functions import with_own_functions
 from decentral.training.model.shared_memory import check_shared_memory
 from decentral.training.optim.elastic_schedule import with_fitted_schedule
-from decentral.training.optim.lr_schedules import MakeScheduler, lr_schedule
+from decentral.training.optim.lr_schedules import MakeScheduler, lr_schedule, schedule_defaults
 from decentral.training.optim.optimizers import MakeOptimizer, factories
 from decentral.training.optim.output_layers import output_layer_warnings
 from decentral.training.optim.parameter_groups import for_model
@@ -366,6 +370,7 @@ class Experiment:
 def split_task(config: Config) -> tuple[Config, Task, Split]:
     """Build the task. Return the config with its loader's batch size, the task and its split."""
     task = build_task(config.task, config.workers, config.seed)
+    config = _with_dtype_of(task, config)
     task = narrowed(task, accumulation_dtype(DTYPES[config.dtype]))
     config = with_batch_size(config, task)
     shards, validation = split_data(task, config.task, config.workers, config.seed)
@@ -374,6 +379,26 @@ def split_task(config: Config) -> tuple[Config, Task, Split]:
         processes = processes_of(config) if loaders_of(task)["train"].batch_size is None else 1
         samples = int(order.mean_batches(config.epochs or 1) * config.task.batch_size) // processes
     return config, task, Split(shards, validation, samples)
+
+
+def _with_dtype_of(task: Task, config: Config) -> Config:
+    """Return `config` with the dtype float64 if it sets none, and the user's model has that one.
+
+    Built-in tasks follow the config. A model of 16 bits trains in float32, which is more accurate.
+    """
+    is_open = "dtype" not in config.model_fields_set and config.gradient.autocast is None
+    dtypes = {p.dtype for p in task.model.parameters() if p.requires_grad}
+    if is_open and ":" in config.task.name and dtypes == {torch.float64}:
+        return config.model_copy(update={"dtype": "float64"})
+    return config
+
+
+def with_defaults(config: Config, workers: int) -> Config:
+    """Add the defaults of config/defaults.py to `config`, for a run that begins with `workers`."""
+    config = with_options(config, "algorithm", outer_defaults(config, workers))
+    if (schedule := config.lr_schedule) is None:
+        return config
+    return with_options(config, "lr_schedule", schedule_defaults(schedule.name, schedule.options))
 
 
 def _epoch_steps(config: Config, split: Split, workers: int) -> int | None:
@@ -413,6 +438,12 @@ def _scheduler_of(config: Config) -> MakeScheduler | None:
     )
 
 
+def _check_own_rule(config: Config, algorithm: Algorithm) -> None:
+    is_stacked = config.engine == "sim" and config.workers > 1
+    if is_stacked and ":" in config.algorithm.name and not algorithm.rule.asynchronous:
+        require_independent_workers(algorithm)
+
+
 def build(
     config: Config,
     topology: Topology | None = None,
@@ -438,6 +469,9 @@ def build(
     algorithm = choose_algorithm(config)
     if check:
         check_method(config, algorithm)
+    if check and not resumes:
+        check_flags(config)
+        _check_own_rule(config, algorithm)
     if config.over is not None:
         refuse(simulated_site_errors(config, algorithm))
         algorithm = through_bucket(algorithm)
@@ -454,6 +488,10 @@ def build(
         if lacks_epoch(config):
             config = with_samples(config, split.samples, initial_workers)
             config = with_fitted_schedule(config, initial_workers)
+    has_open_options = bool(outer_defaults(config, initial_workers))
+    config = with_defaults(config, initial_workers)
+    if has_open_options and config.over is None:  # only now are the steps and workers known
+        algorithm = choose_algorithm(config)
     scaled = scaled_for(config, initial_workers)
     if scaled.optimizer != config.optimizer:
         optimizers = factories(scaled.optimizer)

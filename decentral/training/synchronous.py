@@ -4,7 +4,7 @@ Engines run whole segments. A user's training loop runs one step at a time.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -28,6 +28,7 @@ from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer, load_optimizer
 from decentral.training.measurements import CHECK_EVERY, per_worker
 from decentral.training.model.changed_tensors import WorkerTensors
+from decentral.training.model.changed_values import restore_attributes, stored_attributes
 from decentral.training.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
@@ -214,8 +215,7 @@ class SynchronousReplica(Replica):
         if self._started is not None:  # its messages would overwrite the next gradient
             raise UserError(NOT_PASSED, "algorithm")
         passes.finish_step(None if self.scaling is None else self.scaling.overflowed)
-        if passes.measured.deviation is None and passes.measured.sketch is None:
-            self.record(self.x)  # the rule has not averaged in this step
+        self._record_once()
         self._repair(self)
         ends_warmup = self.is_warmup(step) and not self.is_warmup(step + 1)
         if ends_warmup or (is_last and segment.global_average and self.overlap is None):
@@ -255,6 +255,41 @@ class SynchronousReplica(Replica):
             reduction.delayed_clipping = None
         if clipping is not None:
             clipping.finish(recipe.clipping_factor(self.comm.n, k))
+
+    def mix_(self, v: Tensor) -> None:
+        """Average v in place. If v is the model, also measure it and average its buffers."""
+        if v is not self.x:
+            super().mix_(v)
+            return
+        with self._averaging_model(self.averaging):
+            super().mix_(v)
+
+    @contextmanager
+    def mixing(self, v: Tensor) -> Iterator[None]:
+        """Do `mix_(v)` during the exchanges of the context."""
+        model = self._averaging_model(self.averaging) if v is self.x else nullcontext()
+        with model, super().mixing(v):
+            yield
+
+    def mean_(self, v: Tensor, include_idle: bool = False) -> None:
+        """Replace v by its mean. If v is the model, also measure it and average its buffers."""
+        if v is not self.x:
+            super().mean_(v, include_idle)
+            return
+        with self._averaging_model(Averaging.EVERYONE):
+            super().mean_(v, include_idle)
+
+    def _averaging_model(self, averaging: Averaging) -> AbstractContextManager[None]:
+        """Record the consensus distance, and return a context that averages the buffers."""
+        self._record_once()
+        if self.rule.requires == "column-stochastic" and averaging is Averaging.NEIGHBOURS:
+            return nullcontext()  # such weights would rescale the buffers
+        return self.averaging_buffers(averaging)
+
+    def _record_once(self) -> None:
+        """Record the consensus distance, unless the rule has done so in this step."""
+        if self.passes.measured.deviation is None and self.passes.measured.sketch is None:
+            self.record(self.x)
 
     def mean_gradient(self, with_buffers: bool = False) -> Tensor:
         """Compute the mean gradient, and clip it if the rule averages gradients in every step."""
@@ -360,6 +395,8 @@ class SynchronousReplica(Replica):
             state |= self.ema.state_dict()
         if self._hooks is not None:
             state["paused"] = sorted(self._hooks.paused)
+        if not type(self._rule).step.__module__.startswith("decentral."):  # ours are stateless
+            state["rule"] = stored_attributes(self._rule)
         return state
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
@@ -385,6 +422,7 @@ class SynchronousReplica(Replica):
             self.ema.load_state_dict(state)
         if self._hooks is not None and "paused" in state:  # a resume may add hooks
             self._hooks.paused = frozenset(state["paused"])
+        restore_attributes(self._rule, state.get("rule", {}), device)
         taken = state.get("steps_taken")
         self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
         if (scheduler := self._local_optimizer.scheduler) is not None:

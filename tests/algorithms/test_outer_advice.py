@@ -1,4 +1,4 @@
-"""The rule for DiLoCo's outer settings, and the warning about the defaults."""
+"""The rule for DiLoCo's outer settings."""
 
 import json
 import re
@@ -6,56 +6,10 @@ from collections import defaultdict
 from statistics import mean
 
 import pytest
-import yaml
 
-from decentral.algorithms.outer_advice import against_defaults, outer_settings
+from decentral.algorithms.outer_advice import outer_settings
 from decentral.cli.tools.plan.quality import cost_in_words
-from tests.helpers.command_line import ROOT, call
-
-
-@pytest.mark.parametrize(
-    ("method", "steps", "workers"),
-    [
-        ({"name": "diloco", "period": 10}, 10_000, 2),
-        ({"name": "diloco", "period": 10}, 9, 2),
-        ({"name": "diloco", "period": 10}, 200, 1),
-        ({"name": "diloco", "period": 10, "lr": 0.7}, 200, 2),
-        ({"name": "diloco", "period": 10, "momentum": 0.0}, 200, 2),
-        ({"name": "diloco", "schedule": {"name": "every", "period": 1}}, 10_000, 2),
-        ({"name": "diloco", "period": 10, "outer": {"name": "slowmo"}}, 200, 2),
-        ({"name": "local_sgd", "period": 10}, 200, 2),
-    ],
-)
-def test_nothing_speaks_against_long_runs_and_settings_that_the_user_has_chosen(
-    method, steps, workers
-):
-    assert against_defaults(method, steps, workers) is None
-
-
-def test_the_arguments_in_a_warning_are_the_settings_of_the_rule_for_the_default_period():
-    found = against_defaults({"name": "diloco", "period": None, "momentum": None}, 10_499, 8)
-    assert "diloco has 20 rounds" in found.reason
-    assert eval(f"dict({found.arguments})") == outer_settings(20, 8)._asdict()
-
-
-@pytest.mark.slow
-def test_a_short_run_warns_once_with_keys_that_end_the_warning(small, tmp_path, capsys):
-    config = small | {"steps": 80, "algorithm": {"name": "diloco", "period": 8}, "topology": None}
-    (tmp_path / "short.yaml").write_text(yaml.safe_dump(config))
-
-    def said(*words):
-        return " ".join(call(capsys, "run", *words).split())
-
-    first = said(str(tmp_path / "short.yaml"), "--out", str(tmp_path / "a"), "checkpoint.every=40")
-    keys = against_defaults(config["algorithm"], 80, config["workers"]).keys
-    assert first.count("warning:") == 1
-    assert "warning: diloco has 10 rounds" in first
-    assert f"; set {keys}" in first
-    assert "warning" not in said("--resume", str(tmp_path / "a"), "steps=88")
-    better = said(str(tmp_path / "short.yaml"), "--out", str(tmp_path / "b"), *keys.split())
-    assert "warning" not in better
-    stored = yaml.safe_load((tmp_path / "b" / "config.yaml").read_text())["algorithm"]
-    assert (stored["lr"], stored["momentum"]) == outer_settings(10, config["workers"])
+from tests.helpers.command_line import ROOT
 
 
 def measured_gaps():
@@ -77,7 +31,7 @@ def measured_gaps():
     }
 
 
-def test_the_rule_beats_the_defaults_and_is_mostly_within_a_point_of_the_best_measurement():
+def test_the_rule_beats_the_papers_settings_and_is_mostly_within_a_point_of_the_best_measurement():
     gaps = measured_gaps()
     assert len(gaps) == 20
     misses = {}

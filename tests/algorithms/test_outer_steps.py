@@ -65,7 +65,7 @@ def test_outer_steps_in_host_memory_take_the_cores_of_their_process():
 
 
 def test_one_part_without_delay_is_diloco():
-    expected = run(PRESETS["diloco"](period=4), Quadratic(), 19)
+    expected = run(PRESETS["diloco"](period=4, momentum=0.9), Quadratic(), 19)
     seen = run(streaming(), Quadratic(), 19)
     np.testing.assert_allclose(seen.x, expected.x, rtol=1e-12)
     assert seen.comm.bytes_sent == expected.comm.bytes_sent

@@ -191,8 +191,8 @@ def test_diloco_by_hand():
     problem, old, u = Quadratic(), np.zeros((N, D)), 0
     for _ in range(3):
         d = old - local_steps(problem, old, 4).mean(0)
-        u = 0.9 * u + d
-        old = old - 0.7 * (d + 0.9 * u)
+        u = 0.5 * u + d
+        old = old - 0.7 * (d + 0.5 * u)
     replica = run(PRESETS["diloco"](period=4), problem, 12)
     np.testing.assert_allclose(replica.x, old, rtol=1e-12)
 

@@ -50,6 +50,7 @@ class Coordinator:
         evaluator: Evaluates the models, and has the result of the last evaluation.
         training_time: Measures the column `time_s`.
         not_finite: Description of the first non-finite loss or model, or None.
+        has_diverged: Whether the run must fail because of that, according to `on_not_finite`.
         evaluation_grace_s: The duration after which a stop interrupts an evaluation of `run`,
             which then raises EvaluationInterrupted.
         unwritten: The record of this step without its evaluation, until `mark_written` is
@@ -70,6 +71,7 @@ class Coordinator:
         self.times = times or TimeSplit(REAL_TIME.now)
         self.step = 0
         self.not_finite: str | None = None
+        self.has_diverged = False
         self.evaluation_grace_s = math.inf
         self.unwritten: Record | None = None
         self.has_new_lr = False
@@ -209,19 +211,34 @@ class Coordinator:
     def _note_not_finite(self, what: str) -> None:
         """Store `what`, a description of a NaN or infinity, if it is the first in this run.
 
-        Also warn the user if `on_not_finite` is "warn".
+        Also warn the user, unless `on_not_finite` is "stop".
         """
         if self.not_finite is None:
             self.not_finite = what
-            if self.config.on_not_finite == "warn":  # otherwise an error reports it
+            if self.config.on_not_finite == "stop":  # an error reports it
+                self.has_diverged = True
+            else:
                 warn(f"{what}; set on_not_finite=stop to end such runs")
+
+    def _check_models(self, report: Report) -> None:
+        """Note non-finite models at a record, and fail the run if no worker can recover."""
+        is_finite = np.isfinite(deviation_of(report))
+        if self.is_last_step and not is_finite.all():
+            self._note_not_finite("the model is not finite after the last step")
+        # A run with early stopping ends by itself, and has a best model to return.
+        stops_early = self.config.record.early_stopping_patience is not None
+        if is_finite.any() or stops_early or self.config.on_not_finite != "warn":
+            return
+        if self.is_last_step or not np.isfinite(report.loss).any():
+            cause = self.not_finite or "the loss is not finite"
+            self.not_finite = f"{cause}, and no worker is left with a finite model"
+            self.has_diverged = True
 
     def _record_if_due(self, segment: Segment, report: Report) -> Record | None:
         """Return the record of the current step without its evaluation, or None if none is due."""
         if not (segment.record and self._planner.records(self.step)):
             return None
-        if self.is_last_step and not np.isfinite(deviation_of(report)).all():
-            self._note_not_finite("the model is not finite after the last step")
+        self._check_models(report)
         # If the members have never changed, the passes follow from the step, so they are omitted.
         return self._recorder.record(report, self.passes if self._membership.has_changed else None)
 

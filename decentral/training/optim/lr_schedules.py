@@ -134,6 +134,15 @@ LENGTHS = {"cosine": "T_max", "one_cycle": "total_steps", "polynomial": "total_i
 AUTO = "auto"  # as a number of steps: all steps after the warm-up
 
 
+def schedule_defaults(name: str, options: dict[str, Any]) -> dict[str, Any]:
+    """Return the options that a schedule omits, and for which torch's default wastes the run."""
+    if name == "polynomial" and "total_iters" not in options:
+        return {"total_iters": AUTO}
+    if name == "constant" and not options.keys() & {"factor", "total_iters"}:
+        return {"factor": 1.0}
+    return {}
+
+
 def length_option(name: str, options: dict[str, Any]) -> str | None:
     """Return the option in `options` that says when the schedule has decayed, or None."""
     option = LENGTHS.get(name)
@@ -411,7 +420,7 @@ def lr_schedule(
             Every schedule also accepts `warmup`, the length of a linear warm-up before it starts,
             or `warmup_ratio`. `stretched_from` is the number of its own steps that fill the rest of
             the run, or of epochs that fill the whole run. A length of "auto" follows the run; that
-            is the default where torch has none.
+            is the default of cosine, one_cycle and polynomial.
         steps: the length of the run, including the warm-up.
         steps_per_epoch: the length of an epoch, if `options` count epochs.
         lrs: the configured learning rates, in the order of a list in `max_lr`.
@@ -438,6 +447,7 @@ def lr_schedule(
     original = None if in_epochs else options.get("stretched_from")
     unit, warmup, length = timing = timing_of(options, steps, steps_per_epoch)
     own = {key: value for key, value in options.items() if key not in common} | own_warmup
+    own |= schedule_defaults(name, own)
     if name in ("cosine", "one_cycle") and not {"epochs", "steps_per_epoch"} & {*own}:
         own.setdefault(LENGTHS[name], AUTO)
     own |= {key: original or length for key in LENGTHS.values() if own.get(key) == AUTO}

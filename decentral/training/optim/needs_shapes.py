@@ -94,9 +94,26 @@ def obstacle_between_steps(
             " so a resumed run would take other steps"
         )
     shifted = take_steps(first, x.add_(SHIFT), gradients[2:])
-    if (shifted - resumed_x).mean() < 0.6 * SHIFT:
+    if (shifted - resumed_x).mean() < 0.6 * SHIFT and _is_pulled_back(make, start, gradients):
         return "keeps its own copy of the parameters, which would undo the workers' averages"
     return None
+
+
+def _is_pulled_back(make: Callable[[Tensor], Optimizer], start: Tensor, gradients: Tensor) -> bool:
+    """Return whether steps lead back to parameters that an average has replaced.
+
+    Two optimizers begin at different points, and continue from the same one. A projection, such as
+    a clamp, undoes a large shift too, but treats both optimizers alike.
+    """
+    x, other_x = start.clone(), -start
+    optimizer, other = make(x), make(other_x)
+    take_steps(optimizer, x, gradients[:2])
+    take_steps(other, other_x, gradients[:2])
+    jump = x.dist(other_x)
+    x.copy_(other_x)
+    take_steps(optimizer, x, gradients[2:])
+    take_steps(other, other_x, gradients[2:])
+    return bool(x.dist(other_x) > 0.1 * jump)
 
 
 @contextmanager

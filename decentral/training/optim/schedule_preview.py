@@ -58,12 +58,6 @@ def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) 
                 f"the optimizer changes its lr to {lr:.3g}, but lr_schedule.max_lr is used"
                 " as it is; remove max_lr to peak at the optimizer's rate"
             )
-    if name == "polynomial" and "total_iters" not in options:
-        warn(
-            "lr_schedule polynomial is torch's PolynomialLR, which falls to 0 with"
-            " total_iters=5; to decay over the whole run, set lr_schedule.total_iters=auto"
-        )
-        return
     unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
     for mistake in _mistakes(config, rates, timing):
         warn(f"{mistake}; lr_schedule counts {unit}, from the end of any warm-up")
@@ -71,12 +65,6 @@ def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) 
         warn(
             "lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
             " for a linear decay, use linear_to_zero"
-        )
-    if name == "constant" and "factor" not in options:
-        warn(
-            "lr_schedule constant is torch's ConstantLR, which has a third of the rate"
-            " during any warm-up and its first total_iters steps; for the whole rate, set"
-            " lr_schedule.factor=1"
         )
 
 

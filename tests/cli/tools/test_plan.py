@@ -934,17 +934,15 @@ def test_the_command_for_hosts_shows_the_best_and_how_to_start_it(capsys, monkey
           "algorithm": {"name": method, **options}})  # fmt: skip
 
 
-def test_a_plan_for_hosts_has_the_outer_settings_of_the_rule_unless_it_is_long(capsys):
+def test_a_plan_for_hosts_has_the_outer_settings_of_the_rule(capsys):
     words = "plan", *HOSTS, "--method", "diloco", "--period", "100", "--tokens-per-step", "1e6"
     said = call(capsys, *words, "--tokens", "3e9")
     code = said[said.index("period=100") : said.index("examples/pretrain.py")]
     assert eval(f"dict({code}") == {"period": 100, **outer_settings(30, 8)._asdict()}
-    assert "few rounds: set lr={}, momentum={}".format(*outer_settings(30, 8)) in " ".join(
-        said.split()
-    )
+    assert "steps: set lr={}, momentum={}".format(*outer_settings(30, 8)) in " ".join(said.split())
     best = json.loads(call(capsys, *words, "--tokens", "3e9", "--json"))["estimates"][0]
     assert best["outer"] == outer_settings(30, 8)._asdict()
-    assert "momentum" not in call(capsys, *words, "--tokens", "31e9")
+    assert "momentum=0.8" in call(capsys, *words, "--tokens", "31e9")
 
 
 @pytest.mark.parametrize(

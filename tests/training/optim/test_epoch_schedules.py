@@ -75,7 +75,7 @@ def test_a_resume_within_an_epoch_follows_the_longer_run(tmp_path, options):
     ("schedule", "warning"),
     [
         ({"name": "every", "step_size": 2}, "stays below 1e-06"),
-        ({"name": "polynomial"}, "total_iters=auto"),
+        ({"name": "polynomial"}, None),
         ({"name": "polynomial", "total_iters": 5}, "falls to 0;"),
         ({"name": "step", "milestones": [1, 2]}, "stays below 0.002"),
         ({"name": "step", "milestones": [0.5, 24, 25], "warmup": 5}, "never drops at [0.5, 25]"),

@@ -91,18 +91,6 @@ def test_what_is_no_schedule_is_refused(small, schedule, message):
         decentral.run(small, lr_schedule=schedule)
 
 
-@pytest.mark.parametrize(
-    ("name", "option", "value"), [("constant", "factor", 1), ("polynomial", "total_iters", "auto")]
-)
-def test_a_surprising_default_of_torch_is_named_with_a_remedy(small, name, option, value):
-    small |= {"steps": 20, "record": {"every": 1}, "checkpoint": None}
-    plain = decentral.run(small, lr_schedule={"name": name, "warmup": 2})
-    assert f"lr_schedule.{option}={value}" in plain.summary["warnings"][-1]
-    mended = decentral.run(small, lr_schedule={"name": name, "warmup": 2, option: value})
-    assert not mended.summary.get("warnings")
-    assert mended.metrics.lr[6] > 2 * plain.metrics.lr[6]
-
-
 def ramp(optimizer, warmup=2):
     return lr_scheduler.LambdaLR(optimizer, lambda k: min(1, k / warmup))
 

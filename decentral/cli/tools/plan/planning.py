@@ -6,7 +6,6 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from decentral.algorithms.outer_advice import MAX_ROUNDS
 from decentral.algorithms.selection import choose_algorithm
 from decentral.algorithms.validation import check_method, check_optimizers, config_errors, refuse
 from decentral.cli.tools.plan.buckets import (
@@ -308,10 +307,8 @@ def _plan_for_hosts(options: PlanOptions) -> HostPlan:
     latency_ms = LATENCY_MS if options.latency_ms is None else options.latency_ms
     network = {"latency_ms": latency_ms, "bandwidth_gbps": options.wan_gbps}
     cluster = Cluster(hosts, compute_s, network)
-    considered = [  # longer runs keep the momentum with which the reported losses were reached
-        each.tuned(steps, hosts) if steps <= MAX_ROUNDS * (each.period or 1) else each
-        for each in candidates_for_hosts(options.method, options.period)
-    ]
+    candidates = candidates_for_hosts(options.method, options.period)
+    considered = [each.tuned(steps, hosts) for each in candidates]
     ranked = rank_for_hosts([estimate_for_hosts(c, cluster, options, steps) for c in considered])
     buckets = [
         estimate_for_bucket(

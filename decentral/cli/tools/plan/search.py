@@ -268,7 +268,7 @@ class Search:
         }
         config = load(config_of(self.base, arm.candidate), trial)
         # The user's values for these keys apply only to the config that the plan writes.
-        overrides = {"engine": "sim", "on_not_finite": "warn", "loggers": []}
+        overrides = {"engine": "sim", "on_not_finite": "continue", "loggers": []}
         config = config.model_copy(update={**overrides, "checkpoint": CheckpointConfig()})
         return Point(config, str(arm.candidate), {"lr": arm.lr}, "")
 

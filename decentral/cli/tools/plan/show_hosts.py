@@ -186,7 +186,7 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
     for e in rows:
         if (outer := e.candidate.outer) is not None:
             yield from _wrapped(
-                f"diloco with an average every {e.candidate.period} steps has few rounds: set"
+                f"diloco with an average every {e.candidate.period} steps: set"
                 f" lr={outer.lr}, momentum={outer.momentum}",
                 indent="  ",
             )

@@ -1,0 +1,213 @@
+"""The defaults that depend on the run, and the earlier defaults of stored runs."""
+
+import json
+
+import pytest
+import torch
+import yaml
+from torch import nn
+
+import decentral
+from decentral.algorithms import PRESETS
+from decentral.config.storing import to_json
+from decentral.engines.checkpoints import checkpoint_writer
+from decentral.errors import RunError, UserError
+from decentral.records.run_directory import OUTDATED
+
+RUN = {
+    "workers": 2,
+    "steps": 8,
+    "task": {"name": "quadratic", "dim": 3},
+    "optimizer": {"name": "sgd", "lr": 0.1},
+    "algorithm": {"name": "diloco", "period": 2},
+    "record": {"every": 1},
+    "checkpoint": {"every": 100},
+    "network": {"compute_ms": 1},
+}
+DELAYED = {"period": 4, "delay": 2}
+
+
+def losses(config, **keys):
+    return decentral.run(config, **keys).metrics.loss.tolist()
+
+
+@pytest.mark.parametrize(
+    ("keys", "momentum"),
+    [
+        ({}, 0.5),
+        ({"workers": 5}, 0.5),
+        ({"workers": 5, "steps": 40}, 0.7),
+        ({"workers": 5, "epochs": 60, "task.samples_per_worker": 4, "task.batch_size": 2}, 0.8),
+    ],
+)
+def test_diloco_has_the_advised_momentum(keys, momentum):
+    result = decentral.run(RUN, **keys)
+    assert result.config.algorithm.options["momentum"] == momentum
+    assert result.metrics.loss.tolist() == losses(RUN, **keys, **{"algorithm.momentum": momentum})
+
+
+def test_a_resume_with_more_steps_keeps_the_momentum(tmp_path):
+    decentral.run(RUN, workers=5, out=tmp_path)
+    longer = losses(RUN, workers=5, steps=40, out=tmp_path, auto_resume=True)
+    assert longer == losses(RUN, workers=5, steps=40, **{"algorithm.momentum": 0.5})
+
+
+@pytest.mark.parametrize("name", ["noloco", "sparseloco"])
+def test_a_delayed_outer_step_keeps_half_of_the_local_model(name):
+    config = RUN | {"algorithm": {"name": name, **DELAYED}, "topology": "ring"}
+    assert losses(config) == losses(config, **{"algorithm.keep": 0.5})
+    assert PRESETS[name](**DELAYED).rule.keep == 0.5
+    assert PRESETS[name]().rule.keep == 0
+
+
+@pytest.mark.parametrize(
+    ("schedule", "factors"),
+    [
+        ({"name": "polynomial"}, [1 - step / 8 for step in range(8)]),
+        ({"name": "constant", "warmup": 2}, [0.5] + [1] * 7),
+        ({"name": "constant", "total_iters": 2}, [1 / 3] * 2 + [1] * 6),
+    ],
+)
+def test_named_schedules_follow_the_run(schedule, factors):
+    rates = decentral.run(RUN, lr_schedule=schedule).metrics.lr
+    assert rates.tolist() == pytest.approx([0.1 * factor for factor in factors])
+
+
+def remove_option(directory, section, option):
+    """Make the run in `directory` look like one of a release that did not store `option`."""
+    config = yaml.safe_load((directory / "config.yaml").read_text())
+    del config[section][option]
+    (directory / "config.yaml").write_text(yaml.safe_dump(config))
+
+
+@pytest.mark.parametrize(
+    ("section", "keys", "option", "earlier"),
+    [
+        ("algorithm", RUN["algorithm"], "momentum", 0.9),
+        ("algorithm", {"name": "sparseloco", **DELAYED}, "keep", 0.0),
+        ("lr_schedule", {"name": "polynomial"}, "total_iters", 5),
+        ("lr_schedule", {"name": "constant"}, "factor", 1 / 3),
+    ],
+)
+def test_a_stored_run_without_the_option_keeps_the_earlier_default(
+    tmp_path, monkeypatch, section, keys, option, earlier
+):
+    def without_option(config):
+        stored = to_json(config)
+        del stored[section][option]
+        return stored
+
+    old = RUN | {section: keys | {option: earlier}}
+    with monkeypatch.context() as patch:
+        patch.setattr(checkpoint_writer, "to_json", without_option)
+        decentral.run(old, steps=4, out=tmp_path)
+    remove_option(tmp_path, section, option)
+    resumed = losses(RUN | {section: keys}, out=tmp_path, auto_resume=True)
+    assert resumed == losses(old)
+
+
+def test_a_sweep_of_an_earlier_release_adds_runs_with_its_defaults(tmp_path):
+    sweep = RUN | {"compare": {"seeds": [0]}}
+    decentral.compare(sweep, out=tmp_path)
+    (first,) = (tmp_path / "points").iterdir()
+    remove_option(first, "algorithm", "momentum")
+    stored = json.loads((first / "format.json").read_text())
+    (first / "format.json").write_text(json.dumps(stored | {"version": "0.14.0"}))
+    decentral.compare(sweep | {"compare": {"seeds": [0, 1]}}, out=tmp_path)
+    (second,) = {*(tmp_path / "points").iterdir()} - {first}
+    assert yaml.safe_load((second / "config.yaml").read_text())["algorithm"]["momentum"] == 0.9
+
+
+def test_a_sweep_recognizes_its_runs_after_their_data_have_changed(tmp_path):
+    table = tmp_path / "table.csv"
+    task = {"name": "table", "file": str(table), "batch_size": 2}
+    for shift in 0, 1:
+        table.write_text(
+            "a,label\n" + "".join(f"{(n * 7 + shift) % 5},{n % 2}\n" for n in range(20))
+        )
+        decentral.compare(RUN | {"task": task, "compare": {"seeds": [0]}}, out=tmp_path / "sweep")
+    assert len([*(tmp_path / "sweep" / OUTDATED).iterdir()]) == 1
+
+
+def regression(dtype):
+    torch.manual_seed(0)
+    x = torch.randn(8, 3, dtype=dtype)
+    return nn.Linear(3, 1).to(dtype), (x, x[:, :1].sin())
+
+
+def test_a_float64_model_trains_in_float64(tmp_path):
+    model, (x, y) = regression(torch.float64)
+    keys = {"algorithm": "parallel_sgd", "workers": 1, "task.sampling": "full"}
+    config = RUN | {"task": decentral.Task(model, nn.MSELoss(), (x, y))}
+    decentral.run(config, steps=4, out=tmp_path, **keys)
+    found = decentral.run(config, out=tmp_path, auto_resume=True, **keys).model
+    assert decentral.run(config, dtype="float32", **keys).model.weight.dtype == torch.float32
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for _ in range(8):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(x), y).backward()
+        optimizer.step()
+    torch.testing.assert_close(found.weight, model.weight, rtol=0, atol=1e-14)
+
+
+@pytest.mark.parametrize("name", ["parallel_sgd", "local_sgd", "diloco", "gossip_sgd"])
+def test_a_run_fails_once_no_worker_is_finite(tmp_path, name):
+    method = {"name": name} | ({"period": 4} if name in ("local_sgd", "diloco") else {})
+    config = RUN | {"algorithm": method, "topology": "ring", "steps": 200}
+    with pytest.raises(RunError, match=r"no worker is left with a finite model; stopped after \d "):
+        decentral.run(config, out=tmp_path, **{"optimizer.lr": 1e20})
+    assert json.loads((tmp_path / "summary.json").read_text())["status"] == "failed"
+    assert not (tmp_path / "model.pt").exists()
+
+
+def test_a_diverged_run_is_a_result_of_a_sweep(tmp_path):
+    decentral.compare(RUN | {"compare": {"grid": {"optimizer.lr": [0.1, 1e20]}}}, out=tmp_path)
+    summaries = [json.loads(path.read_text()) for path in tmp_path.glob("points/*/summary.json")]
+    assert {summary["status"] for summary in summaries} == {"done"}
+
+
+def test_a_text_that_means_false_is_refused_for_a_flag():
+    def task(workers, seed, augment=False):
+        model, data = regression(torch.float32)
+        return decentral.Task(model, nn.MSELoss(), data)
+
+    with pytest.raises(UserError, match="must be true or false; got the text 'no'"):
+        decentral.run(RUN, task={"name": task, "augment": "no", "batch_size": 2})
+    decentral.run(RUN, task={"name": task, "augment": "flips", "batch_size": 2})
+
+
+class Clamping(torch.optim.SGD):
+    def __init__(self, params, lr, momentum=0.0, weight_decay=0.0):
+        super().__init__(params, lr, momentum=momentum, weight_decay=weight_decay)
+
+    @torch.no_grad()
+    def step(self):
+        super().step()
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                parameter.clamp_(-0.2, 0.2)
+
+
+class ClampingLookahead(Clamping):
+    @torch.no_grad()
+    def step(self):
+        super().step()
+        for parameter in self.param_groups[0]["params"]:
+            slow = self.state[parameter].setdefault("slow", parameter.clone())
+            parameter.copy_(slow.lerp_(parameter, 0.5))
+
+
+def test_an_optimizer_may_project_the_weights_but_not_keep_a_copy():
+    model, (x, y) = regression(torch.float32)
+    options = {"lr": 0.1, "momentum": 0.9, "weight_decay": 0.1}
+    config = RUN | {"task": decentral.Task(model, nn.MSELoss(), (x, y))}
+    keys = {"algorithm": "parallel_sgd", "task.sampling": "full"}
+    found = decentral.run(config, optimizer={"name": Clamping, **options}, **keys).model
+    with pytest.raises(UserError, match="keeps its own copy"):
+        decentral.run(config, optimizer={"name": ClampingLookahead, "lr": 0.1}, **keys)
+    optimizer = Clamping(model.parameters(), **options)
+    for _ in range(8):
+        optimizer.zero_grad()
+        nn.functional.mse_loss(model(x), y).backward()
+        optimizer.step()
+    torch.testing.assert_close(found.weight, model.weight)
