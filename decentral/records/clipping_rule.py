@@ -7,6 +7,7 @@ sweeps and reports give such runs the key, so that they keep their rule.
 from collections.abc import Mapping
 from typing import Any
 
+from decentral.config.defaults import with_earlier_defaults
 from decentral.config.reading import Source, load, open_config
 from decentral.config.schema import Config
 
@@ -27,8 +28,8 @@ def lacks_key(stored: Mapping[str, Any]) -> bool:
 
 
 def load_stored(source: Source) -> Config:
-    """Load the config that a run has stored, with the rule by which the run has clipped."""
-    config = load(source)
+    """Load the config that a run has stored, with its rule of clipping and its defaults."""
+    config = with_earlier_defaults(load(source))
     is_old = may_matter(config) and lacks_key(open_config(source)[0])
     return load(config, {KEY: True}) if is_old else config
 

@@ -17,6 +17,7 @@ from decentral.config.changes import (
     check_changes,
     is_learning_rate,
 )
+from decentral.config.defaults import with_stored_defaults
 from decentral.config.epochs import (
     lacks_epoch,
     schedule_length,
@@ -501,6 +502,7 @@ def _is_close(old: Any, new: Any) -> bool:
 
 def with_stored_keys(before: Config, config: Config, initial_workers: int) -> Config:
     """Add the keys that decentral has set in `before`, which a restarted script does not have."""
+    config = with_stored_defaults(config, before)
     stored: dict[str, Any] = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
     stored |= clipping_rule.inherited(config, before.gradient.clip_before_average)
     if config.optimizer.train_loss_module is None:
@@ -575,6 +577,7 @@ def check_same_config(before: Config, now: Config, same_files: Mapping[str, str]
     moved file does not count as a change.
     """
     before = with_objects(before, now)
+    now = with_stored_defaults(now, before)
     if _is_rescaled(before, now, before.workers):
         now = _with_optimizer_of(before, now)
     _check_same_keys(before, now, same_files)

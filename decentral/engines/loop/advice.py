@@ -7,7 +7,7 @@ import torch
 
 from decentral.algorithms import PRESETS
 from decentral.algorithms.adam_advice import short_second_moment
-from decentral.algorithms.outer_advice import against_defaults, discarded_steps
+from decentral.algorithms.outer_advice import discarded_steps
 from decentral.config.epochs import steps_for_samples
 from decentral.config.user_code import option_warnings
 from decentral.engines.checkpoints import task_file
@@ -23,7 +23,7 @@ from decentral.training.optim.optimizers import (
 )
 from decentral.training.optim.parameter_groups import describe_split
 from decentral.training.optim.schedule_preview import preview
-from decentral.utils.messages import receiver, say, warn
+from decentral.utils.messages import say, warn
 
 
 def announce(experiment: Experiment, resumes: bool) -> None:
@@ -31,7 +31,7 @@ def announce(experiment: Experiment, resumes: bool) -> None:
     for warning in option_warnings(experiment.config):
         warn(warning)
     _about_training(experiment, resumes)
-    _about_method(experiment, resumes)
+    _about_method(experiment)
     if (resumes or experiment.config.engine == "ray") and (gaps := task_file.unchecked(experiment)):
         say(f"cannot verify that every process has the same data: {gaps}")
 
@@ -107,7 +107,7 @@ def _about_loader(experiment: Experiment) -> None:
         say("diagnostics draw random batches of the sampler's samples, and not its own batches")
 
 
-def _about_method(experiment: Experiment, resumes: bool) -> None:
+def _about_method(experiment: Experiment) -> None:
     """Point out settings that suit the method badly, or that the method ignores."""
     config, algorithm = experiment.config, experiment.algorithm
     steps = config.algorithm.options.get("steps") if config.algorithm.name in PRESETS else None
@@ -137,11 +137,6 @@ def _about_method(experiment: Experiment, resumes: bool) -> None:
             "idle workers take part in each all-reduce, with the weight 0; bytes_sent and"
             " sim_time_s count only the drawn workers and a server"
         )
-    advice = against_defaults(config.algorithm.model_dump(), config.steps, config.workers)
-    if advice and resumes:  # a resumed run cannot change these keys, so warn only in the summary
-        receiver().warnings.append(f"{advice.reason}; set {advice.keys}")
-    elif advice:
-        warn(f"{advice.reason}; set {advice.keys}")
 
 
 def _about_recipe(experiment: Experiment) -> None:

@@ -343,4 +343,4 @@ class TrainingLoop:
 
     @property
     def _has_diverged(self) -> bool:
-        return self._coordinator.not_finite is not None and self._config.on_not_finite == "stop"
+        return self._coordinator.has_diverged
