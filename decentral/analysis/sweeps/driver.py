@@ -44,6 +44,7 @@ from decentral.analysis.sweeps.warnings import (
 from decentral.analysis.sweeps.winners import write_winners
 from decentral.compat.sweeps import began_with_0_12
 from decentral.config import own_code
+from decentral.config.defaults import with_earlier_defaults
 from decentral.config.options import allowed
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
@@ -65,6 +66,7 @@ from decentral.records.run_directory import (
     is_run,
     locked,
     read_code,
+    read_version,
     write_atomically,
 )
 from decentral.tasks import Stream, length
@@ -198,6 +200,15 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
         return comparison
 
 
+def _with_first_defaults(jobs: list[Job], directory: Path) -> list[Job]:
+    """Give `jobs` the defaults of the release that began the sweep in `directory`."""
+    records = directory.glob("points/*/metrics.jsonl")
+    if all(read_version(path.parent) >= (0, 15) for path in records):
+        return jobs
+    points = [replace(job.point, config=with_earlier_defaults(job.point.config)) for job in jobs]
+    return [job._replace(point=point) for job, point in zip(jobs, points, strict=True)]
+
+
 def _jobs(points: Iterable[Point], run_dirs: Mapping[str, Path]) -> list[Job]:
     return [Job(point, run_dirs[point.identity]) for point in points]
 
@@ -237,7 +248,7 @@ def _run_unfinished(
     with ExitStack() as stack:
         stack.callback(observer.end)
         runner = stack.enter_context(closing(_runner(sweep)))
-        run_jobs(runner, jobs, done, observer)
+        run_jobs(runner, _with_first_defaults(jobs, sweep.directory), done, observer)
     content = cache(data_files.content)
     if any(job.point.identify(content) != job.point.identity for job in jobs):
         warn(

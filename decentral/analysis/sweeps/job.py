@@ -71,19 +71,20 @@ def run(job: Job, threads: int) -> str | None:
 
     torch.set_num_threads(threads)
     directory = job.directory
+    config = job.point.config
+    if config.on_not_finite == "warn":  # a run that diverges is a result of the sweep
+        config = config.model_copy(update={"on_not_finite": "continue"})
     started = time.perf_counter()
     try:
         warnings = [] if job.driver_task is None else verify(job.driver_task)
         if job.resumes:
-            execute(job.point.config, directory, job.watcher, auto_resume=True, warnings=warnings)
+            execute(config, directory, job.watcher, auto_resume=True, warnings=warnings)
         elif job.point.budget is not None:
             remove(directory)
-            run_within(
-                job.point.config, job.point.budget, directory, job.watcher, warnings=warnings
-            )
+            run_within(config, job.point.budget, directory, job.watcher, warnings=warnings)
         else:
             remove(directory)
-            execute(job.point.config, directory, job.watcher, warnings=warnings)
+            execute(config, directory, job.watcher, warnings=warnings)
         _clear_automatic_checkpoint(job)
     except Exception as error:
         message = " ".join(f"{type(error).__name__}: {error}".split())

@@ -27,12 +27,14 @@ from decentral.analysis.sweeps.spec import (
     uses_topology,
     without_unused_topology,
 )
+from decentral.config.defaults import with_earlier_defaults, with_stored_defaults
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config
-from decentral.config.storing import to_json
+from decentral.config.storing import options_of, to_json
 from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER, Checkpoints
 from decentral.engines.clock.options import describes_network
+from decentral.engines.experiment import with_defaults
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget
@@ -41,6 +43,7 @@ from decentral.records.run_directory import (
     OUTDATED,
     open_file,
     read_summary,
+    read_version,
     remove,
     write_atomically,
 )
@@ -275,7 +278,7 @@ def _read_stored_point(
         `(config, (budget, length))`. `length` is the relative training length of a one-machine
         reference run, and None for other runs.
     """
-    config = load_stored(path / "config.yaml")
+    config = _planned_config(path, points)
     record = read_budget(path)
     # Without `compare.one_machine`, a user-defined method may have a name like One-machine.
     has_one_machine = any(point.length is not None for point in points)
@@ -283,6 +286,21 @@ def _read_stored_point(
     if record is None:
         return config, (None, length)
     return record.planned_config(config), (record.budget, length)
+
+
+def _planned_config(path: Path, points: Sequence[Point]) -> Config:
+    """Read the config of the run in `path`, without the defaults that the run has added."""
+    stored = load_stored(path / "config.yaml")
+    planned = next((p.config for p in points if p.method == stored.name), stored)
+    if (stored.on_not_finite, planned.on_not_finite) == ("continue", "warn"):
+        stored = stored.model_copy(update={"on_not_finite": "warn"})
+    added = options_of(with_defaults(planned, planned.workers)).keys() - options_of(planned).keys()
+    if not added:
+        return stored
+    bare = load(stored, dict.fromkeys(added))
+    is_old = read_version(path) < (0, 15)
+    completed = with_earlier_defaults(bare) if is_old else with_defaults(bare, bare.workers)
+    return bare if options_of(completed) == options_of(stored) else stored
 
 
 def _has_content_identity(point: Point) -> bool:
@@ -317,7 +335,8 @@ def update(points: Sequence[Point], places: dict[str, Path]) -> None:
         with open_file(place / "config.yaml") as file:
             text = file.read().decode(errors="replace")
         if is_new or any(path not in text for path in paths):
-            config, stored = point.config, load(place / "config.yaml")
+            stored = load_stored(place / "config.yaml")
+            config = with_stored_defaults(point.config, stored)
             if stored.task.batch_size != config.task.batch_size:  # that of a DataLoader
                 config = load(config, {"task.batch_size": stored.task.batch_size})
             if point.budget is not None:
