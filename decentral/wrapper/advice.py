@@ -11,62 +11,11 @@ from torch import nn
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.adam_advice import short_second_moment
-from decentral.algorithms.outer_advice import against_defaults, discarded_steps
-from decentral.config.choices import Choices
+from decentral.algorithms.outer_advice import discarded_steps
 from decentral.training.ddp_recipe import unconverted_note
 from decentral.utils.messages import warn_once
-from decentral.wrapper.bucket import Bucket
 from decentral.wrapper.core.replica_groups import ReplicaGroups
 from decentral.wrapper.core.user_optimizers import innermost
-from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.site.site import SiteStrategy
-
-
-def warn_of_outer_defaults(
-    optimizer: AveragingOptimizer,
-    algorithm: str | Mapping[str, Any],
-    options: Mapping[str, Any],
-    steps: float,
-) -> None:
-    """Warn if the outer optimizer's default settings are a poor fit for the run's length.
-
-    Trainer integrations call this on every rank after `wrap`. Sites are skipped, because a site's
-    own step count does not determine the length of the run (see `warn_of_short_job`).
-
-    `algorithm` and `options` are as passed to `wrap`, and may include its other arguments. `steps`
-    is this worker's total number of optimizer steps: infinite or at most 0 if unknown.
-    """
-    if optimizer.site is None:
-        named = algorithm if isinstance(algorithm, Mapping) else {"name": algorithm}
-        warn_of_short_training({**named, **options}, steps, optimizer.strategy.replica_groups)
-
-
-def warn_of_short_training(
-    method: Mapping[str, Any], steps: float, replica_groups: ReplicaGroups
-) -> None:
-    """Warn if DiLoCo's default outer settings do not suit a run of `steps` steps per worker.
-
-    `method` holds the method's name and options, as in a config.
-    """
-    if advice := against_defaults(method, steps, len(replica_groups.workers)):
-        _warn(replica_groups, f"In this run, {advice.reason}. Add {advice.arguments}")
-
-
-def warn_of_short_job(site: SiteStrategy, choices: Choices, over: Bucket) -> None:
-    """Warn if DiLoCo's default outer settings do not suit the `total_steps` of a run with sites.
-
-    The warning is given only before any site has trained. The number of sites is not known by then,
-    so this assumes the minimum, which gives the most rounds.
-    """
-    if site.total_steps is None or site.machine is None or site.machine.trained()[0] > 0:
-        return
-    sites = max(2, over.quorum)
-    if advice := against_defaults(choices.algorithm.model_dump(), site.total_steps / sites, sites):
-        _warn(
-            site.replica_groups,
-            f"With {sites} sites, {advice.reason}. Add {advice.arguments} at all sites, and begin"
-            " in an empty folder: a run keeps its settings",
-        )
 
 
 def warn_of_discarded_steps(algorithm: Algorithm, replica_groups: ReplicaGroups) -> None:

@@ -20,7 +20,6 @@ from decentral.network.transport import Transport
 from decentral.wrapper.accelerated import follow_accelerators
 from decentral.wrapper.advice import (
     warn_of_discarded_steps,
-    warn_of_short_job,
     warn_of_short_second_moment,
     warn_of_unconverted_optimizer,
 )
@@ -150,7 +149,6 @@ def wrap(
     if over is not None:
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
         strategy = SiteStrategy(trained, user_optimizers, chosen, bucket, checked.same, seed)
-        warn_of_short_job(strategy, checked.choices, bucket)
     elif Launched.current is not None:
         strategy = ElasticPeers(
             trained,

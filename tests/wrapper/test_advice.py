@@ -1,6 +1,6 @@
 """`wrap` warns of settings that cost loss."""
 
-import math
+import shutil
 from contextlib import contextmanager
 
 import pytest
@@ -9,9 +9,7 @@ import torch.distributed as dist
 from torch import nn
 
 import decentral
-from decentral.algorithms.outer_advice import outer_settings
 from decentral.utils.messages import sent_to
-from decentral.wrapper import advice
 from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
@@ -48,27 +46,6 @@ def test_the_first_rank_warns_of_a_short_second_moment_in_the_group_of_the_embed
     assert [silent, *other] == [[]] * 3
 
 
-def warnings_of_a_trainer(rank, cases):
-    found = []
-    for algorithm, options, steps in cases:
-        with listening() as said:
-            optimizer = wrapped(algorithm, **options)
-            for _ in range(2):
-                advice.warn_of_outer_defaults(optimizer, algorithm, options, steps)
-        found.append(said)
-    return found
-
-
-def test_a_trainer_warns_once_if_it_knows_that_its_run_is_short():
-    short = [("diloco", {"period": 10}, 200), ({"name": "diloco", "period": 10}, {"seed": 1}, 200)]
-    others = [("diloco", {"period": 10}, steps) for steps in (-1, math.inf, 1e6)]
-    first, second = run_on_ranks(2, warnings_of_a_trainer, short + others)
-    (text,), (same,), *silent = first
-    assert "diloco has 20 rounds" in text
-    assert text.endswith("Add lr={}, momentum={}.".format(*outer_settings(20, 2)))
-    assert (same, silent, second) == (text, [[]] * 3, [[]] * 5)
-
-
 @pytest.fixture
 def folder(tmp_path):
     """For a site in this process."""
@@ -76,26 +53,21 @@ def folder(tmp_path):
     dist.destroy_process_group()
 
 
-def test_a_site_warns_of_a_short_job_only_before_its_first_round(folder):
-    over = decentral.Bucket(folder, total_steps=200)
-    with listening() as said:
-        optimizer = wrapped("diloco", period=5, over=over)
-        advice.warn_of_outer_defaults(optimizer, "diloco", {"period": 5}, 200)  # as a trainer does
-    (text,) = said
-    assert "With 2 sites, diloco has 20 rounds" in text
-    for _ in range(5):
+def test_a_site_that_omits_the_outer_momentum_has_that_of_its_bucket(folder):
+    def first_outer_step(**options):
+        optimizer = wrapped("diloco", period=1, over=decentral.Bucket(folder), **options)
+        bias = optimizer.param_groups[0]["params"][1]
+        before = bias.detach().clone()
         for parameter in optimizer.param_groups[0]["params"]:
             parameter.grad = torch.ones_like(parameter)
         optimizer.step()
-    optimizer.close()
-    with listening() as said:
-        wrapped("diloco", period=5, over=over).close()
-    assert said == []
+        optimizer.close()
+        return (before - bias.detach())[0].item()
 
-
-@pytest.mark.parametrize(("steps", "options"), [(None, {}), (200, {"momentum": 0.9})])
-def test_a_site_without_an_end_or_with_settings_of_its_own_is_not_warned(folder, steps, options):
-    with listening() as said:
-        over = decentral.Bucket(folder, total_steps=steps)
-        wrapped("diloco", period=5, over=over, **options).close()
-    assert said == []
+    # Nesterov's first step is lr (1 + momentum) times the pseudo-gradient of 0.1.
+    assert first_outer_step() == pytest.approx(0.07 * 1.5, rel=1e-4)
+    with pytest.raises(decentral.UserError, match=r"momentum is 0\.5 there but 0\.9 here"):
+        first_outer_step(momentum=0.9)
+    shutil.rmtree(folder)
+    first_outer_step(momentum=0.9)
+    assert first_outer_step() == pytest.approx(0.07 * (1 + 0.9 * 1.9), rel=1e-4)

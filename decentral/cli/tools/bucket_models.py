@@ -145,7 +145,7 @@ class _Models:
 
     def _algorithm(self) -> Algorithm:
         """Build the run's method. Only presets are allowed, because the bucket may be untrusted."""
-        method = {k.removeprefix("algorithm."): v for k, v in self.run.same.items() if "." in k}
+        method = joining.method_of(self.run)
         if not isinstance(method.get("name"), str) or method["name"] not in PRESETS:
             raise UserError(
                 f"the run uses a custom method, {method.get('name')!r:.80}, which this command"

@@ -21,7 +21,6 @@ from decentral.records.retention import check_room
 from decentral.records.storage import Storage, StorageError
 from decentral.tasks.checks.fingerprint import FIRST_EPOCH
 from decentral.utils.messages import warn_once
-from decentral.wrapper.advice import warn_of_short_training
 from decentral.wrapper.checkpoint import Stateful, load_peers, save_peers
 from decentral.wrapper.core.loaders import MAX_IDLE_BATCHES, Source
 from decentral.wrapper.elastic import ElasticPeers, Launched
@@ -162,10 +161,6 @@ class Worker:
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
             load_peers(request.checkpoint, peers.module, peers, others)
-        if peers.steps == 0:
-            warn_of_short_training(
-                peers.choices.algorithm.model_dump(), steps, peers.replica_groups
-            )
         self._count_bytes(peers)
         self._sent_at_record = min(self._sent_at_record, self._sent)  # a new worker has a peer's
         if self.process == 0:

@@ -9,6 +9,10 @@ import torch
 from pydantic import ValidationError
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.outer_advice import method_defaults
+from decentral.algorithms.selection import choose_algorithm
+from decentral.compat.data import earlier_method_defaults
+from decentral.config.choices import choices_of
 from decentral.errors import RunError, UserError
 from decentral.network.agreement import differing
 from decentral.records.storage import Damaged, StorageError
@@ -89,9 +93,12 @@ def begin_or_join(store: Store, proposed: Run) -> Run:
     Raises:
         UserError: If the existing run has a different model, method, or step or token limit.
     """
-    create(store, RUN, proposed)
+    method = _method_as_given(proposed)
+    defaults = _as_settings(method_defaults(method.get("name", ""), method, None, 1))
+    create(store, RUN, proposed.model_copy(update={"same": proposed.same | defaults}))
     run = open_run(store)
-    stored, wanted = _shared_settings(run), _shared_settings(proposed)
+    stored = _as_settings(method_of(run)) | _shared_settings(run)
+    wanted = _shared_settings(proposed) | {key: stored.get(key) for key in defaults}
     if run.format == FORMAT:
         for total in ("total_steps", "total_tokens"):
             if getattr(proposed, total) is not None:
@@ -108,6 +115,27 @@ def begin_or_join(store: Store, proposed: Run) -> Run:
         create(store, UPGRADE, upgrade.continued(proposed))
         run = open_run(store)
     return run
+
+
+def method_of(run: Run) -> dict[str, Any]:
+    """Return the name and the options of the run's method, with the defaults that it began with."""
+    method = _method_as_given(run)
+    return method | earlier_method_defaults(method.get("name", ""), method)
+
+
+def with_settings_of(run: Run, algorithm: Algorithm) -> Algorithm:
+    """Return a site's `algorithm` with the outer settings of `run`, which the site may omit."""
+    if algorithm.name not in ("diloco", "sparseloco"):
+        return algorithm
+    return choose_algorithm(choices_of(workers=1, optimizer="sgd", algorithm=method_of(run)))
+
+
+def _method_as_given(run: Run) -> dict[str, Any]:
+    return {key.removeprefix("algorithm."): value for key, value in run.same.items() if "." in key}
+
+
+def _as_settings(options: Mapping[str, Any]) -> dict[str, Any]:
+    return {f"algorithm.{name}": value for name, value in options.items()}
 
 
 def _shared_settings(run: Run) -> dict[str, Any]:

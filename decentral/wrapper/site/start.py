@@ -102,7 +102,7 @@ def join(
     try:
         run = joining.begin_or_join(patient, proposed)
         create(patient, buffers_file(run.id), Buffers(names=buffers))
-        plan = joining.plan_for(run, algorithm)
+        plan = joining.plan_for(run, joining.with_settings_of(run, algorithm))
         fragments = joining.fragments_of(run, plan)
         heads = [
             joining.take_model(patient, run, number, fragment, weights, id)

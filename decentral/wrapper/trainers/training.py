@@ -18,7 +18,6 @@ from decentral.algorithms.algorithm import DDP_WARMUP, steps_of_warmup
 from decentral.errors import UserError
 from decentral.network.agreement import find_disagreement, gather
 from decentral.utils.messages import warn
-from decentral.wrapper.advice import warn_of_outer_defaults
 from decentral.wrapper.checkpoint import Stateful, load_source, save
 from decentral.wrapper.core.mean import Copy, Mean
 from decentral.wrapper.core.state import clear_method_state
@@ -116,7 +115,6 @@ class Training:
         self.strategy = strategy = self.optimizer.strategy
         self.site = self.optimizer.site
         self.has_others = len(strategy.replica_groups.workers) > 1
-        warn_of_outer_defaults(self.optimizer, arguments.algorithm, arguments.options, steps)
         if folder is not None and has_workers:
             self._load_workers(folder)
         elif folder is not None and self.site is None:

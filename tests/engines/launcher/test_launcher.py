@@ -161,12 +161,6 @@ def test_a_launched_run_equals_one_by_hand(launch, tmp_path):
     np.testing.assert_allclose(results[0][0], models[0].weight.tolist(), rtol=1e-12)
 
 
-def test_a_short_launched_run_of_diloco_warns_of_the_default_momentum(launch, tmp_path):
-    first, second = launch(partial(warnings_of, Loop(tmp_path, steps=8, method="diloco")), 2)
-    assert (len(first), second) == (1, [])
-    assert "diloco has 2 rounds" in first[0]
-
-
 def with_dropout_and_augmentation(ignores_number, worker):
     model = nn.Sequential(nn.Dropout(), nn.Linear(4, 10))
     inner = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -192,12 +186,6 @@ def test_augmentation_does_not_hide_that_workers_get_the_same_batches(
     launch(partial(with_dropout_and_augmentation, ignores_number), 2, out=tmp_path / "run")
     summary = json.loads((tmp_path / "run" / "summary.json").read_text())
     assert sum("same batches" in each for each in summary.get("warnings", ())) == ignores_number
-
-
-def warnings_of(loop, worker):
-    with mock.patch("decentral.wrapper.advice.warn_once") as warn:
-        loop(worker)
-    return [call.args[0] for call in warn.call_args_list]
 
 
 @pytest.mark.parametrize(
