@@ -56,12 +56,12 @@ def main(
                 "parameters"
             ]
         )
-        for method in ("diloco", "local_sgd"):
+        for method, outer in ("diloco", {"momentum": 0.9}), ("local_sgd", {}):
             waiting: list[float] = []
             for way, (over, models) in WAYS.items():
                 gbps = 8e-9 * size * models / (0.95 * period * STEP_S)
                 keys = config | {
-                    "algorithm": {"name": method, "period": period},
+                    "algorithm": {"name": method, "period": period, **outer},
                     "network": {"compute_ms": 1e3 * STEP_S, "bandwidth_gbps": gbps},
                     "over": {"quorum": SITES, **over},
                 }
