@@ -246,7 +246,7 @@ def test_a_run_that_diverges_ends_with_null_in_its_records(small, tmp_path, algo
     """Values become infinite, and then NaN. JSON has neither."""
     small |= {"steps": 80, "dtype": "float32", "optimizer": {"name": "sgd", "lr": 10.0}}
     small["algorithm"] = algorithm
-    result = decentral.run(small, out=tmp_path)
+    result = decentral.run(small, out=tmp_path, on_not_finite="continue")
     assert not math.isfinite(result.metrics.loss.iloc[-1])
 
     def refuse(constant):
@@ -350,7 +350,9 @@ def test_a_model_that_is_not_finite_after_the_last_step_is_reported(small, monke
 
     monkeypatch.setattr("decentral.tasks.build.TASKS", {"mine": make})
     small |= {"task": {"name": "mine", "batch_size": 2}, "steps": 1}
-    result = decentral.run(small)
+    with pytest.raises(decentral.RunError, match="no worker is left with a finite model"):
+        decentral.run(small)
+    result = decentral.run(small, on_not_finite="continue")
     assert result.metrics.loss.tolist() == [1.0]
     assert result.summary["not_finite"] == "the model is not finite after the last step"
 

@@ -202,7 +202,7 @@ def test_a_metric_that_returns_nan_has_not_failed():
 
 def test_a_metric_that_rejects_a_diverged_model_does_not_fail_the_run(tmp_path):
     task = Task(nn.Linear(5, 5), mean_square, (X, Y), (X, Y), metrics={"auc": auc})
-    keys = {"steps": 9, "optimizer.lr": 1e200, "on_not_finite": "warn"}
+    keys = {"steps": 9, "optimizer.lr": 1e200, "on_not_finite": "continue"}
     summary = decentral.run(config_of(task), out=tmp_path, **keys).summary
     assert "the metric auc is NaN" in str(summary["warnings"])
     assert "evaluation_error" not in summary
