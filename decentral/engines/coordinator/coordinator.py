@@ -222,12 +222,13 @@ class Coordinator:
 
     def _check_models(self, report: Report) -> None:
         """Note non-finite models at a record, and fail the run if no worker can recover."""
-        is_finite = np.isfinite(deviation_of(report))
-        if self.is_last_step and not is_finite.all():
+        deviation = deviation_of(report)
+        if self.is_last_step and not np.isfinite(deviation).all():
             self._note_not_finite("the model is not finite after the last step")
         # A run with early stopping ends by itself, and has a best model to return.
         stops_early = self.config.record.early_stopping_patience is not None
-        if is_finite.any() or stops_early or self.config.on_not_finite != "warn":
+        is_lost = np.isnan(deviation).all()  # the distances of huge but finite models are infinite
+        if not is_lost or stops_early or self.config.on_not_finite != "warn":
             return
         if self.is_last_step or not np.isfinite(report.loss).any():
             cause = self.not_finite or "the loss is not finite"
