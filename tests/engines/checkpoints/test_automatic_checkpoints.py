@@ -304,7 +304,8 @@ def test_a_run_that_starts_again_prints_how_to_continue_the_old_one(tmp_path, mo
 @pytest.mark.parametrize("every", [None, 6])
 def test_a_diverged_run_continues_with_a_lower_rate(tmp_path, every):
     keys = {"checkpoint.every": every, "optimizer": {"name": "sgd", "lr": 1e20}}
-    assert not decentral.run(CONFIG, out=tmp_path, **keys).model.weight.isfinite().any()
+    with pytest.raises(decentral.RunError, match="no worker is left with a finite model"):
+        decentral.run(CONFIG, out=tmp_path, **keys)
     result = decentral.resume(tmp_path, watcher=(diary := Diary()), **{"optimizer.lr": 0.1})
     assert ("begin", 20, 12) in diary.entries
     assert result.model.weight.isfinite().all()
