@@ -11,7 +11,7 @@ from decentral.cli.tools.plan.candidates import Candidate
 from decentral.engines.clock.clock import Clock
 
 TOGETHER = {"quorum": 4, "grace_s": 0, "delay": 0}
-DILOCO = {"name": "diloco", "period": 10}
+DILOCO = {"name": "diloco", "period": 10, "momentum": 0.9}
 
 
 def config(**changes):
