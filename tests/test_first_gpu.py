@@ -12,6 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 import decentral
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.network.checksums import checksum
+from decentral.tasks.batches.nests import moved, pinned
 from decentral.training.measurements import sketch, squared_distance
 from decentral.training.model.flat_model import copy_tensors
 from decentral.utils.counter_random import hash64
@@ -146,6 +147,17 @@ def stacked_kernels():
     task.model = Attention(4, 2)
     run(task)
     return Attention.fused
+
+
+def _copies_and_pins():
+    tensor = torch.ones(2, device="cuda")
+    with mock.patch.object(torch.Tensor, "to") as copy:
+        moved(tensor, "cpu", torch.float32)
+    return copy.call_args.kwargs["non_blocking"], pinned(torch.arange(2).expand(2, 2)).tolist()
+
+
+def test_a_batch_from_the_gpu_is_awaited_and_an_expanded_one_can_be_pinned():
+    assert run_on_gpu(_copies_and_pins) == (False, [[0, 1], [0, 1]])
 
 
 def test_stacked_attention_uses_the_math_kernel():

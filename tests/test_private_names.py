@@ -42,6 +42,7 @@ ALLOWED = {
     "tasks/batches/nests.py": "the documented `_make` of named tuples",
     "utils/states.py": "pytree",
     "cli/tools/profile/hooks.py": "the parameters of the older FSDP",
+    "training/model/changed_values.py": "the hooks of parameters",
     "training/model/flat_model.py": "copies many tensors or shards; non-persistent buffers",
     "training/recovery.py": "pytree",
     "training/model/module_copies.py": "the hooks of parameters",

@@ -115,6 +115,7 @@ class Experiment:
         trial: The result of trying the task, or None before that.
         keeps_shards: Whether the run was begun by a release in which workers always kept their
             shards. Such a run has no `DataOrder`.
+        is_resumed: Whether the run continues from a checkpoint.
         stored_directions: The directions of the metrics with which a resumed run has begun.
         restored_tensors: The frozen tensors that a resume has replaced in `task`, by name.
     """
@@ -138,6 +139,7 @@ class Experiment:
     initial_workers: int
     trial: Trial | None = None
     keeps_shards: bool = False
+    is_resumed: bool = False
     stored_directions: Mapping[str, bool] = field(default_factory=dict)
     restored_tensors: Mapping[str, Tensor] = field(default_factory=dict)
 

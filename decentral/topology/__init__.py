@@ -94,13 +94,17 @@ def name_or_file(source: str) -> dict[str, str]:
 
 
 def _from_file(file: str | Path, n: int | None, options: dict[str, Any]) -> nx.Graph:
-    """Read a graph file, and check that it has `n` nodes and that no options were given."""
+    """Read a graph file, and check that it has `n` nodes. Its only option is `both_ways`."""
+    options = dict(options)
+    if not isinstance(both_ways := options.pop("both_ways", False), bool):
+        raise UserError(f"must be true or false; got {both_ways!r:.80}", "topology.both_ways")
     if options:
         raise UserError(
-            f"a topology file takes no options, but got {', '.join(options)}; remove them",
+            f"a topology file takes no options except both_ways, but got {', '.join(options)};"
+            " remove them",
             key=f"topology.{next(iter(options))}",
         )
-    graph = read(file, workers=n)
+    graph = read(file, workers=n, both_ways=both_ways)
     if n not in (None, len(graph)):
         raise UserError(
             f"topology file {Path(file).name} has {len(graph)} nodes, but workers is {n}; "

@@ -33,12 +33,18 @@ MAX_NODES = 100_000
 MAX_LISTED_NODES = 20  # in a message
 
 
-def read(path: str | Path, key: str = "topology.file", workers: int | None = None) -> nx.Graph:
+def read(
+    path: str | Path,
+    key: str = "topology.file",
+    workers: int | None = None,
+    both_ways: bool = False,
+) -> nx.Graph:
     """Read a graph file, whose nodes become the workers.
 
     Nodes named 0 to n - 1 keep these numbers. Otherwise the nodes are numbered from 0 in the order
     of the file, or of `parse_links`. A node's name becomes its attribute `label`. Self-loops are
-    dropped, and parallel links are merged. Lists of links and adjacency lists are undirected.
+    dropped, and parallel links are merged. Adjacency lists are undirected, and so are the links of
+    a table, unless its column Type says Directed.
 
     Args:
         path: the file, with a suffix in `READERS` that may be followed by .gz.
@@ -46,6 +52,7 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
         workers: the expected number of nodes. In a list of links, names such as `Zurich` and
             `zurich` count as one worker, unless keeping them apart gives this number. Either way a
             warning is logged.
+        both_ways: whether to ignore the column Type of a table.
 
     Returns:
         The graph, with the nodes 0 to n - 1.
@@ -70,6 +77,9 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
         _check_size(len(graph))
         if not len(graph):
             raise ValueError("it has no nodes")
+        if (absent := graph.graph.pop("absent_directions", None)) and not both_ways:
+            graph = graph.to_directed()
+            graph.remove_edges_from([(u, v) for u, v in absent for _ in graph[u][v]])
         if parse in (parse_links, PARSE_TABLE):
             graph = _with_one_spelling(graph, path.name, workers)
         convert_units(graph)
@@ -90,12 +100,6 @@ def read(path: str | Path, key: str = "topology.file", workers: int | None = Non
         warn_once(
             f"the third column of {path.name} has no name, so it is not used; begin the file with a"
             " line such as source,target,latency_ms"
-        )
-    # Stored runs were trained with both directions, and must resume with the same graph.
-    if graph.graph.pop("one_way_links", False):
-        warn_once(
-            f"the column Type of {path.name} says Directed, but the links of a table go both ways;"
-            " for a directed graph, export it as .gexf, .graphml or .gml, or else remove the column"
         )
     return graph
 

@@ -40,7 +40,8 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
         The graph. Its nodes are in numerical order if all names are integers, and otherwise in
         order of appearance. If decentral knows none of the additional columns, the graph attribute
         `unknown_columns` lists those with numbers. Without a header, a third column becomes the
-        links' `weight`, and the graph attribute `unnamed_column` is set.
+        links' `weight`, and the graph attribute `unnamed_column` is set. `absent_directions` lists
+        the reverse of each link that goes one way according to the column Type.
 
     Raises:
         ValueError: if a line does not describe a link.
@@ -79,9 +80,9 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
         links = [(numbers[u], numbers[v], data) for u, v, data in links]
     graph.add_edges_from(links)
     pairs = {(u, v) for u, v, _ in links}
-    directed = [(u, v) for u, v, data in links if str(data.get("type")).lower() == "directed"]
-    if any((v, u) not in pairs for u, v in directed):
-        graph.graph["one_way_links"] = True
+    pairs |= {(v, u) for u, v, data in links if str(data.get("type")).lower() != "directed"}
+    if absent := [(v, u) for u, v in pairs if (v, u) not in pairs]:
+        graph.graph["absent_directions"] = absent
     if count not in (None, len(graph)):
         raise ValueError(f"its first line declares {count} nodes, but its links have {len(graph)}")
     return graph

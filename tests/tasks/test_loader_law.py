@@ -203,6 +203,19 @@ def test_epochs_cover_all_passes_of_a_sampler_that_grows():
     assert result.summary["final"]["step"] == (9 + 12 + 15) / 2
 
 
+def test_a_resume_with_more_epochs_of_a_growing_sampler_names_the_steps(tmp_path):
+    def train(**keys):
+        loader = DataLoader(Samples(8, "flat"), batch_sampler=Drawn(8, 3, makes_batches=True))
+        return run(
+            Task(nn.Linear(1, 1), width_loss, loader), out=tmp_path, auto_resume=True, **keys
+        )
+
+    train(epochs=3)
+    with pytest.raises(UserError, match=f"steps={(9 + 12 + 15 + 18 + 21 + 1) // 2} instead"):
+        train(epochs=5)
+    assert train(steps=38).summary["final"]["step"] == 38
+
+
 def test_a_list_of_numbers_that_the_model_takes_for_a_tensor_is_explained():
     with pytest.raises(UserError, match="let the data set return tensors"):
         run(Task(nn.Linear(2, 2), cross_entropy, DataLoader([([0.5, 1.5], 0)] * 8, 2)))

@@ -40,22 +40,23 @@ def test_a_third_column_is_used_or_named_in_a_warning(name, text, is_used, tmp_p
 
 
 @pytest.mark.parametrize(
-    ("rows", "warns"),
+    ("rows", "one_way"),
     [
-        ("0,1,Directed 1,2,DIRECTED 2,0,directed", True),
-        ("0,1,Directed 1,2,Undirected 2,0,", True),
-        ("0,1,Undirected 1,2,fibre", False),
-        ("0,1,Directed 1,0,Directed 1,2,Undirected", False),
+        ("0,1,Directed 1,2,DIRECTED 2,0,directed", {(0, 1), (1, 2), (2, 0)}),
+        ("0,1,Directed 1,2,Undirected 2,0,", {(0, 1)}),
+        ("0,1,Undirected 1,2,fibre", set()),
+        ("0,1,Directed 1,0,Directed 1,2,Undirected", set()),
     ],
 )
 @pytest.mark.parametrize("column", ["Type", "TYPE"])
-def test_one_way_links_in_gephis_table_cause_a_warning(column, rows, warns, tmp_path, said):
+def test_the_links_of_gephis_table_follow_its_type(column, rows, one_way, tmp_path):
     lines = [f"{row},{number},1.0" for number, row in enumerate(rows.split())]
     file = tmp_path / "edges.csv"
     file.write_text("\n".join([f"Source,Target,{column},Id,Weight", *lines]))
     graph = topologies.read(file)
-    assert not graph.is_directed()
-    assert any("says Directed" in line for line in said) == warns
+    assert graph.is_directed() == bool(one_way)
+    assert {(u, v) for u, v in graph.edges if not graph.has_edge(v, u)} == one_way
+    assert not topologies.build(file=file, both_ways=True).graphs[0].is_directed()
 
 
 @pytest.mark.parametrize("suffix", ["gexf", "graphml", "gml"])

@@ -40,11 +40,12 @@ from decentral.engines.experiment import Experiment, build, split_task
 from decentral.errors import UserError
 from decentral.records import clipping_rule, data_files, run_directory
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.tasks.task import WithLoss
+from decentral.tasks.task import WithLoss, order_of
+from decentral.topology import read
 from decentral.training.optim.elastic_schedule import shortened_options
 from decentral.training.optim.lr_schedules import check_schedule, length_option, warmup_length
 from decentral.training.optim.own_schedule import without_own_warmup
-from decentral.utils.messages import say, say_once, warn_once
+from decentral.utils.messages import muted, say, say_once, warn_once
 
 # The config keys that may change when a run is resumed.
 MAY_CHANGE = (
@@ -93,8 +94,9 @@ class Resumed(NamedTuple):
         if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
             experiment = replace(experiment, config=load(experiment.config, kept))
         self._check_added_steps(experiment)
+        self._check_added_epochs(experiment)
         directions = run_directory.read_directions(self.directory)
-        experiment = replace(experiment, stored_directions=directions)
+        experiment = replace(experiment, is_resumed=True, stored_directions=directions)
         return replace(experiment, keeps_shards=self.checkpoint.state.get("order") is None)
 
     @property
@@ -181,6 +183,19 @@ class Resumed(NamedTuple):
             f" Resume with workers={self.before.workers}, or start a new run",
             "workers",
         )
+
+    def _check_added_epochs(self, experiment: Experiment) -> None:
+        """Raise UserError if the stored mean length of an epoch does not fit the new `epochs`."""
+        before, config, order = self.before, self.config, order_of(experiment.task)
+        if order is None or before.epochs is None or config.epochs in (None, before.epochs):
+            return
+        ratio = order.mean_batches(config.epochs or 1) / order.mean_batches(before.epochs)
+        if ratio != 1 and config.steps_per_epoch == before.steps_per_epoch:
+            raise UserError(
+                f"the sampler's passes differ in length, so {config.epochs:g} epochs do not fit the"
+                f" stored steps_per_epoch. Set steps={math.ceil(ratio * config.steps)} instead",
+                "epochs",
+            )
 
     def _check_added_steps(self, experiment: Experiment) -> None:
         """Say what added steps mean for the learning rate. Raise UserError if it stays at 0."""
@@ -284,7 +299,7 @@ def _resumed_from(
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
-    changes |= _kept_ddp_warmup(before, config)
+    changes |= _kept_ddp_warmup(before, config) | _kept_links(config, newest.format)
     if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:
         changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
@@ -304,6 +319,16 @@ def _resumed_from(
         raise UserError(f"{message}; got {config.steps_per_epoch}", "steps_per_epoch")
     _check_length(newest, before, config)
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
+
+
+def _kept_links(config: Config, stored_format: int) -> dict[str, bool]:
+    """Return the override that keeps a table's links undirected, as they were up to 0.14."""
+    file = config.topology and config.topology.file
+    if file and stored_format < 15:
+        with suppress(UserError), muted():  # building the run reports on the file
+            if read(file).is_directed() != read(file, both_ways=True).is_directed():
+                return {"topology.both_ways": True}
+    return {}
 
 
 def _without_scale(stored: Mapping[str, Any]) -> dict[str, Any]:
@@ -513,6 +538,9 @@ def with_stored_keys(before: Config, config: Config, initial_workers: int) -> Co
         stored["ray.fragments_per_shard"] = before.ray.fragments_per_shard
     if config.task.name == "table" and "reading" not in config.task.options:
         stored["task.reading"] = before.task.options.get("reading")
+    if config.topology and before.topology and "both_ways" in before.topology.options:
+        options = before.topology.options | config.topology.options
+        stored["topology.both_ways"] = options["both_ways"]
     if config.lr_schedule != before.lr_schedule:
         unshortened = before.model_copy(update={"lr_schedule": config.lr_schedule})
         options = shortened_options(unshortened, initial_workers)

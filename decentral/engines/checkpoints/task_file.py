@@ -7,6 +7,9 @@ import json
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
+
+from torch.utils.data import Subset
 
 from decentral.engines.checkpoints import frozen_file
 from decentral.engines.data.batch_size import default_batch_size
@@ -24,6 +27,7 @@ from decentral.tasks.checks.fingerprint import (
     gaps,
 )
 from decentral.tasks.compiled import with_plain_names
+from decentral.tasks.task import Task, loaders_of
 from decentral.utils.messages import warn
 
 NAME = "task.json"
@@ -40,6 +44,7 @@ def content(experiment: Experiment) -> bytes | None:
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
     known["batch_size"] = config.task.batch_size
+    known["has_repeats"] = True
     if (size := default_batch_size(config, experiment.task)) is not None:
         known[LOADER_BATCH_SIZE] = size
     return json.dumps(known).encode()
@@ -73,6 +78,15 @@ def restore(directory: Path, experiment: Experiment, batch_size: int) -> Experim
     return frozen_file.restore(experiment, differing)
 
 
+def _without_repeating_sets(data: dict[str, Any], task: Task) -> dict[str, Any]:
+    """Drop the entries of held-out sets that repeat samples. Up to 0.14, each was read once."""
+    for name, loader in loaders_of(task).items():
+        indices = loader.data.indices if isinstance(loader.data, Subset) else ()
+        if name != "train" and len({*map(int, indices)}) < len(indices):
+            data = {key: value for key, value in data.items() if f" {name}" not in key}
+    return data
+
+
 def _check_unchanged(
     directory: Path, experiment: Experiment, batch_size: int, ignored: Collection[str]
 ) -> None:
@@ -90,6 +104,8 @@ def _check_unchanged(
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
             found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
+        if "has_repeats" not in stored:
+            data = _without_repeating_sets(data, experiment.task)
         model = stored["model"] | dict.fromkeys(ignored)
         frozen = {name: value for name, value in model.items() if name.startswith(FROZEN)}
         other_weights = differences(frozen, found["model"])

@@ -127,7 +127,7 @@ def describes_network(file: str) -> bool:
     An unreadable file also gives True.
     """
     try:
-        graph = read(file)
+        graph = read(file, both_ways=True)
     except UserError:
         return True
     links = {name for *_, data in graph.edges(data=True) for name in data}
@@ -196,7 +196,7 @@ def _cluster(config: Config, topology: Topology | None, resumes: bool) -> nx.Gra
         if own_file and not graph.graph.get("unknown_columns"):
             _warn_of_unused_numbers(graph, Path(own_file).name, ignored=["mixing", "weight"])
         return graph
-    graph = read(file, "network.file", config.workers)
+    graph = read(file, "network.file", config.workers, both_ways=True)
     if columns := graph.graph.get("unknown_columns"):
         error = UserError(
             f"the links of {Path(file).name} must have numbers named latency_ms or bandwidth_gbps,"

@@ -89,6 +89,7 @@ class ShardedModel(FlatModel):
                 unsharded.append((names, value))
         if dist.get_rank() == 0:
             yield from unsharded
+            yield from distinct_values(self._unsaved(self.buffers.views(buffers)))
 
     def sum_shards(self, values: Tensor) -> Tensor:
         """Sum `values` in place over the processes that share the model, and return it."""

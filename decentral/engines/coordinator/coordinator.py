@@ -32,6 +32,7 @@ from decentral.records.failures import Failure
 from decentral.records.run_directory import TRAIN_LOSS, Record
 from decentral.records.time_split import TimeSplit
 from decentral.training.measurements import deviation_of, mean_of_finite
+from decentral.training.model.flat_model import load_unsaved_buffers
 from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
 from decentral.utils.messages import say, warn
@@ -339,7 +340,8 @@ class Coordinator:
     def average_model(self, ema: bool = False) -> nn.Module:
         """Return a new module that holds the mean of the workers' models, or of their `ema`."""
         module = self._experiment.module_for_user(self._engine.changed_attributes())
-        module.load_state_dict(self._engine.average_model(module, ema))
+        state = self._engine.average_model(module, ema)
+        module.load_state_dict(load_unsaved_buffers(module, state))
         return module
 
     def state(self) -> dict[str, Any]:

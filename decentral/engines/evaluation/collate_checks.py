@@ -29,7 +29,8 @@ def check_unaugmented(experiment: Experiment) -> None:
     """Raise UserError if held-out samples would get the random augmentation of training."""
     task = experiment.task
     held_out = experiment.evaluation_data.held_out
-    if experiment.split.validation is not None and _has_random_samples(*held_out["validation"]):
+    is_new_split = experiment.split.validation is not None and not experiment.is_resumed
+    if is_new_split and _has_random_samples(*held_out["validation"]):
         raise UserError(
             "holds out training samples, but these are augmented at random. Remove it, and pass"
             " samples without augmentation as Task(..., validation=data)",

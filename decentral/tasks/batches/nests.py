@@ -77,8 +77,10 @@ def _children(nest: Any) -> Mapping[Any, Any] | None:
 def moved(nest: Any, device: str, dtype: torch.dtype) -> Any:
     """Move the tensors in `nest` to `device`, and cast the floating-point ones to `dtype`."""
     if isinstance(nest, Tensor):
-        # non_blocking has an effect only for pinned memory.
-        return nest.to(device, dtype if nest.is_floating_point() else None, non_blocking=True)
+        # A copy from a GPU must block, or the host would read it before it has arrived.
+        return nest.to(
+            device, dtype if nest.is_floating_point() else None, non_blocking=nest.is_cpu
+        )
     if isinstance(nest, PackedSequence):  # it keeps its batch sizes on the CPU
         packed = nest.to(device)  # pyright: ignore[reportArgumentType]
         return packed.to(dtype) if nest.data.is_floating_point() else packed
@@ -91,7 +93,10 @@ def pinned(nest: Any) -> Any:
     """Return `nest` with its CPU tensors in pinned memory."""
 
     def pin(leaf: Any) -> Any:
-        return leaf.pin_memory() if isinstance(leaf, Tensor) and leaf.device.type == "cpu" else leaf
+        if not (isinstance(leaf, Tensor) and leaf.is_cpu):
+            return leaf
+        is_expanded = leaf.layout is torch.strided and 0 in leaf.stride()  # which cannot be pinned
+        return (leaf.contiguous() if is_expanded else leaf).pin_memory()
 
     return map_leaves(pin, nest)
 

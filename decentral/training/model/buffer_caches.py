@@ -2,7 +2,7 @@
 
 A cache, such as a table of positions, changes together with a Python attribute of its layer that
 says what it holds. Each worker has its own attributes, so it needs its own cache too. A buffer that
-changes alone may be a statistic, and is still averaged.
+changes alone may be a statistic, and is still averaged, returned and stored.
 """
 
 from typing import Any
@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from decentral.training.model.flat_model import FlatModel
-from decentral.utils.messages import say_once, warn_once
+from decentral.utils.messages import say_once
 from decentral.utils.object_walk import PLAIN
 
 # The attribute of a layer that names its attributes which have changed together with a cache.
@@ -55,11 +55,6 @@ class BufferCaches:
                 self._separate(name, buffer, initial)
             elif not torch.equal(current, initial):
                 del self._watched[name]
-                warn_once(
-                    f"training changes the buffer {name}, which has persistent=False. It is missing"
-                    " from the saved model, and averaged unless buffers=local. If it is a cache,"
-                    " make it a plain attribute; otherwise make it persistent"
-                )
 
     def _separate(self, name: str, buffer: Tensor, initial: Tensor) -> None:
         """Replace `buffer` by a copy in all layers. The averages then carry its `initial` value."""

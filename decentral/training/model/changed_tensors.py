@@ -21,7 +21,12 @@ from decentral.network.comm import all_finite
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.changed_values import ChangedValues, load_values
-from decentral.training.model.flat_model import local, queues_of
+from decentral.training.model.flat_model import (
+    load_unsaved_buffers,
+    local,
+    queues_of,
+    unsaved_buffers,
+)
 from decentral.training.model.module_copies import is_expanded
 from decentral.training.model.user_objects import functions_of
 
@@ -103,6 +108,7 @@ def load_attributes(model: nn.Module, state: Mapping[str, Any]) -> None:
     """Load the result of `ChangedTensors.attributes`, except for the parts that `model` lacks."""
     tensors, values = _tensors_and_values(state)
     names = attribute_tensors(model).keys() & tensors.keys()
+    load_unsaved_buffers(model, {name.removeprefix("model."): t for name, t in tensors.items()})
     load_tensors(model, None, {name: tensors[name] for name in sorted(names)})
     load_values(model, None, values)
 
@@ -187,13 +193,17 @@ def attribute_tensors(model: nn.Module) -> dict[str, Tensor]:
 
 
 def changed_attributes(model: nn.Module, initial: nn.Module) -> dict[str, Any]:
-    """Return the `attribute_tensors` and Python values that differ from the `initial` model's."""
+    """Return the values that a state_dict lacks, if they differ from the `initial` model's."""
     before = attribute_tensors(initial)
     tensors = {
         name: tensor.contiguous()
         for name, tensor in attribute_tensors(model).items()
         if name in before and digest(tensor) != digest(before[name])
     }
+    buffers = unsaved_buffers(initial)
+    for name, buffer in unsaved_buffers(model).items():
+        if name in buffers and digest(buffer) != digest(buffers[name].to(buffer.dtype)):
+            tensors[f"model.{name}"] = buffer.contiguous()
     return tensors | ChangedValues(initial, None).differences(model)
 
 

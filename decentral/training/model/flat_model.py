@@ -249,7 +249,8 @@ class FlatModel:
     ) -> Iterator[tuple[list[str], Any]]:
         """Yield each value of `state_dict` with all its names, on its device and without a copy.
 
-        `counters` may also hold values for frozen parameters.
+        The buffers with `persistent=False` follow, except for caches. `counters` may also hold
+        values for frozen parameters.
         """
         views = self.parameters.views(x) | self.buffers.views(buffers) | counters
         named = *self.module.named_parameters(), *self.module.named_buffers()
@@ -258,7 +259,12 @@ class FlatModel:
             name: views[name] if name in views else tied.get(id(original), original)
             for name, original in self.module.state_dict(keep_vars=True).items()
         }
-        yield from distinct_values(state)
+        yield from distinct_values(state | self._unsaved(views))
+
+    def _unsaved(self, buffers: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        """Return those of `buffers` that have `persistent=False`, except for caches."""
+        names = (unsaved_buffers(self.module).keys() & buffers.keys()) - self.caches
+        return {name: buffers[name] for name in sorted(names)}
 
 
 def distinct_values(state: Mapping[str, Any]) -> list[tuple[list[str], Any]]:
@@ -276,6 +282,25 @@ def distinct_values(state: Mapping[str, Any]) -> list[tuple[list[str], Any]]:
 def dense_buffers(module: nn.Module) -> dict[str, Tensor]:
     """Return the buffers by name, except sparse ones."""
     return {name: b for name, b in module.named_buffers() if b.layout is torch.strided}
+
+
+def unsaved_buffers(module: nn.Module) -> dict[str, Tensor]:
+    """Return the dense buffers that the state_dict lacks, by name."""
+    unsaved = {}
+    for name, buffer in dense_buffers(module).items():
+        layer, _, key = name.rpartition(".")
+        if not is_persistent(module.get_submodule(layer), key):
+            unsaved[name] = buffer
+    return unsaved
+
+
+def load_unsaved_buffers(module: nn.Module, state: Mapping[str, Any]) -> dict[str, Any]:
+    """Load the `unsaved_buffers` from `state` unless their shape differs, and return the rest."""
+    buffers = unsaved_buffers(module)
+    for name in buffers.keys() & state.keys():
+        if state[name].shape == buffers[name].shape:
+            buffers[name].data = state[name].to(buffers[name].dtype)  # it may be an expanded view
+    return {name: value for name, value in state.items() if name not in buffers}
 
 
 def float_buffers(module: nn.Module) -> dict[str, Tensor]:

@@ -74,17 +74,23 @@ class Centered(nn.Linear):
 
 
 @pytest.mark.slow
-def test_a_statistic_that_is_not_persistent_is_averaged_with_a_warning(small):
-    x = torch.linspace(-1, 1, 32)[:, None]
-    tasks = [
-        decentral.Task(Centered(each), nn.functional.l1_loss, (x, x)) for each in (True, False)
-    ]
-    kept, lost = (
-        decentral.run(small, task={"name": task, "batch_size": 2}, checkpoint={}) for task in tasks
-    )
-    assert lost.metrics.loss.equals(kept.metrics.loss)
-    assert "warnings" not in kept.summary
-    assert "the buffer center" in lost.summary["warnings"][0]
+@pytest.mark.parametrize("engine", ["sim", "ray"])
+def test_a_statistic_that_is_not_persistent_is_returned_and_stored(
+    small, engine, tmp_path, request
+):
+    def train(persistent):
+        task = decentral.Task(Centered(persistent), nn.functional.l1_loss, (x, x))
+        keys = {"out": tmp_path / str(persistent), "auto_resume": True, "checkpoint": {}}
+        keys |= {"engine": "sim" if persistent else engine, "workers": 2}
+        return decentral.run(small, task={"name": task, "batch_size": 2}, **keys)
+
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+    x = torch.linspace(0, 1, 32)[:, None]
+    expected = train(True).model.center
+    for result in train(False), train(False):  # the second reads the finished run
+        torch.testing.assert_close(result.model.center, expected)
+        assert "warnings" not in result.summary
 
 
 def test_a_method_whose_class_closes_over_a_layer_uses_the_copy(said):

@@ -69,7 +69,7 @@ class Cluster:
                 raise UserError(message, option_of(one))
         keys = {"compute_ms", "latency_ms", "bandwidth_gbps", "all_reduce_gbps"}
         network = options.model_dump(include=keys, exclude_none=True)
-        graph = None if file is None else read(file, "--cluster", n)
+        graph = None if file is None else read(file, "--cluster", n, both_ways=True)
         if file is not None and graph is not None:
             measured = (
                 {"compute_ms"} if options.all_reduce_ms else {"compute_ms", "all_reduce_gbps"}
