@@ -6,6 +6,7 @@ the scalars of the state for each worker and parameter. Tensors stay in the opti
 """
 
 import math
+import copy
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
@@ -299,12 +300,14 @@ def step_parts(
     groups, state = optimizer.param_groups, optimizer.state
     part_groups = [group | (options or {}) | {"params": []} for group in groups]
     part_state: Any = defaultdict(dict)
-    for part in parts:
+    fillers = []
+    if parts and not type(optimizer).__module__.startswith(("torch.", "decentral.")):
+        empty = {*range(len(groups))} - {part.group for part in parts}
+        fillers = [_filler(number, parts[0]) for number in empty]
+    for part in (*parts, *fillers):
         part_groups[part.group]["params"].append(part.tensor)
         part_state[part.tensor] = part.state
-    # Functions such as `torch._foreach_add_` refuse an empty list.
-    optimizer.param_groups = [group for group in part_groups if group["params"]]
-    optimizer.state = part_state
+    optimizer.param_groups, optimizer.state = part_groups, part_state
     try:
         optimizer.step()
     finally:
@@ -312,6 +315,14 @@ def step_parts(
     for part in parts:
         part.state.update(part_state[part.tensor])  # an optimizer may replace the dict
     return part_groups
+
+
+def _filler(group: int, like: Part) -> Part:
+    """Return a part whose step is discarded. A user's optimizer may fail for an empty group."""
+    tensor = like.tensor.new_zeros(1)
+    tensor.grad = torch.zeros_like(tensor)
+    state = {k: v.new_zeros(1) if _is_array(v) else copy.deepcopy(v) for k, v in like.state.items()}
+    return Part(group, tensor, state)
 
 
 def has_counter(optimizer: Optimizer) -> bool:

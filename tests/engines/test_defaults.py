@@ -100,7 +100,7 @@ def test_a_stored_run_without_the_option_keeps_the_earlier_default(
     old = RUN | {section: keys | {option: earlier}}
     with monkeypatch.context() as patch:
         patch.setattr(checkpoint_writer, "to_json", without_option)
-        decentral.run(old, steps=4, out=tmp_path)
+        decentral.run(old, out=tmp_path, callbacks=[lambda p: p.stop() if p.step == 4 else None])
     remove_option(tmp_path, section, option)
     resumed = losses(RUN | {section: keys}, out=tmp_path, auto_resume=True)
     assert resumed == losses(old)

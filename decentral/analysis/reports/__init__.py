@@ -28,6 +28,7 @@ PAGE = "report.html"
 MAX_CURVES = 8  # curves of each condition that are visible when the page opens
 MAX_DRAWN = 24  # curves in a panel of a PNG or SVG file; with 80, the layout takes minutes
 MAX_PANELS = 12
+MAX_FILE_CHARTS = 40  # each takes about a second for its PNG and SVG files
 
 
 def write(
@@ -122,6 +123,9 @@ def write(
             f"PNG and SVG files need matplotlib, which is not installed; {install_command('plot')}"
         )
     panels = _drawn_panels(results.panels, note) if figures else []
+    if figures and len(charts) > MAX_FILE_CHARTS:
+        first = f"the first {MAX_FILE_CHARTS} of {len(charts)} charts"
+        note(f"the files in figures/ show {first}; decentral figure draws any other")
     grid_tables = grids.method_grid(results)
     stages = tables.transient_stages(results)
     verdicts = answer.for_files(results)
@@ -153,7 +157,8 @@ def write(
         if figures:
             from decentral.analysis.reports import figure_files
 
-            figure_files.write(out / PAGE, results, panels, charts, axes, topologies)
+            drawn = charts[:MAX_FILE_CHARTS]
+            figure_files.write(out / PAGE, results, panels, drawn, axes, topologies)
     except OSError as error:
         reason = error.strerror or error
         raise UserError(f"cannot write {out}: {reason}; choose another folder", "--out") from None
