@@ -19,6 +19,7 @@ from decentral.config.schema import TaskConfig
 from decentral.config.user_code import call_named, error_with_frames, import_function
 from decentral.errors import UserError
 from decentral.tasks import PARTITIONS, TASKS
+from decentral.tasks.checks.fingerprint import data_fingerprint, differing
 from decentral.tasks.checks.mistakes import check_class_labels
 from decentral.tasks.data import is_integer, labels, length, scalar_targets
 from decentral.tasks.partition import hold_out, hold_out_of_each
@@ -96,14 +97,29 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
 
 
 def _begin_first_epoch(task: Task, seed: int) -> None:
-    """Set the epoch of the training data to 0. Raise UserError if the next has another length."""
+    """Set the training data to epoch 0. Raise UserError if epoch 1 changes more than these data."""
     before = task.data_snapshot()
+    trained = {*map(id, sets_with_epochs(task.train))}
+    shared = [
+        n for n, data in task.held_out.items() if trained & {*map(id, sets_with_epochs(data))}
+    ]
+    fingerprints = []
     try:
         with suppress(LookupError, OSError):  # the data set may know only one epoch
-            begin_epoch(task.train, 1, seed)
+            for epoch in 0, 1:
+                begin_epoch(task.train, epoch, seed)
+                fingerprints.append(data_fingerprint(task) if shared else {})
     finally:
         before.restore()
     begin_epoch(task.train, 0, seed)
+    for name in shared if fingerprints else ():
+        if any(f" {name}" in entry for entry in differing(fingerprints[0], fingerprints[-1])):
+            raise UserError(
+                f"held-out samples must stay the same, but set_epoch changes those of `{name}`,"
+                " which shares its data set with `train`. Split the samples first, and build one"
+                " data set from each part",
+                "task.name",
+            )
 
 
 def _as_shards(shards: Any, name: str) -> list[Tensor] | None:

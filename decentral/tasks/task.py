@@ -230,7 +230,9 @@ class Task:
                 collate = self.test_collate or self.collate
                 if name in loaders:
                     collate = loaders[name].collate or self._plain_collate(loaders)
-                setattr(self, name, self._with_collator(data, collate, loader)[0])
+                is_like_loader = name in loaders or is_collated(self.train)
+                collated = self._with_collator(data, collate, loader if is_like_loader else None)
+                setattr(self, name, collated[0])
         before.restore()
         for name in {"_loaders", BEFORE_STEP, AFTER_STEP} - self.hooks.keys():
             vars(self).pop(name, None)  # stored runs identify a Task by its attributes

@@ -5,8 +5,8 @@ optimizer has one step count for all, so from the first skipped parameter on, `P
 the scalars of the state for each worker and parameter. Tensors stay in the optimizer's state.
 """
 
-import math
 import copy
+import math
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence

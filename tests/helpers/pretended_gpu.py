@@ -204,7 +204,7 @@ def pretend() -> None:
         setattr(_fsdp_param, name, lambda tensor: None)
     torch.UntypedStorage.cpu = _storage_on_host  # for `torch.save`
     torch.Tensor.__deepcopy__ = _copy_on_gpu  # pyright: ignore
-    stacked_gradient.CudaGraphs = lambda module: None
+    stacked_gradient.CudaGraphs = lambda module, loss: None
     stacked._sparse = lambda ends, columns, weights: None
     torch.cuda.nccl.version = lambda: (2, 27, 3)
     warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")

@@ -1,6 +1,7 @@
 """The law: a run trains and evaluates on the batches that torch's own DataLoader gives."""
 
 import random
+import signal
 from functools import partial
 
 import numpy as np
@@ -195,6 +196,38 @@ def test_a_data_set_whose_length_follows_the_epoch_is_refused():
 
     with pytest.raises(UserError, match=r"set_epoch\(1\) changes it from 8 to 9"):
         run(Task(nn.Linear(1, 1), width_loss, Longer(8, "flat")), steps=1)
+
+
+def test_a_split_of_a_data_set_whose_samples_follow_the_epoch_is_refused():
+    train, test = Subset(data := Growing(8, "flat"), range(6)), Subset(data, [6, 7])
+    with pytest.raises(UserError, match="set_epoch changes those of `test`"):
+        run(Task(nn.Linear(1, 1), width_loss, train, test), steps=1)
+
+
+def test_worker_init_leaves_the_signals_of_the_process_and_the_attributes_of_the_data():
+    def ignore_interrupts(_):
+        signal.signal(signal.SIGINT, signal.SIG_IGN)
+
+    handler = signal.getsignal(signal.SIGINT)
+    loader = DataLoader(Samples(8, "flat"), 2, num_workers=1, worker_init_fn=ignore_interrupts)
+    task = Task(nn.Linear(1, 1), width_loss, loader)
+    run(task, steps=1)
+    assert (signal.getsignal(signal.SIGINT), task.train.form) == (handler, "flat")
+
+
+def test_the_boxes_of_a_detector_are_not_taken_for_mixed_samples():
+    def loss(model, batch):
+        return sum(model(boxes).square().mean() for boxes in batch[0])
+
+    torch.manual_seed(0)
+    data = [(torch.randn(2 + n % 2 * 2, 4), 0) for n in range(16)]
+    task = Task(nn.Linear(4, 1), loss, data, data, collate=lambda b: tuple(zip(*b, strict=True)))
+    result = decentral.run(
+        {"workers": 1, "steps": 1, "algorithm": "parallel_sgd"},
+        optimizer={"name": "sgd", "lr": 0.1},
+        task={"name": task, "batch_size": 4},
+    )
+    assert result.summary["final"]["eval_loss"] > 0
 
 
 def test_epochs_cover_all_passes_of_a_sampler_that_grows():

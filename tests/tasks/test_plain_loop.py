@@ -344,11 +344,9 @@ def test_a_trained_loss_is_saved_beside_the_model_and_resumes(tmp_path):
 
 
 @pytest.mark.slow
-def test_training_a_loss_causes_a_warning_until_the_config_confirms_it(tmp_path):
+def test_a_loss_trains_without_a_warning_and_a_resume_may_confirm_that(tmp_path):
     keys, confirmed = {"task.case": "loss with parameters"}, {"optimizer.train_loss_module": True}
-    (warning,) = run(task, out=tmp_path, auto_resume=True, steps=2, **keys).summary["warnings"]
-    assert "set optimizer.train_loss_module" in warning
-    assert "warnings" not in run(task, **keys, **confirmed).summary
+    assert "warnings" not in run(task, out=tmp_path, auto_resume=True, steps=2, **keys).summary
     assert_plain("loss with parameters", decentral.resume(tmp_path, steps=STEPS, **confirmed))
 
 

@@ -6,6 +6,7 @@ import random
 from contextlib import suppress
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor
 
@@ -61,6 +62,8 @@ def _has_random_samples(data: Data, indices: Tensor) -> bool:
         seed_generators(seed)
         leaves = nodes(samples_at(data, indices[:TRIALS].tolist()))
         arrays = (leaf.double().numpy() if isinstance(leaf, Tensor) else leaf for leaf in leaves)
+        # The bytes of an array of objects are addresses.
+        arrays = (a for a in arrays if not (isinstance(a, np.ndarray) and a.dtype.hasobject))
         return [array.tobytes() for array in arrays if hasattr(array, "tobytes")]
 
     with suppress(Exception):  # the samples may be on another machine
@@ -74,7 +77,12 @@ def _augments(collator: Collator, data: Data, indices: Tensor) -> bool:
     def floats(samples: list[Any], seed: int) -> list[Tensor]:
         seed_generators(seed)
         tensors = tensors_in(collator([*map(copy.deepcopy, samples)]))
-        return [t for t in tensors if t.is_floating_point() and t.shape[:1] == indices.shape]
+        tensors = [t for t in tensors if t.is_floating_point() and t.shape[:1] == indices.shape]
+        return [t for t in tensors if not (t.eq(0) | t.eq(1)).all()]  # a mask defines the task
+
+    def pooled(tensors: list[Tensor]) -> Tensor:
+        """Join all values, since a tensor may be a single sample's, such as a detector's boxes."""
+        return torch.cat([torch.empty(0), *(tensor.flatten().double() for tensor in tensors)])
 
     def differ(a: Tensor, b: Tensor) -> bool:
         if a.shape != b.shape:
@@ -85,11 +93,12 @@ def _augments(collator: Collator, data: Data, indices: Tensor) -> bool:
         samples = samples_at(data, indices.tolist())
         first = floats(samples, 0)
         for seed in range(1, 1 + TRIALS):
-            if any(map(differ, first, floats(samples, seed))):
+            again = floats(samples, seed)
+            if len(again) != len(first) or any(map(differ, first, again)):
                 return True
             # In another order, samples are mixed with other partners.
             reordered = floats(random.Random(seed).sample(samples, len(samples)), 0)
-            if any(map(differ, map(Tensor.flatten, first), map(Tensor.flatten, reordered))):
+            if differ(pooled(first), pooled(reordered)):
                 return True
     return False
 

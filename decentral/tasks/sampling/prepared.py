@@ -1,6 +1,8 @@
 """Does for a data set what a DataLoader's processes and a training loop do before they read it."""
 
 import os
+import signal
+import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -34,6 +36,11 @@ class Prepared(Subset[Any]):
         self._begun: tuple[int, int] | None = None  # the epoch, and the seed of its run
         self._generators: list[Any] = []
 
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_") or name == "dataset":
+            raise AttributeError(name)
+        return getattr(self.dataset, name)
+
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_process": None}
 
@@ -65,11 +72,9 @@ class Prepared(Subset[Any]):
 
     def _start_process(self) -> None:
         if self._worker_init is not None:
-            threads = torch.get_num_threads()
-            with forked_generators():  # the function often seeds them, but each batch has its seed
+            # The function often seeds the generators, but each batch has its own seed.
+            with forked_generators(), _keeping_process_settings():
                 self._worker_init(0)
-            if torch.get_num_threads() != threads:  # this process also trains
-                torch.set_num_threads(threads)
         self._generators = generators_among(parts_of(self.dataset))
         self._process = os.getpid()
 
@@ -87,6 +92,22 @@ class Prepared(Subset[Any]):
             yield
         finally:
             set_existing(torch_worker, _worker_info=before)
+
+
+@contextmanager
+def _keeping_process_settings() -> Iterator[None]:
+    """Restore the threads, cores and signal handlers on exit, because this process also trains."""
+    threads = torch.get_num_threads()
+    cores = os.sched_getaffinity(0) if sys.platform == "linux" else None
+    handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
+    yield
+    if torch.get_num_threads() != threads:
+        torch.set_num_threads(threads)
+    if cores is not None:
+        os.sched_setaffinity(0, cores)
+    for number, handler in handlers.items():
+        if handler is not None and signal.getsignal(number) != handler:
+            signal.signal(number, handler)
 
 
 def prepared(data: Any, worker_init: WorkerInit | None = None) -> Any:

@@ -107,7 +107,10 @@ class TestAdviceChangesOnlyWhatItNames:
             call(capsys, "run", str(path), "engine=sim", "--out", path.stem)
             again = read(Path(path.stem))
             runs = read_all(["my sweep"])
-            changed = [differing([flat(run.config), flat(again.config)]) for run in runs]
+            trained = flat(
+                again.config, ["on_not_finite"]
+            )  # only a sweep's runs continue after NaN
+            changed = [differing([flat(run.config, ["on_not_finite"]), trained]) for run in runs]
             assert ["name"] in changed
             for column in "step", "loss", "sim_time_s", "bytes_sent":
                 assert again.final(column) == runs[changed.index(["name"])].final(column)

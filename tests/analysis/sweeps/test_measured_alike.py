@@ -66,7 +66,9 @@ def with_loader(workers, seed):
 
 
 def likelihood(output, target):
-    return -torch.distributions.Normal(output, 1.0).log_prob(target).mean()  # refuses NaN
+    return (
+        -torch.distributions.Normal(output, 1.0, validate_args=True).log_prob(target).mean()
+    )  # refuses NaN
 
 
 def unstable(workers, seed):

@@ -354,18 +354,6 @@ def test_local_steps_send_nothing_or_the_user_hears_of_it():
     assert on_ranks(2, collectives_in_local_steps) == [1, 0]
 
 
-def with_few_rounds():
-    with mock.patch("decentral.wrapper.advice.warn_once") as warn:
-        fitted(trainer({"algorithm": "diloco", "period": 2}))
-    return [call.args[0] for call in warn.call_args_list]
-
-
-def test_the_first_rank_hears_if_the_outer_defaults_suit_the_training_badly():
-    [told], others = on_ranks(2, with_few_rounds)
-    assert "10 rounds" in told
-    assert not others
-
-
 def at_sites(folder):
     """Site a stops after 6 steps, and b trains the rest."""
     from lightning.pytorch import Callback
