@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from decentral.config.schema import Config
 
@@ -113,14 +113,15 @@ def until_run(texts: Mapping[str, str]) -> dict[str, str]:
     """
     script = f"{MAIN}.py"
     with suppress(KeyError, SyntaxError, ValueError, RecursionError, MemoryError):
-        body = ast.parse(texts[script]).body
-        for index, statement in reversed([*enumerate(body)]):
-            if isinstance(statement, ast.Assign | ast.Expr) and "auto_resume" in ast.dump(
-                statement
-            ):
-                # Without its assignment, the call counts as a side effect, which `used` follows.
-                kept = [*body[:index], statement.value]
-                return {**texts, script: "\n".join(map(ast.unparse, kept))}
+        tree = ast.parse(texts[script])
+        for node in [tree, *(each for each in tree.body if isinstance(each, ast.FunctionDef))]:
+            for index, statement in reversed([*enumerate(node.body)]):
+                is_simple = isinstance(statement, ast.Assign | ast.Expr)
+                if is_simple and "auto_resume" in ast.dump(statement):
+                    # Without its assignment, the call is a side effect, which `used` follows.
+                    node.body[index:] = [ast.Expr(cast(ast.Expr, statement).value)]
+                    break
+        return {**texts, script: ast.unparse(tree)}
     return dict(texts)
 
 

@@ -9,6 +9,8 @@ from torch import nn
 
 import decentral
 from decentral.algorithms import PRESETS
+from decentral.analysis.results import groups
+from decentral.analysis.results.runs import read_all
 from decentral.config.storing import to_json
 from decentral.engines.checkpoints import checkpoint_writer
 from decentral.errors import RunError, UserError
@@ -158,6 +160,28 @@ def test_a_run_fails_once_no_worker_is_finite(tmp_path, name):
         decentral.run(config, out=tmp_path, **{"optimizer.lr": 1e20})
     assert json.loads((tmp_path / "summary.json").read_text())["status"] == "failed"
     assert not (tmp_path / "model.pt").exists()
+
+
+def test_a_parameter_may_be_infinite_on_purpose():
+    model = nn.Linear(2, 3)
+    model.bias.data[2] = -torch.inf
+    task = decentral.Task(model, nn.functional.cross_entropy, (torch.eye(2), torch.arange(2)))
+    result = decentral.run(RUN | {"task": {"name": task}, "algorithm": "parallel_sgd"})
+    assert result.summary["status"] == "done"
+
+
+def test_a_sweep_of_an_earlier_release_keeps_its_links_undirected(tmp_path):
+    (file := tmp_path / "links.csv").write_text(
+        "Source,Target,Type\n0,1,Directed\n1,2,Directed\n2,0,Directed"
+    )
+    keys = RUN | {"workers": 3, "algorithm": "gossip_sgd", "topology": {"file": str(file)}}
+    decentral.compare(keys | {"compare": {"seeds": [0]}}, out=tmp_path / "sweep")
+    (path,) = tmp_path.glob("sweep/points/*/format.json")
+    path.write_text(json.dumps(json.loads(path.read_text()) | {"version": "0.14.0"}))
+    decentral.compare(keys | {"compare": {"seeds": [0, 1]}}, out=tmp_path / "sweep")
+    runs = read_all([tmp_path / "sweep"])
+    assert [run.config.topology.options for run in runs] == [{}, {"both_ways": True}]
+    assert len(groups.group(runs)) == 1
 
 
 def test_a_diverged_run_is_a_result_of_a_sweep(tmp_path):

@@ -18,6 +18,7 @@ from decentral.config.types import EPOCH
 from decentral.errors import UserError
 from decentral.records import clipping_rule
 from decentral.records.budget import applies_to_one_machine
+from decentral.records.run_directory import read_version
 from decentral.utils.messages import say
 from decentral.utils.units import in_words
 
@@ -153,6 +154,7 @@ def group(
     _restore_epochs(runs, configs, "steps" in asked)
     _shorten_custom_graph_names(configs)
     _drop_clipping_rule(runs, configs)
+    _add_earlier_links(runs, configs)
     _drop_observers(runs, configs, asked)
     methods: dict[object, set[str]] = defaultdict(set)
     codes: dict[str, set[str | None]] = defaultdict(set)
@@ -257,6 +259,14 @@ def _restore_epochs(
         for config in configs:
             if "epochs" in config:
                 config.pop("steps", None)
+
+
+def _add_earlier_links(runs: Sequence[Run], configs: list[dict[str, Any]]) -> None:
+    """Group runs that set `both_ways` with those of 0.14, which read all tables like that."""
+    files = {config["topology.file"] for config in configs if config.get("topology.both_ways")}
+    for run, config in zip(runs, configs, strict=True):
+        if config.get("topology.file") in files and read_version(run.path) < (0, 15):
+            config["topology.both_ways"] = True
 
 
 def _drop_clipping_rule(runs: Sequence[Run], configs: Sequence[dict[str, Any]]) -> None:

@@ -50,6 +50,7 @@ from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.config.user_code import kept_integers
 from decentral.engines.checkpoints.checkpoints import Checkpoints
+from decentral.engines.checkpoints.resuming import earlier_links
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment, build
@@ -205,7 +206,9 @@ def _with_first_defaults(jobs: list[Job], directory: Path) -> list[Job]:
     records = directory.glob("points/*/metrics.jsonl")
     if all(read_version(path.parent) >= (0, 15) for path in records):
         return jobs
-    points = [replace(job.point, config=with_earlier_defaults(job.point.config)) for job in jobs]
+    configs = [with_earlier_defaults(job.point.config) for job in jobs]
+    configs = [load(each, links) if (links := earlier_links(each)) else each for each in configs]
+    points = [replace(job.point, config=each) for job, each in zip(jobs, configs, strict=True)]
     return [job._replace(point=point) for job, point in zip(jobs, points, strict=True)]
 
 

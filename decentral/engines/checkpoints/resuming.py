@@ -299,7 +299,8 @@ def _resumed_from(
     changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
     changes = {**changes, **data.kept_reading(config.task, newest.format)}
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
-    changes |= _kept_ddp_warmup(before, config) | _kept_links(config, newest.format)
+    changes |= _kept_ddp_warmup(before, config)
+    changes |= earlier_links(config) if newest.format < 15 else {}
     if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:
         changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
@@ -321,10 +322,9 @@ def _resumed_from(
     return Resumed(directory, newest, before, config.model_copy(update={"scale_lr": scale}))
 
 
-def _kept_links(config: Config, stored_format: int) -> dict[str, bool]:
+def earlier_links(config: Config) -> dict[str, bool]:
     """Return the override that keeps a table's links undirected, as they were up to 0.14."""
-    file = config.topology and config.topology.file
-    if file and stored_format < 15:
+    if file := config.topology and config.topology.file:
         with suppress(UserError), muted():  # building the run reports on the file
             if read(file).is_directed() != read(file, both_ways=True).is_directed():
                 return {"topology.both_ways": True}

@@ -231,7 +231,10 @@ class Coordinator:
         is_lost = np.isnan(deviation).all()  # the distances of huge but finite models are infinite
         if not is_lost or stops_early or self.config.on_not_finite != "warn":
             return
-        if self.is_last_step or not np.isfinite(report.loss).any():
+        is_lost = not np.isfinite(report.loss).any()
+        if self.is_last_step and not is_lost:  # a parameter may be -inf on purpose, as a mask
+            is_lost = any(p.isnan().any() for p in self.average_model().parameters())
+        if is_lost:
             cause = self.not_finite or "the loss is not finite"
             self.not_finite = f"{cause}, and no worker is left with a finite model"
             self.has_diverged = True

@@ -3,6 +3,7 @@
 import errno
 import json
 import tempfile
+import textwrap
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -156,8 +157,11 @@ def test_a_resume_may_add_the_rest_of_a_decay(tmp_path):
 @pytest.mark.parametrize(
     ("old", "new", "is_changed"), [("print(", "plot(", False), ("Linear", "Bilinear", True)]
 )
-def test_only_a_scripts_code_up_to_its_run_counts(old, new, is_changed):
+@pytest.mark.parametrize("has_main", [False, True])
+def test_only_a_scripts_code_up_to_its_run_counts(old, new, is_changed, has_main):
     script = "task = Task(Linear())\nresult = run(task=task, auto_resume=True)\nprint(result)\n"
+    if has_main:
+        script = f"def main():\n{textwrap.indent(script, '    ')}main()\n"
     texts = [own_code.until_run({"__main__.py": s}) for s in (script, script.replace(old, new))]
     assert bool(own_code.changed(["__main__:Task"], *texts)) == is_changed
 
