@@ -231,13 +231,18 @@ class Coordinator:
         is_lost = np.isnan(deviation).all()  # the distances of huge but finite models are infinite
         if not is_lost or stops_early or self.config.on_not_finite != "warn":
             return
-        is_lost = not np.isfinite(report.loss).any()
-        if self.is_last_step and not is_lost:  # a parameter may be -inf on purpose, as a mask
-            is_lost = any(p.isnan().any() for p in self.average_model().parameters())
-        if is_lost:
+        if not np.isfinite(report.loss).any() or (self.is_last_step and self._has_lost_weights()):
             cause = self.not_finite or "the loss is not finite"
             self.not_finite = f"{cause}, and no worker is left with a finite model"
             self.has_diverged = True
+
+    def _has_lost_weights(self) -> bool:
+        """Return whether a weight is no longer finite. A mask may be -inf from the start."""
+        initial = dict(self._experiment.task.model.named_parameters())
+        return any(
+            (initial[name].isfinite().cpu() & ~weight.isfinite()).any()
+            for name, weight in self.average_model().named_parameters()
+        )
 
     def _record_if_due(self, segment: Segment, report: Report) -> Record | None:
         """Return the record of the current step without its evaluation, or None if none is due."""

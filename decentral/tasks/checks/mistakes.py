@@ -45,8 +45,6 @@ def _class_labels(data: Any) -> dict[str, int]:
     if not labels or getattr(data, "target_transform", None) is not None:
         return {}
     stored = known_labels(data)
-    if stored is None and not hasattr(data, "class_to_idx"):
-        return {}
     is_converted = stored is not None and int(stored.max()) not in labels.values()
     return {} if is_converted else labels
 
