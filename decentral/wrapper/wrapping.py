@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Literal
@@ -11,6 +12,10 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
+from decentral.algorithms import Algorithm
+from decentral.algorithms.selection import choose_algorithm
+from decentral.compat.data import earlier_method_defaults
+from decentral.config.choices import Choices
 from decentral.errors import UserError
 from decentral.network.agreement import without_timeout
 from decentral.network.comm import consecutive_groups
@@ -140,6 +145,7 @@ def wrap(
         "average_buffers": buffers == "average",
         "outer_device": outer_device,
         "by_speed": pace == "by_speed",
+        "earlier": _with_earlier_defaults(chosen, checked.choices),
         "settings": json.dumps(
             [checked.choices.algorithm.model_dump(), buffers, checked.replica_groups.processes],
             sort_keys=True,
@@ -172,6 +178,17 @@ def wrap(
     wrapped = AveragingOptimizer(strategy, checked.ddp)
     follow_accelerators(wrapped, optimizers)
     return wrapped
+
+
+def _with_earlier_defaults(algorithm: Algorithm, choices: Choices) -> Algorithm:
+    """Return `algorithm` with the defaults of release 0.14 for the options that `choices` omit."""
+    method = choices.algorithm
+    options = earlier_method_defaults(method.name, method.options)
+    if not options:
+        return algorithm
+    method = method.model_copy(update=options)
+    earlier = choose_algorithm(choices.model_copy(update={"algorithm": method}))
+    return replace(algorithm, rule=earlier.rule, outer=earlier.outer)
 
 
 def _needs_own_group(checked: Checked, device: torch.device) -> bool:

@@ -252,10 +252,12 @@ def test_optimizers_of_an_earlier_release_continue_as_they_would_have(stored):
 def load_wrapped(rank, folder):
     losses = {}
     for method in WRAPPED:
-        model, optimizer = wrapped(method)
         state = torch.load(folder / f"wrapped/{method}-{rank}.pt", weights_only=True)
-        model.load_state_dict(state["model"])
-        optimizer.load_state_dict(state["optimizer"])
+        for _ in range(2):  # a state that this release saves again keeps the old defaults too
+            model, optimizer = wrapped(method)
+            model.load_state_dict(state["model"])
+            optimizer.load_state_dict(state["optimizer"])
+            state["optimizer"] = optimizer.state_dict()
         assert optimizer.steps == SAVED
         losses[method] = train(model, optimizer, rank, range(SAVED, STEPS))
     return losses

@@ -53,9 +53,7 @@ def wrapped(method: str):
     groups = [{"params": model[2].parameters()}, {"params": model[0].parameters()}]
     optimizer = torch.optim.SGD(groups, lr=0.1)
     topology = {"name": "ring", "weights": "lazy"}
-    # An optimizer's state does not include the method's options. 0.9 was the default up to 0.14.
-    options = OPTIONS[method] | ({"momentum": 0.9} if method == "diloco" else {})
-    return model, decentral.wrap(model, optimizer, method, topology, **options)
+    return model, decentral.wrap(model, optimizer, method, topology, **OPTIONS[method])
 
 
 def train(model, optimizer, rank: int, steps: range) -> list[float]:

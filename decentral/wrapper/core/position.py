@@ -17,10 +17,12 @@ class Position:
 
     Attributes:
         steps: Number of completed steps, excluding those that a GradScaler skips on all workers.
+        has_earlier_defaults: Whether the run was begun with release 0.14 or an earlier one.
     """
 
     def __init__(self, schedule: Schedule, device: torch.device):
         self.steps = 0
+        self.has_earlier_defaults = False
         self._schedule = schedule
         # The number of steps trained since the last global average, and the sum of their losses.
         self._steps_since_average = 0
@@ -72,7 +74,10 @@ class Position:
         `number` is the index of this worker, and `bytes_sent` is its own count.
         """
         step, loss = self._pending_average or (-2, math.nan)
-        numbers = [workers, number, self.steps, self._steps_since_average, bytes_sent]
+        # Runs that were begun after 0.14 store the number of workers with a minus sign. A further
+        # key or entry would keep torch.distributed.checkpoint from loading older files.
+        signed = workers if self.has_earlier_defaults else -workers
+        numbers = [signed, number, self.steps, self._steps_since_average, bytes_sent]
         state = self._schedule.state
         return torch.tensor(
             [*numbers, step, loss, float(self._loss), *(state[key] for key in sorted(state))],
@@ -90,10 +95,11 @@ class Position:
                 "the optimizer's state is that of another averaging schedule; call wrap as in the"
                 " run that saved it, or load only the model"
             )
-        workers, number, self.steps, self._steps_since_average, sent = map(int, saved[:5].tolist())
+        signed, number, self.steps, self._steps_since_average, sent = map(int, saved[:5].tolist())
+        self.has_earlier_defaults = signed > 0
         self._loss.fill_(float(saved[7]))
         self.load_schedule(saved)
-        return workers, number, sent
+        return abs(signed), number, sent
 
     def load_schedule(self, saved: Tensor, with_average: bool = True) -> None:
         """Restore the averaging schedule's state from `saved`, a result of `tensor`.

@@ -60,7 +60,8 @@ class MethodState:
     """Holds the method's replica of the model, the step counts, and the measured worker speed.
 
     The keyword arguments come from `wrap`. `by_speed` is True if slow workers skip steps.
-    `settings` describes the arguments that determine the messages.
+    `settings` describes the arguments that determine the messages. `earlier` is the method with
+    the defaults of release 0.14, which a run keeps if it was begun with them.
 
     Attributes:
         has_moved: Whether the loaded state came from another worker. It is None once the workers
@@ -79,12 +80,13 @@ class MethodState:
         outer_device: torch.device | str | None,
         by_speed: bool,
         settings: str,
+        earlier: Algorithm,
     ):
-        assert not isinstance(algorithm.rule, AsynchronousRule), "refused by wrap"
         self._model = model
         self._optimizers = optimizers
         self._algorithm = algorithm
-        self._rule = algorithm.rule
+        self._current = algorithm
+        self._earlier = earlier
         self._settings = zlib.crc32(settings.encode())
         device, replica_groups = model.parameters.device, model.replica_groups
         self._prints = replica_groups.is_first_process
@@ -114,10 +116,12 @@ class MethodState:
             clips=None if limit is None else Clipping(limit, model.layout),
         )
         optimizers = cast(torch.optim.Optimizer, self._optimizers)
+        rule = self._algorithm.rule
+        assert not isinstance(rule, AsynchronousRule), "refused by wrap"
         # The warm-up is in steps, so the length of the run is not needed.
         recipe = self._algorithm.recipe(0, optimizers, self._optimizers.nested, self._prints)
         self.replica = SynchronousReplica(
-            self._rule,
+            rule,
             LocalOptimizer(model, lambda flat: optimizers, counted=model.counted),
             comm,
             self._keys,
@@ -175,6 +179,10 @@ class MethodState:
             return False
         workers, number, sent = self.position.load(progress)
         comm.continue_from(sent)
+        algorithm = self._earlier if self.position.has_earlier_defaults else self._current
+        if algorithm is not self._algorithm:
+            self._algorithm = algorithm
+            self.renew_replica(comm)
         moved = (workers, number) != (comm.n, comm.rank)
         if self.pace is not None:
             self.pace.load(numbers, is_own=not moved)
