@@ -28,7 +28,7 @@ from decentral.training.optim.own_schedule import (
     without_own_warmup,
 )
 
-MAX_CHECKED_STEPS = 100_000  # a schedule that fails later does not keep a run from starting
+MAX_CHECKED_STEPS = 100_000  # whenever a config is built; schedule_preview.py checks more
 
 
 class ByLength(lr_scheduler.LambdaLR):
@@ -213,7 +213,7 @@ def _early_end(
 
 
 class HeldOneCycle(lr_scheduler.OneCycleLR):
-    """Holds the last rate where torch would raise, so that workers can still save their state."""
+    """Holds the last rate where torch would raise, for a run that was expected to stop earlier."""
 
     def get_lr(self) -> Any:
         step = self.last_epoch
@@ -546,5 +546,6 @@ def check_schedule(
     except UserError:
         raise
     except Exception as error:  # torch validates only some options; others fail in any way
-        raise UserError(f"torch refuses it: {error}", "lr_schedule") from None
+        when = f" after step {len(rates):,}" if rates else ""
+        raise UserError(f"torch refuses it{when}: {error}", "lr_schedule") from None
     return rates

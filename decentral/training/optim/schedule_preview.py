@@ -1,4 +1,4 @@
-"""Computes a run's learning rates before its first step, to show them and to warn of mistakes."""
+"""Computes a run's learning rates before its first step, to show them and to find mistakes."""
 
 from collections.abc import Iterator
 
@@ -25,39 +25,41 @@ MAX_LISTED_CHANGES = 5
 VANISHED = ((1e-5, 0.1), (0.02, 0.9))
 
 
-def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) -> None:
-    """Describe the schedule of `config` to the user, and warn of likely mistakes."""
+def preview(
+    config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer, resumes: bool = False
+) -> None:
+    """Describe the schedule of `config` to the user, and warn of likely mistakes.
+
+    Raises:
+        UserError: If the schedule cannot work as it is written, unless a stored run `resumes`.
+    """
     assert config.lr_schedule is not None
-    end = early_end(config)
+    needs_all_steps = not resumes and config.record.early_stopping_patience is None
+    if (end := early_end(config)) is not None:
+        ending = f"ends after step {end:,} of {config.steps:,}"
+        if needs_all_steps:
+            raise UserError(
+                f"must cover the run, but {ending}; remove the schedule's length, or set"
+                f" steps={end}",
+                "lr_schedule",
+            )
+        say(f"lr_schedule {ending}; any later steps keep its last rate")
     try:
-        rates = np.array(check_schedule(make, make_optimizer, end or config.steps, MAX_STEPS))
+        rates = np.array(check_schedule(make, make_optimizer, config.steps, MAX_STEPS))
     except UserError as error:
+        if needs_all_steps:
+            raise
         check_schedule(make, make_optimizer, config.steps)  # refuses a schedule that fails early
-        warn(f"the run will fail before its last step: {error}")
+        warn(f"the run will fail unless it stops early: {error}")
         return
     name = config.lr_schedule.name
     options = without_own_warmup(name, config.lr_schedule.options)
     timing = timing_of(options, config.steps, config.steps_per_epoch)
+    if not resumes:
+        _check_new_run(config, make, make_optimizer, rates, timing)
     say(_description(config, rates, timing.warmup_steps))
     if ":" in name:
         _describe_groups(make_optimizer([torch.zeros(1)]), config.optimizer.lrs)
-    if timing.warmup_steps and rates.any() and not rates[: timing.warmup_steps].any():
-        warn(
-            "the learning rate is 0 during the whole warm-up, because the schedule after it starts"
-            " at 0; remove lr_schedule.warmup or warmup_ratio if the schedule warms up itself"
-        )
-    if end is not None:
-        warn(
-            f"lr_schedule ends after step {end:,} of {config.steps:,}, so the run fails"
-            " there unless it is stopped before; remove the schedule's length to cover the run"
-        )
-    if name == "one_cycle" and "max_lr" in options:
-        lr = make_optimizer([torch.zeros(1)]).param_groups[0]["lr"]
-        if lr not in config.optimizer.lrs:
-            warn(
-                f"the optimizer changes its lr to {lr:.3g}, but lr_schedule.max_lr is used"
-                " as it is; remove max_lr to peak at the optimizer's rate"
-            )
     unit = "epochs" if schedules_epochs(config) else "steps (interval=epoch counts epochs)"
     for mistake in _mistakes(config, rates, timing):
         warn(f"{mistake}; lr_schedule counts {unit}, from the end of any warm-up")
@@ -65,6 +67,33 @@ def preview(config: Config, make: MakeScheduler, make_optimizer: MakeOptimizer) 
         warn(
             "lr_schedule linear is torch's LinearLR, which only rises after this warm-up;"
             " for a linear decay, use linear_to_zero"
+        )
+
+
+def _check_new_run(
+    config: Config,
+    make: MakeScheduler,
+    make_optimizer: MakeOptimizer,
+    rates: np.ndarray,
+    timing: Timing,
+) -> None:
+    """Raise UserError for a warm-up that trains nothing, or a milestone that no run can reach."""
+    assert config.lr_schedule is not None
+    if timing.warmup_steps and rates.any():
+        make(optimizer := make_optimizer([torch.zeros(1)]))
+        if not any(group["lr"] for group in optimizer.param_groups):
+            raise UserError(
+                "the learning rate would be 0 during the whole warm-up, because the schedule after"
+                " it starts at 0; remove warmup or warmup_ratio if the schedule warms up itself",
+                "lr_schedule",
+            )
+    milestones = config.lr_schedule.options.get("milestones", ())
+    if config.lr_schedule.name == "step" and any(
+        isinstance(each, float) and each % 1 for each in milestones
+    ):
+        raise UserError(
+            f"must be whole numbers of steps or epochs; got {milestones}. Round them",
+            "lr_schedule.milestones",
         )
 
 

@@ -8,11 +8,10 @@ from decentral import UserError
 from decentral.analysis.sweeps.spec import read_sweep
 from decentral.config.reading import load
 from decentral.engines.experiment import build
-from decentral.errors import RunError
 from decentral.training.optim import lr_schedules
 from decentral.training.optim.lr_schedules import check_schedule
 from decentral.training.optim.schedule_preview import preview
-from tests.helpers.runs import Diary, same_model
+from tests.helpers.runs import Diary
 
 pytestmark = pytest.mark.slow
 
@@ -78,7 +77,7 @@ def test_a_resume_within_an_epoch_follows_the_longer_run(tmp_path, options):
         ({"name": "polynomial"}, None),
         ({"name": "polynomial", "total_iters": 5}, "falls to 0;"),
         ({"name": "step", "milestones": [1, 2]}, "stays below 0.002"),
-        ({"name": "step", "milestones": [0.5, 24, 25], "warmup": 5}, "never drops at [0.5, 25]"),
+        ({"name": "step", "milestones": [24, 25], "warmup": 5}, "never drops at [25]"),
         ({"name": "cosine", "T_max": 6}, "rises again"),
         ({"name": "linear", "warmup": 3}, "only rises"),
         ({"name": "linear", "warmup": 3, "start_factor": 1.0, "end_factor": 0.5}, None),
@@ -100,7 +99,6 @@ def test_one_cycle_takes_an_optimizer_that_rescales_its_rate(small, options, pea
     keys = {"optimizer": optimizer, "lr_schedule": schedule, "record.every": 1}
     result = decentral.run(small, **keys)
     assert result.metrics.lr.max() == pytest.approx(peak)
-    assert ("changes its lr to 0.2" in str(result.summary.get("warnings"))) == bool(options)
 
 
 def test_one_cycle_is_refused_if_it_cannot_cycle_the_momentum_of_two_optimizers():
@@ -129,14 +127,36 @@ def test_a_run_may_be_longer_than_one_cycle_if_it_stops_in_time(
 ):
     monkeypatch.setattr(lr_schedules, "MAX_CHECKED_STEPS", 10)
     config = small | {"lr_schedule": {"name": "one_cycle", "max_lr": 0.1, "warmup": 2, **length}}
-    stop = [lambda progress: progress.stop() if progress.step == 6 else None]
-    stopped = decentral.run(config, callbacks=stop)
-    assert "lr_schedule ends after step 14 of 20" in str(stopped.summary["warnings"])
-    assert same_model(stopped, decentral.run(config, steps=14, callbacks=stop))
-
-    with pytest.raises(RunError, match=r"ends after step 14, .*steps=15 finishes it"):
+    with pytest.raises(UserError, match=r"ends after step 14 of 20; .*steps=14"):
         decentral.run(config, out=tmp_path)
-    assert decentral.resume(tmp_path, steps=15).summary["status"] == "done"
+    assert not [*tmp_path.iterdir()]
+
+    keys = {"record.every": 1, "record.early_stopping_patience": 100, "task.validation": 0.2}
+    keys |= {"record.evaluate_every": 5, "record.metric_for_best_model": "validation_loss"}
+    rates = [*decentral.run(config, **keys).metrics.lr]
+    assert rates[:14] == [*decentral.run(config, steps=14, **keys).metrics.lr]
+    assert rates[15:] == [rates[13]] * 5
+
+    stop = [lambda progress: progress.stop() if progress.step == 6 else None]
+    with monkeypatch.context() as earlier:
+        earlier.setattr("decentral.engines.loop.advice.preview", lambda *_: None)
+        decentral.run(config, out=tmp_path, callbacks=stop)
+    assert decentral.resume(tmp_path).summary["status"] == "done"
+
+
+def test_an_own_schedule_that_fails_late_is_refused(small, monkeypatch):
+    def from_table(optimizer):
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: ([1.0] * 15)[step])
+
+    monkeypatch.setattr(lr_schedules, "MAX_CHECKED_STEPS", 10)
+    with pytest.raises(UserError, match="after step 15: list index"):
+        decentral.run(small, lr_schedule={"name": from_table})
+
+
+def test_a_milestone_between_two_steps_is_refused(small):
+    with pytest.raises(UserError, match="milestones: must be whole numbers"):
+        decentral.run(small, lr_schedule={"name": "step", "milestones": [5.0, 7.5]})
+    decentral.run(small, lr_schedule={"name": "step", "milestones": [5.0, 7]})
 
 
 def test_one_cycle_has_a_peak_for_each_group():

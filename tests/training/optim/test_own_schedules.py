@@ -115,9 +115,9 @@ def test_an_own_warmup_resumes_also_from_the_state_of_0_8():
 
 
 @pytest.mark.slow
-def test_a_warm_up_to_the_rate_zero_gets_a_warning(small):
-    result = decentral.run(small, steps=10, lr_schedule={"name": ramp, "warmup_ratio": 0.3})
-    assert "is 0 during the whole warm-up" in result.summary["warnings"][0]
+def test_a_warm_up_to_the_rate_zero_is_refused(small):
+    with pytest.raises(UserError, match="0 during the whole warm-up"):
+        decentral.run(small, steps=10, lr_schedule={"name": ramp, "warmup_ratio": 0.3})
 
 
 @pytest.mark.slow
