@@ -90,7 +90,9 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
                 f" takes {needed} steps"
             )
     if experiment.make_scheduler is not None:
-        preview(experiment.scaled_config, experiment.make_scheduler, experiment.make_optimizer)
+        preview(
+            experiment.scaled_config, experiment.make_scheduler, experiment.make_optimizer, resumes
+        )
 
 
 def _about_loader(experiment: Experiment) -> None:

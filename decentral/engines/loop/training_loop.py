@@ -26,7 +26,6 @@ from decentral.records.run_directory import Record
 from decentral.records.summary import has_diverged
 from decentral.records.time_split import UploadDelay
 from decentral.tasks.task import model_and_loss
-from decentral.training.optim.lr_schedules import early_end
 from decentral.utils.messages import say
 
 EVALUATION_GRACE_S = 3.0  # an evaluation of at most this duration finishes despite a stop
@@ -189,19 +188,9 @@ class TrainingLoop:
         self._lifecycle.end(State.DONE)
 
     def _check_failures(self) -> None:
-        """Fail if a worker's failure ends the run, or if the run has passed its schedule's end."""
-        step = self._coordinator.step
-        position = self._coordinator.progress.position(step)
-        checkpoint = self._describe_checkpoint
+        """Fail if a worker's failure ends the run."""
         if (reason := self._coordinator.stop_reason) is not None:
             self._fail(reason)
-        elif (end := early_end(self._config)) is not None and position > end:
-            self._lifecycle.fail(
-                lambda: RunError(
-                    f"lr_schedule ends after step {end:,}, so the run has stopped after {step:,}"
-                    f" steps; {checkpoint()}. A resume with steps={step} finishes it"
-                )
-            )
 
     def _fail(self, reason: str) -> None:
         """End the run with a WorkerError, once its healthy workers have saved."""
