@@ -9,7 +9,6 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from decentral.algorithms.algorithm import Algorithm
-from decentral.algorithms.outer import GASLoC
 from decentral.algorithms.rules.outer_steps import OuterSteps
 
 DILOCO_PERIOD = 500
@@ -49,7 +48,8 @@ def method_defaults(
 
     `steps` is the length of the run, or None if it is unknown.
     """
-    if name in ("noloco", "sparseloco") and options.get("delay") and "keep" not in options:
+    lacks_keep = options.get("delay") and "keep" not in options
+    if name in ("noloco", "gasloc", "sparseloco") and lacks_keep:
         return {"keep": default_keep(options["delay"])}
     if name != "diloco" or options.keys() & {"momentum", "outer"}:
         return {}
@@ -64,8 +64,7 @@ def discarded_steps(algorithm: Algorithm) -> str | None:
     rule = algorithm.rule
     if not isinstance(rule, OuterSteps) or not rule.delay or rule.keep:
         return None
-    remedy = "use noloco with keep=0.5" if isinstance(rule.outer, GASLoC) else "set keep=0.5"
     return (
         f"with delay={rule.delay} and keep=0, {algorithm.name} discards the steps that workers take"
-        f" during an exchange, {rule.delay} of every {rule.period}; {remedy}, or set delay=0"
+        f" during an exchange, {rule.delay} of every {rule.period}; set keep=0.5, or delay=0"
     )

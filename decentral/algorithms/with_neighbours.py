@@ -255,15 +255,18 @@ def gasloc(
     momentum: Fraction = 0.3,
     fragments: PositiveInt = 1,
     delay: Count = 0,
+    keep: Fraction | None = None,
     wire: dict[str, Any] | None = None,
 ) -> Algorithm:
     """Like noloco, with a momentum that spreads updates faster through the topology.
 
-    Take it when workers must keep the same few neighbours.
+    Take it when workers must keep the same few neighbours. The default `keep` is 0.5 with a
+    `delay`, and otherwise 0.
     """
+    keep = default_keep(delay) if keep is None else keep
     outer = GASLoC(lr, momentum)
     source = "Cagnasso et al. 2026, arXiv 2606.11081"
-    return _between_neighbours(outer, (1.0, momentum), period, fragments, delay, 0.0, wire, source)
+    return _between_neighbours(outer, (1.0, momentum), period, fragments, delay, keep, wire, source)
 
 
 def _between_neighbours(

@@ -203,6 +203,23 @@ def test_gasloc_written_out():
     np.testing.assert_allclose(seen.x, x, rtol=1e-12)
 
 
+def test_gasloc_with_a_delay_keeps_half_of_the_local_model():
+    problem, W, lr, momentum = Quadratic(), ring().matrices[0].toarray(), 0.8, 0.4
+    algorithm = PRESETS["gasloc"](period=3, lr=lr, momentum=momentum, delay=2)
+    seen = run(algorithm, problem, 12, ring())
+
+    a, c = problem.a.numpy(), problem.c.numpy()
+    x = outer = v = last = np.zeros_like(a)
+    for step in range(1, 13):
+        x = x - 0.1 * a * (x - c)
+        if step % 3 == 0:
+            last, v = v, outer + lr * (x - outer)
+        if step % 3 == 2 and step > 3:
+            outer = W @ v + momentum * (v - last)
+            x = (x + outer) / 2
+    np.testing.assert_allclose(seen.x, x, rtol=1e-12)
+
+
 def test_sparseloco_written_out():
     """What is not sent decays, and is added to the next pseudo-gradient."""
     problem, decay, lr = Quadratic(), 0.5, 0.8

@@ -303,10 +303,10 @@ def test_a_delay_that_discards_steps_is_warned_of(name):
         config = config_of(4, name, {"topology": "complete"}, period=4, **options)
         return " ".join(decentral.run(config).summary.get("warnings", ()))
 
-    discarding = warnings(delay=2) if name == "gasloc" else warnings(delay=2, keep=0)
+    discarding = warnings(delay=2, keep=0)
     assert "discards the steps that workers take during an exchange, 2 of" in discarding
     assert "discards" not in warnings()
-    assert name == "gasloc" or "discards" not in warnings(delay=2)
+    assert "discards" not in warnings(delay=2)
 
 
 class OwnPGA(StepRule):
