@@ -70,7 +70,8 @@ def kept_reading(task: Any, stored_format: int) -> dict[str, int]:
 
 def earlier_method_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
     """Return the changed defaults that a method's `options` omit, as they were up to 0.14."""
-    if name in ("noloco", "sparseloco") and options.get("delay") and "keep" not in options:
+    lacks_keep = options.get("delay") and "keep" not in options
+    if name in ("noloco", "gasloc", "sparseloco") and lacks_keep:
         return {"keep": 0.0}
     if name == "diloco" and not options.keys() & {"momentum", "outer"}:
         return {"momentum": 0.9}

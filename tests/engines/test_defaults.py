@@ -54,7 +54,7 @@ def test_a_resume_with_more_steps_keeps_the_momentum(tmp_path):
     assert longer == losses(RUN, workers=5, steps=40, **{"algorithm.momentum": 0.5})
 
 
-@pytest.mark.parametrize("name", ["noloco", "sparseloco"])
+@pytest.mark.parametrize("name", ["noloco", "gasloc", "sparseloco"])
 def test_a_delayed_outer_step_keeps_half_of_the_local_model(name):
     config = RUN | {"algorithm": {"name": name, **DELAYED}, "topology": "ring"}
     assert losses(config) == losses(config, **{"algorithm.keep": 0.5})
