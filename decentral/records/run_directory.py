@@ -48,7 +48,7 @@ from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
 from decentral.records.disk_space import DISK_FULL, note_if_full
 from decentral.utils.files import atomic
-from decentral.utils.masking import without
+from decentral.utils.masking import masked_source, without
 from decentral.utils.messages import warn, warn_once
 from decentral.utils.version import VERSION
 
@@ -85,8 +85,9 @@ MAX_FILES = 1000  # files of user code that are read
 # Every run writes or replaces these, besides config.yaml and metrics.jsonl.
 ALWAYS_WRITTEN = ("format.json", "workers.jsonl", INCIDENTS, "summary.json", CODE)
 MAX_BYTES = 2**26  # for one record, and for small files such as summary.json
-# For metrics.jsonl. A run keeps its records in memory, where they are several times as large.
-MAX_METRICS = max(2**29, psutil.virtual_memory().total // 8)
+# For metrics.jsonl, on every machine. No run writes that much: it keeps its records in memory,
+# where they are several times as large.
+MAX_METRICS = 2**36
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
 
 
@@ -446,7 +447,7 @@ class RunDirectory:
                 f" continues at step {step} with the new code, and {old} keeps the old"
             )
         remove(folder)
-        for name, text in _without_secrets(texts, config).items():
+        for name, text in without_secrets(texts, config).items():
             path = folder / name
             path.parent.mkdir(parents=True, exist_ok=True)
             write_atomically(path, text.encode())
@@ -519,14 +520,14 @@ def changed_code(directory: Path, config: Config) -> list[str]:
     if not (before := read_code(directory)):
         return []
     now = own_code.read(functions, as_imported=True)
-    before, now = (own_code.until_run(_without_secrets(texts, config)) for texts in (before, now))
+    before, now = (own_code.until_run(without_secrets(texts, config)) for texts in (before, now))
     return own_code.changed(functions, before, now)
 
 
-def _without_secrets(texts: Mapping[str, str], config: Config) -> dict[str, str]:
-    """Mask the secrets of `config` in source files, such as the script that has set them."""
+def without_secrets(texts: Mapping[str, str], config: Config) -> dict[str, str]:
+    """Mask secrets in source files: those of `config`, and those that the files name as such."""
     masks = masks_of(config)
-    return {name: without(masks, text) for name, text in texts.items()}
+    return {name: masked_source(without(masks, text)) for name, text in texts.items()}
 
 
 def read_code(directory: Path) -> dict[str, str]:

@@ -11,7 +11,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 import decentral
 from decentral import UserError
-from decentral.utils.masking import masked
+from decentral.utils.masking import masked, masked_source
 from tests.helpers.runs import Diary, command, contents, stop_at
 
 SECRET = "hf_madeUpForThisTest123"
@@ -152,3 +152,38 @@ def train(worker, hf_token):
 def test_a_launched_run_asks_for_its_secret(tmp_path):
     with pytest.raises(UserError, match=r"Pass the value again: hf_token=\.\.\."):
         decentral.launch(partial(train, hf_token="***"), workers=2, out=tmp_path)
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        "HF_TOKEN = '{}'",
+        'os.environ["HF_TOKEN"] = "{}"',
+        "def make(seed, api_key: str = '{}', size=1): ...",
+        "def make(*, seed, password='{}'): ...",
+        "login(token='{}')",
+        "keys = {{'task.hf_token': '{}', **more}}",
+        "url = 'https://me:{}@host/data'",
+    ],
+)
+def test_a_named_secret_in_source_code_is_masked(line):
+    rest = "\npad_token = '<|endoftext|>'\npassword = os.environ['PASSWORD']\n"
+    assert masked_source(line.format(SECRET) + rest) == line.format("***") + rest
+
+
+@pytest.mark.slow
+def test_a_secret_in_the_code_is_not_copied_and_repeats_no_run(tmp_path, monkeypatch):
+    (tmp_path / "with_secret.py").write_text(
+        "import decentral, torch\n"
+        f"def make(workers, seed, hf_token={SECRET!r}):\n"
+        "    data = torch.ones(64, 2), torch.ones(64, 2)\n"
+        "    return decentral.Task(torch.nn.Linear(2, 2), torch.nn.MSELoss(), data)\n"
+    )
+    monkeypatch.syspath_prepend(tmp_path)
+    config, out = CONFIG | {"task": {"name": "with_secret:make"}}, tmp_path / "out"
+    decentral.run(config, out=out / "run", callbacks=stop_at(10))
+    assert "has changed" not in str(decentral.resume(out / "run").summary.get("warnings"))
+    for _ in range(2):
+        decentral.compare(config | {"compare": {"seeds": 1}}, out=out / "sweep")
+    assert not (out / "sweep/.outdated").exists()
+    assert not leaks(out)
