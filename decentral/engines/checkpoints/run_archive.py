@@ -99,7 +99,7 @@ def stored_models(entry: Any) -> dict[str, Written]:
 
 def read_archive(storage: Storage, folder: str, written: Written) -> dict[str, bytes]:
     """Return the known files in a checkpoint's run.zip. Raise StorageError if that fails."""
-    content = storage.read(f"{folder}/{ARCHIVE}", written, MAX_METRICS)
+    content = storage.read(f"{folder}/{ARCHIVE}", written, min(written.size, MAX_METRICS))
     with suppress(Exception), zipfile.ZipFile(io.BytesIO(content)) as archive:  # any may be raised
         sizes = {entry.filename: entry.file_size for entry in archive.infolist()}
         names = [*filter(CODE_FILE.fullmatch, sizes), *(name for name in RECORDS if name in sizes)]
