@@ -68,6 +68,7 @@ from decentral.records.run_directory import (
     locked,
     read_code,
     read_version,
+    without_secrets,
     write_atomically,
 )
 from decentral.tasks import Stream, length
@@ -128,7 +129,21 @@ def compare(
 
 
 def conduct(sweep: Sweep, observer: Observer) -> Comparison:
-    """Validate and execute the unfinished runs of a sweep, and write the results."""
+    """Validate and execute the unfinished runs of a sweep, and write the results.
+
+    If an input file changes meanwhile, the runs that use it are repeated. That happens only once,
+    because the task itself may write to the file.
+    """
+    comparison = _conduct(sweep, observer, may_repeat=True)
+    if comparison is None:
+        sweep = read_sweep(sweep.as_mapping(), out=sweep.directory)
+        comparison = _conduct(sweep, observer, may_repeat=False)
+    assert comparison is not None
+    return comparison
+
+
+def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison | None:
+    """Run the sweep. If it `may_repeat`, return None instead of results of an outdated file."""
     directory = sweep.directory
     if began_with_0_12(directory):
         points = [replace(p, config=load(p.config, kept_integers(p.config))) for p in sweep.points]
@@ -147,6 +162,8 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     unfinished = [point for point in first_round if point.identity in waiting]
     _check_one_machine(first_round, unfinished)
     tasks = _check(unfinished, sweep.compare.pick)
+    if may_repeat and _has_changed_files(unfinished):  # a task may download into its data folder
+        return None
     outer = receiver()
     with locked(directory), sent_to(outer.say, outer.warn) as received:
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
@@ -156,14 +173,13 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
             say(line)
         for warning in config_warnings(sweep):
             warn(warning)
-        kept = {job.point.identity for job in earlier}
-        update([point for point in sweep.points if point.identity not in kept], run_dirs)
+        update(sweep.points, run_dirs)
         for job in earlier[:1]:
             changes = "; ".join([job.directory.name, *differences(job.directory, [job.point])[:3]])
-            warn(
-                f"{len(earlier)} finished runs are kept, although an earlier release"
-                f" derived other settings for them, such as {changes}. To run them again, delete"
-                " their folders in points/"
+            say(
+                f"{len(earlier)} runs start again, because an earlier release derived other"
+                f" settings for them, such as {changes}. {directory / OUTDATED} keeps their old"
+                " results"
             )
         if outdated:
             paths = [path for job in outdated for path in data_files.paths(job.point.config)]
@@ -187,9 +203,13 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
                 so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs, review.loaded)
             current = with_finalists(sweep, so_far, run_dirs)
             _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
-        for job in outdated:
+        for job in (*outdated, *earlier):
             if is_finished(run_dirs[job.point.identity]):
                 set_aside(job.directory)
+        if _has_changed_files(point for point in current.points if point.identity in waiting):
+            if may_repeat:
+                return None
+            warn("a file of this sweep has changed again while it ran, so its runs may differ")
         comparison = _collect(current, run_dirs, review.loaded)
         for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
             warn(warning)
@@ -252,12 +272,17 @@ def _run_unfinished(
         stack.callback(observer.end)
         runner = stack.enter_context(closing(_runner(sweep)))
         run_jobs(runner, _with_first_defaults(jobs, sweep.directory), done, observer)
+
+
+def _has_changed_files(points: Iterable[Point]) -> bool:
+    """Return whether an input file has other content than when the `points` were planned."""
     content = cache(data_files.content)
-    if any(job.point.identify(content) != job.point.identity for job in jobs):
-        warn(
-            "a file of this sweep has changed while it ran; the same command runs the"
-            " points with that file again"
-        )
+    for point in points:
+        before, now = point.identity, point.identify(content)
+        without_files = point.identify(str)  # a file that appears or vanishes is no change
+        if before != now and without_files not in (before, now):
+            return True
+    return False
 
 
 def _can_resume(job: Job) -> bool:
@@ -270,10 +295,18 @@ def _can_resume(job: Job) -> bool:
         return False
     if differences(directory, [job.point]) or not is_run(directory):
         return False
-    functions = tuple(own_code.functions(config))
-    if functions and own_code.changed(functions, read_code(directory), own_code.read(functions)):
+    functions = own_code.functions(config)
+    if _changed_functions(config, read_code(directory), own_code.read(functions)):
         return False
     return Checkpoints.of(config.checkpoint, directory).has_any()
+
+
+def _changed_functions(
+    config: Config, before: Mapping[str, str], now: Mapping[str, str]
+) -> list[str]:
+    """Compare a run's copy of the user code with the source files, apart from their secrets."""
+    before, now = without_secrets(before, config), without_secrets(now, config)
+    return own_code.changed(own_code.functions(config), before, now)
 
 
 def _collect(
@@ -392,7 +425,7 @@ def _unfinished(jobs: Sequence[Job]) -> list[Job]:
             before, now = read_code(job.directory), read(functions)
             if now and not before:
                 num_without_code += 1
-            elif now and (changed := own_code.changed(functions, before, now)):
+            elif now and (changed := _changed_functions(job.point.config, before, now)):
                 waiting.append(job)
                 num_changed += 1
                 names |= dict.fromkeys(changed)

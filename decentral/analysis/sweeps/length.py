@@ -17,15 +17,28 @@ def counted_in_steps(config: Config) -> Config:
     """Return `config` with its epochs converted to steps. This may build the task."""
     if not lacks_epoch(config):
         return config
+    batch_size, samples = _sizes(config)
+    if batch_size != config.task.batch_size:  # that of a DataLoader
+        config = load(config, {"task.batch_size": batch_size})
+    return with_samples(config, samples)
+
+
+def loader_batch_size(config: Config) -> int | None:
+    """Return the batch size of a user's task if `config` sets none. This may build the task."""
+    task = config.task
+    if task.has_batch_size or ":" not in task.name or task.sampling == "full":
+        return None
+    return _sizes(config)[0]
+
+
+def _sizes(config: Config) -> tuple[int, int]:
+    """Return the batch size and the number of samples of the task."""
     task = config.task
     key = repr((task, task.has_batch_size, config.workers, config.seed, config.epochs))
     if key not in _samples:
         built, _, split = split_task(config)
         _samples[key] = built.task.batch_size, split.samples
-    batch_size, samples = _samples[key]
-    if batch_size != config.task.batch_size:  # that of a DataLoader
-        config = load(config, {"task.batch_size": batch_size})
-    return with_samples(config, samples)
+    return _samples[key]
 
 
 def with_steps(config: Config, steps: int) -> Config:

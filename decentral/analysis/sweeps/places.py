@@ -61,8 +61,8 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
 
     Returns:
         The run directories by `Point.identity` (the hash of a run's config); the existing runs
-        that are outdated, for example because an input file has changed; and the finished runs for
-        which an earlier release derived another config from the same sweep.
+        that are outdated because an input file has changed; and those that are outdated because
+        an earlier release derived another config from the same sweep.
 
     Raises:
         UserError: If `directory` cannot be used for this sweep, for example because it holds runs
@@ -89,11 +89,7 @@ def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], lis
             matched[point.identity] = unmatched.pop(by_paths)
     outdated = _match_changed_files(sweep.points, unmatched, matched)
     outdated += _match_unused_topology(sweep.points, unmatched, matched)
-    earlier = []
-    for job in _match_as_written(sweep, directory, unmatched):
-        is_kept = is_finished(job.directory) and job.point.identity not in matched
-        (earlier if is_kept else outdated).append(job)
-        matched |= {job.point.identity: job.directory} if is_kept else {}
+    earlier = _match_as_written(sweep, directory, unmatched)
     for path in unmatched.values():
         changes = differences(path, sweep.points)
         raise OtherSweepError(

@@ -27,6 +27,7 @@ from decentral.analysis.sweeps.length import (
     counted_in_steps,
     forget_samples,
     length_keys,
+    loader_batch_size,
     with_steps,
 )
 from decentral.analysis.sweeps.shared_options import SharedOptions
@@ -48,6 +49,7 @@ from decentral.utils.masking import masked
 from decentral.utils.messages import muted
 
 EVALUATIONS = 10  # the default of `record.evaluations` in a new sweep
+BATCH_SIZE = "task.batch_size"
 COMPUTE = "network.compute_ms"
 PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 # `scale_lr` is already part of the optimizer's options.
@@ -149,10 +151,13 @@ class Sweep:
         """
         return self.compare.on == "processes" and self.compare.budget is None
 
+    def as_mapping(self) -> dict[str, Any]:
+        """Return the config from which `read_sweep` builds this sweep."""
+        return {**self.base, "compare": self.compare.model_dump(exclude_defaults=True)}
+
     def dump(self) -> str:
         """Serialize the sweep as YAML that `read_sweep` can read back."""
-        section = self.compare.model_dump(exclude_defaults=True)
-        return configs.to_yaml({**self.base, "compare": section})
+        return configs.to_yaml(self.as_mapping())
 
 
 def read_sweep(
@@ -310,6 +315,14 @@ def _check_keys(
             if key in ("seed", "name", "engine") or key.split(".")[0] in ("compare", "ray"):
                 remedy = "use compare.seeds" if key == "seed" else "remove it"
                 raise UserError(f"a sweep cannot vary {key}; {remedy}", f"{place}.{key}")
+    for key, values in compare.grid.items():
+        if len({repr(masked(value, key)) for value in values}) < len({*map(repr, values)}):
+            raise UserError(
+                "a sweep stores no secrets, so it cannot tell apart values that differ only in a"
+                " password or in an option with a name like secret or api_key. If this is no"
+                " secret, rename the option",
+                f"compare.grid.{key}",
+            )
     if raw.get("seed") is not None:
         raise UserError(f"remove it, and set compare.seeds=[{raw['seed']}]", "seed")
     if raw.get("engine", "sim") != "sim":
@@ -424,7 +437,14 @@ def _expand(
             ):
                 keys = _changes(keys, kept)
                 config = _load(raw, keys, compare)
+            size = loader_batch_size(config) if BATCH_SIZE in compare.grid else None
+            # A run that sets the default size has the identity of one that leaves it to a loader.
+            if size is not None and config.task.batch_size in compare.grid[BATCH_SIZE]:
+                keys = _changes(keys, {BATCH_SIZE: size})
+                config = _load(raw, keys, compare)
             point = replace(_point(config, method, compare, *of_file), cell=changes, keys=keys)
+            if size is not None:
+                point = replace(point, values={**point.values, BATCH_SIZE: size})
             _check_point_budget(point)
             # Every method needs its whole grid, even where another method has the same settings.
             repeats = methods_with.setdefault(point.identity, {})

@@ -24,7 +24,12 @@ from decentral.config.schema import Config
 from decentral.engines.checks.lost_settings import fingerprint_of
 from decentral.engines.experiment import build
 from decentral.errors import UserError
-from decentral.records.run_directory import open_file, read_config, write_atomically
+from decentral.records.run_directory import (
+    open_file,
+    read_config,
+    without_secrets,
+    write_atomically,
+)
 from decentral.tasks import Task
 from decentral.tasks.checks.fingerprint import differences, differing
 from decentral.tasks.task import loaders_of
@@ -160,9 +165,8 @@ def _review_task(
     for version in before:
         data = differences(version.fingerprint | dict.fromkeys(random), now.fingerprint)
         modules = [each for each in version.definitions if each.endswith(":*")]
-        code = own_code.changed(
-            version.definitions, version.code, own_code.read(modules) | now.code
-        )
+        texts = without_secrets(own_code.read(modules), config) | now.code
+        code = own_code.changed(version.definitions, without_secrets(version.code, config), texts)
         if data or code:
             names = ", ".join(each.removesuffix(":*") for each in code)
             changes |= dict.fromkeys(version.runs, f"the code of {names}" if code else data)
@@ -214,7 +218,7 @@ def _version_of(config: Config) -> Version:
         seed=config.seed,
         fingerprint=fingerprint,
         definitions=definitions,
-        code=own_code.read(definitions),
+        code=without_secrets(own_code.read(definitions), config),
         loader_size=None if loader is None or loader.batch_size is None else size,
     )
 

@@ -12,6 +12,7 @@ from typing import Any
 import pandas
 import psutil
 import pytest
+import torch
 import yaml
 
 import decentral
@@ -54,7 +55,26 @@ def compared(sweep, out, changes: dict[str, Any]):
     return decentral.compare(sweep, out=out, **changes)
 
 
+def with_loader(workers, seed, secret="a"):
+    data = torch.utils.data.TensorDataset(torch.zeros(256, 2), torch.zeros(256, 1))
+    loader = torch.utils.data.DataLoader(data, 8, shuffle=True)
+    return decentral.Task(torch.nn.Linear(2, 1), torch.nn.MSELoss(), loader)
+
+
 class TestExpansion:
+    @pytest.mark.parametrize("size", [32, 16])
+    def test_a_batch_size_of_null_is_that_of_the_loader(self, quick, size):
+        quick["task"] = {"name": f"{__name__}:with_loader"}
+        quick["compare"] = {"grid": {"task.batch_size": [None, size]}, "seeds": 1}
+        points = read_sweep(quick).points
+        assert [point.values["task.batch_size"] for point in points] == [8, size]
+
+    def test_a_grid_over_a_secret_is_refused_with_that_reason(self, quick):
+        quick["task"] = {"name": f"{__name__}:with_loader"}
+        quick["compare"] = {"grid": {"task.secret": [None, "a", "b"]}}
+        with pytest.raises(UserError, match=r"stores no secrets.*rename the option"):
+            read_sweep(quick)
+
     def test_a_method_without_a_topology_is_run_once_and_not_once_a_topology(self, sweep):
         points = read_sweep(sweep).points
         count = {name: sum(p.method == name for p in points) for name in ("local", "gossip", "pga")}
@@ -605,11 +625,24 @@ class TestFiles:
         change = lambda runner, timeout_s: (here / file).write_text("0 2\n1 2\n")  # noqa: E731
         end = Finishing.wait
         monkeypatch.setattr(Finishing, "wait", lambda *a: [change(*a), end(*a)][1])
-        decentral.compare(sweep, out="out")
-        assert "changed while it ran" in caplog.text
+        first = decentral.compare(sweep, out="out").table
+        assert len(began) == len(first) + 1
+        assert len([*Path("out/.outdated").iterdir()]) == 1
         began.clear()
-        decentral.compare(sweep, out="out")
-        assert len(began) == 1
+        assert [*decentral.compare(sweep, out="out").table.directory] == [*first.directory]
+        assert not began
+
+    def test_runs_with_settings_that_an_earlier_release_derived_start_again(
+        self, here, began, quick, monkeypatch
+    ):
+        quick["compare"] = {"seeds": 1}
+        with monkeypatch.context() as earlier:
+            earlier.setattr(spec, "counted_in_steps", lambda config: load(config, {"steps": 3}))
+            (old,) = decentral.compare(quick, out="out").table.directory
+        (new,) = decentral.compare(quick, out="out").table.directory
+        assert load(f"{new}/config.yaml").steps == quick["steps"]
+        assert [*Path("out/points").iterdir()] == [Path(new)]
+        assert load(f"out/.outdated/{Path(old).name}.1/config.yaml").steps == 3
 
     def test_finished_runs_stay_if_their_files_are_missing(self, here, began, quick):
         quick |= {"workers": 3, "topology": {"file": "a/net.edgelist"}, "compare": {}}
