@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from decentral.utils.object_walk import MAX_ITEMS, MODULE_DICTS, PLAIN
+from decentral.utils.object_walk import MAX_ITEMS, MODULE_DICTS, PLAIN, TORCH_ATTRIBUTES
 
 RANDOM_STATES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NOT_STATE = (type, FunctionType, ModuleType)
@@ -33,7 +33,6 @@ MAX_BYTES = 2**20  # to stay fast, a snapshot does not copy larger arrays
 SAMPLE_SIZE = 2**12  # numbers of a larger tensor, which show most writes through `.data`
 TINY_SIZE = 16
 _ABSENT = object()
-_TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))
 
 
 class Content(NamedTuple):
@@ -84,7 +83,7 @@ class Snapshot:
             for name, mapping, _ in self._mappings
             if len(mapping) <= MAX_ITEMS
             for key, value in mapping.items()
-            if key not in _TORCH_ATTRIBUTES
+            if key not in TORCH_ATTRIBUTES
         }
 
     def has_iterator(self) -> bool:

@@ -19,10 +19,12 @@ _REFERENCES = {
     FunctionType: ("__closure__", "__defaults__", "__kwdefaults__"),
     CellType: ("cell_contents",),
     MethodType: ("__self__", "__func__"),
+    staticmethod: ("__func__",),
+    classmethod: ("__func__",),
     partial: ("func", "args", "keywords"),
 }
-# A module's mode and hooks are not among its parts.
-_TORCH_ATTRIBUTES = vars(nn.Module()).keys() - {*MODULE_DICTS}
+TORCH_ATTRIBUTES = frozenset(vars(nn.Module()))  # those that every module has
+_MODE_AND_HOOKS = TORCH_ATTRIBUTES - {*MODULE_DICTS}  # these are not among a module's parts
 
 
 def _parts_of(obj: Any) -> list[Any]:
@@ -32,7 +34,7 @@ def _parts_of(obj: Any) -> list[Any]:
     names = _REFERENCES.get(type(obj)) or _slots_of(type(obj))
     parts = [_attribute(obj, name) for name in names]
     if type(obj).__dictoffset__ and type(obj) not in _REFERENCES:
-        skipped = _TORCH_ATTRIBUTES if isinstance(obj, nn.Module) else ()
+        skipped = _MODE_AND_HOOKS if isinstance(obj, nn.Module) else ()
         parts += [value for name, value in vars(obj).items() if name not in skipped]
     if isinstance(obj, dict):
         parts += dict.values(obj)
@@ -45,17 +47,23 @@ def walk(
     roots: Iterable[Any],
     skipped: Collection[int] = (),
     enters: Callable[[Any], bool] = lambda _: True,
+    used_by: Callable[[Any], Iterable[Any]] | None = None,
 ) -> Iterator[Any]:
-    """Yield the objects that a deep copy of `roots` reaches through those that it `enters`."""
+    """Yield the objects that a deep copy of `roots` reaches through those that it `enters`.
+
+    With `used_by`, which returns further parts of an object, the walk also enters functions.
+    """
+    ignored = PLAIN if used_by else (*PLAIN, FunctionType)
     pending, seen = deque(roots), {}
     while pending:
         obj = pending.popleft()
-        if isinstance(obj, (*PLAIN, FunctionType)) or id(obj) in skipped or id(obj) in seen:
+        if isinstance(obj, ignored) or id(obj) in skipped or id(obj) in seen:
             continue
         seen[id(obj)] = obj
         yield obj
         if enters(obj):
             pending += _parts_of(obj)
+            pending += used_by(obj) if used_by else ()
 
 
 def _attribute(obj: Any, name: str) -> Any:

@@ -1,5 +1,6 @@
 """The law: a run trains and evaluates on the batches that torch's own DataLoader gives."""
 
+import copy
 import random
 import signal
 from functools import partial
@@ -278,7 +279,35 @@ def with_noise(generator, samples):
     return torch.zeros(len(samples), 1), torch.rand(len(samples), generator=generator)
 
 
+GENERATOR = np.random.default_rng(0)
+
+
+class GlobalNoise(Noise):
+    def __getitem__(self, index):
+        return torch.zeros(1), GENERATOR.random()
+
+
+class ClassNoise(Noise):
+    shared = random.Random(0)
+
+    def __getitem__(self, index):
+        return torch.zeros(1), self.shared.random()
+
+
+def with_global_noise(samples):
+    return torch.zeros(len(samples), 1), GENERATOR.random(len(samples))
+
+
+def with_closure():
+    generator = torch.Generator()
+    return lambda samples: with_noise(generator, samples)
+
+
 NOISY = {
+    "global of a data set": lambda: DataLoader(GlobalNoise(None), 4, True),
+    "class attribute": lambda: DataLoader(ClassNoise(None), 4, True),
+    "global of a collator": lambda: DataLoader(range(16), 4, True, collate_fn=with_global_noise),
+    "closure": lambda: DataLoader(range(16), 4, True, collate_fn=with_closure()),
     "data set": lambda: DataLoader(Noise(np.random.default_rng(0)), 4, True),
     "inner data set": lambda: DataLoader(Subset(Noise(random.Random(0)), range(16)), 4, True),
     "init": lambda: DataLoader(Noise(None), 4, True, num_workers=1, worker_init_fn=make_generator),
@@ -300,6 +329,19 @@ def test_own_generators_differ_between_workers_and_continue_after_a_resume(owner
     assert same_model(decentral.resume(tmp_path, steps=4), whole)
     assert whole.metrics.consensus_distance.max() > 0
     assert "warnings" not in whole.summary
+
+
+def test_reading_leaves_a_global_generator_as_it_was():
+    before = GENERATOR.bit_generator.state
+    run(noisy, **{"task.owner": "global of a data set"})
+    assert GENERATOR.bit_generator.state == before
+
+
+@pytest.mark.parametrize("owner", ["global of a data set", "global of a collator"])
+def test_a_global_generator_gives_the_same_numbers_on_ray(owner, cluster):
+    task = noisy(2, 0, owner)
+    simulated = run(copy.deepcopy(task))
+    torch.testing.assert_close(run(task, engine="ray").model.bias, simulated.model.bias)
 
 
 # The collators of evaluations.

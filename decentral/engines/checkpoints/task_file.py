@@ -32,6 +32,9 @@ from decentral.utils.messages import warn
 
 NAME = "task.json"
 LOADER_BATCH_SIZE = "loader_batch_size"
+# Marks a fingerprint in which a held-out sample counts as often as its loader's sampler yields it.
+# Files up to version 0.14 lack this key, and count each sample once.
+COUNTS_REPEATS = "counts_repeated_samples"
 
 
 def content(experiment: Experiment) -> bytes | None:
@@ -44,7 +47,7 @@ def content(experiment: Experiment) -> bytes | None:
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
     known["batch_size"] = config.task.batch_size
-    known["has_repeats"] = True
+    known[COUNTS_REPEATS] = True
     if (size := default_batch_size(config, experiment.task)) is not None:
         known[LOADER_BATCH_SIZE] = size
     return json.dumps(known).encode()
@@ -79,7 +82,7 @@ def restore(directory: Path, experiment: Experiment, batch_size: int) -> Experim
 
 
 def _without_repeating_sets(data: dict[str, Any], task: Task) -> dict[str, Any]:
-    """Drop the entries of held-out sets that repeat samples. Up to 0.14, each was read once."""
+    """Return the fingerprint `data` without the held-out sets whose samplers repeat samples."""
     for name, loader in loaders_of(task).items():
         indices = loader.data.indices if isinstance(loader.data, Subset) else ()
         if name != "train" and len({*map(int, indices)}) < len(indices):
@@ -104,7 +107,7 @@ def _check_unchanged(
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
             found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
-        if "has_repeats" not in stored:
+        if COUNTS_REPEATS not in stored:
             data = _without_repeating_sets(data, experiment.task)
         model = stored["model"] | dict.fromkeys(ignored)
         frozen = {name: value for name, value in model.items() if name.startswith(FROZEN)}

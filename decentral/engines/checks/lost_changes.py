@@ -119,6 +119,9 @@ class LostChanges:
     @contextmanager
     def in_callbacks(self) -> Iterator[None]:
         """Note which outer values change in the context. Simulated workers may change others."""
+        if self._experiment.config.engine != "sim":  # workers on Ray have their own variables
+            yield
+            return
         before = self._outer.marks()
         yield
         changed = self._outer.marks().items() - before.items()

@@ -21,7 +21,7 @@ from torch.utils.data import Dataset, default_collate
 
 from decentral.errors import UserError
 from decentral.tasks.batches.nests import is_flat, is_numeric, is_object, nodes, stack, stack_nests
-from decentral.tasks.batches.own_generators import generators_among, parts_of, seed_own
+from decentral.tasks.batches.own_generators import generators_of, seeding
 from decentral.utils.generators import generator_states, set_generator_states
 from decentral.utils.messages import warn_once
 
@@ -56,10 +56,13 @@ class Collator:
         self.collate = collate
         self.keys = keys
         self._is_tried = keys is not None
-        self._generators = generators_among(parts_of(collate))
+        self._generators: list[Any] | None = None
         self.stacked_keys = ordered_keys(dict.fromkeys(keys or (), 0))
         self.convert: Callable[[Any], Any] | None = None
         self.convert_for_metric: dict[str, Callable[[Any], Any]] = {}
+
+    def __getstate__(self) -> dict[str, Any]:
+        return vars(self) | {"_generators": None}  # another process has its own global variables
 
     @classmethod
     def for_samples(cls, sample: Any, names: Sequence[str], is_open: bool) -> "Collator | None":
@@ -139,8 +142,10 @@ class Collator:
     def _collated(self, samples: Sequence[Any], keys: Sequence[str] | None) -> Batch:
         """Call the function. It gets copies of dicts, which it may change."""
         assert self.collate is not None
-        seed_own(self._generators)
-        batch = self.collate([_own_copy(sample, keys) for sample in samples])
+        if self._generators is None:
+            self._generators = generators_of(self.collate)
+        with seeding(self._generators):
+            batch = self.collate([_own_copy(sample, keys) for sample in samples])
         if isinstance(batch, Mapping):
             converted = {key: _as_tensor(value) for key, value in batch.items()}
             batch = batch if all(converted[key] is batch[key] for key in batch) else converted

@@ -1,28 +1,65 @@
-"""Finds and seeds the random generators that a data set, a collator or a sampler owns.
+"""Finds and seeds the random generators that a data set, a collator or a sampler uses.
 
 Each process has a copy of such a generator, and checkpoints do not store it. So it is seeded from
 Python's global generator, which the run seeds for each worker and batch.
 """
 
 import random
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from types import FunctionType, ModuleType
 from typing import Any
 
 import numpy as np
 import torch
 
-from decentral.tasks.snapshot import RANDOM_STATES
+from decentral.tasks.checks.outer_state import global_names, is_users, names_in
+from decentral.tasks.snapshot import RANDOM_STATES, is_library_class, restoring
 from decentral.utils.object_walk import MAX_ITEMS, walk
 
+# The run seeds these global generators itself.
+_GLOBAL = vars(random)["_inst"], vars(np.random.mtrand)["_rand"], torch.default_generator
 
-def parts_of(root: Any) -> list[Any]:
-    """Return `root` and the objects that it holds, except the entries of large containers."""
-    return [*walk([root], enters=lambda part: not isinstance(part, dict) or len(part) <= MAX_ITEMS)]
+
+def generators_of(root: Any) -> list[Any]:
+    """Return the generators in the attributes, closures and global variables that `root` uses."""
+
+    def enters(part: Any) -> bool:
+        return not isinstance(part, dict) or len(part) <= MAX_ITEMS
+
+    return generators_among(walk([root], {*map(id, _GLOBAL)}, enters, _used_by))
+
+
+def _used_by(part: Any) -> list[Any]:
+    """Return the global variables of a function, the members of a class, or an object's class.
+
+    The order is the same in all processes.
+    """
+    if isinstance(part, FunctionType) and is_users(part):
+        read = global_names(part.__code__)[0]
+        values = [part.__globals__.get(name) for name in sorted(read)]
+        modules = [value for value in values if isinstance(value, ModuleType)]
+        names = sorted(names_in(part.__code__))
+        return values + [vars(module).get(name) for module in modules for name in names]
+    if not isinstance(part, type):
+        return [type(part)]
+    if is_library_class(part) and part.__module__ != "__main__":
+        return []
+    members = [vars(part)[name] for name in sorted(vars(part)) if name != "__init__"]
+    return [*members, *part.__bases__]
 
 
 def generators_among(parts: Iterable[Any]) -> list[Any]:
     """Return the random generators among `parts`."""
     return [part for part in parts if isinstance(part, RANDOM_STATES)]
+
+
+@contextmanager
+def seeding(generators: list[Any]) -> Iterator[None]:
+    """Seed `generators`, and restore them on exit, because other code may draw from them too."""
+    with restoring(generators=generators):
+        seed_own(generators)
+        yield
 
 
 def seed_own(generators: Iterable[Any]) -> None:

@@ -101,7 +101,7 @@ def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
         elif not isinstance(value, FunctionType):
             kinds = [kind for kind in type(value).__mro__ if not is_library_class(kind)]
             pending += [f for k in kinds for f in vars(k).values() if isinstance(f, FunctionType)]
-        elif _is_users(value):
+        elif is_users(value):
             found = dict[str, Place](
                 zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
             )
@@ -114,7 +114,8 @@ def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
     return places
 
 
-def _is_users(function: FunctionType) -> bool:
+def is_users(function: FunctionType) -> bool:
+    """Return whether `function` is the user's code, and not that of a library."""
     package = str(function.__module__).partition(".")[0]
     is_library = package == "decentral" or package in sys.stdlib_module_names
     return not is_library and "-packages" not in function.__code__.co_filename

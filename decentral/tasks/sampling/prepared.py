@@ -13,7 +13,7 @@ from torch.utils.data._utils import worker as torch_worker
 
 from decentral.errors import UserError, set_existing
 from decentral.tasks.batches.collation import Collated
-from decentral.tasks.batches.own_generators import generators_among, parts_of, seed_own
+from decentral.tasks.batches.own_generators import generators_of, seeding
 from decentral.tasks.data import samples_at
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import forked_generators, seed_generators
@@ -51,8 +51,8 @@ class Prepared(Subset[Any]):
         with self._as_loader_process():
             if self._process != os.getpid():
                 self._start_process()
-            seed_own(self._generators)
-            return samples_at(self.dataset, indices)
+            with seeding(self._generators):
+                return samples_at(self.dataset, indices)
 
     def begin_epoch(self, epoch: int, seed: int) -> None:
         """Call `set_epoch` unless `epoch` has begun, with equal random numbers on all workers."""
@@ -75,7 +75,7 @@ class Prepared(Subset[Any]):
             # The function often seeds the generators, but each batch has its own seed.
             with forked_generators(), _keeping_process_settings():
                 self._worker_init(0)
-        self._generators = generators_among(parts_of(self.dataset))
+        self._generators = generators_of(self.dataset)
         self._process = os.getpid()
 
     @contextmanager
@@ -115,8 +115,8 @@ def prepared(data: Any, worker_init: WorkerInit | None = None) -> Any:
     inner = data.dataset if isinstance(data, Subset) else data
     if isinstance(data, Prepared) or isinstance(inner, Prepared):
         return data
-    parts = [] if isinstance(data, list) else parts_of(data)
-    if worker_init is not None or generators_among(parts) or sets_with_epochs(data):
+    generators = [] if isinstance(data, list) else generators_of(data)
+    if worker_init is not None or generators or sets_with_epochs(data):
         return Prepared(data, worker_init)
     return data
 

@@ -28,14 +28,14 @@ from decentral.tasks.snapshot import NOT_STATE, is_library_class
 from decentral.tasks.task import OWN_FUNCTIONS
 from decentral.training.model.buffer_caches import CACHE_KEYS
 from decentral.training.model.flat_model import is_persistent
-from decentral.utils.object_walk import MAX_ITEMS, PLAIN
+from decentral.utils.object_walk import MAX_ITEMS, PLAIN, TORCH_ATTRIBUTES
 
 MODE = "training"
 _SCALARS = (bool, int, float, str, type(None), torch.Size, torch.dtype)
 MAX_COMPARED = 2**14, 2**4, 2**2  # evenly spaced items of a container, by its depth
 MAX_HASHED = 2**18  # items of a container of integers and strings, which is compared in full
 MIN_STACKED = 2**6  # tensors of a list that is stored as one tensor
-_TORCH_ATTRIBUTES = vars(nn.Module()).keys() - {MODE}
+_INTERNALS = TORCH_ATTRIBUTES - {MODE}
 _TENSOR_KEYS = {"tensor", "is_cpu"}  # of a stored tensor
 _CONTAINER_KEYS = {"container", "argument", "items"}  # of a stacked list, a deque, a kind of dict
 _DICTS = {kind.__name__: kind for kind in (Counter, OrderedDict)}
@@ -233,7 +233,7 @@ def load_values(model: nn.Module, loss: Any, state: Mapping[str, Any]) -> None:
         while name and (name == path or name not in holders):  # a key may contain dots
             name = name.rpartition(".")[0]
         key = path.removeprefix(f"{name}.")
-        if not name or key in _TORCH_ATTRIBUTES:
+        if not name or key in _INTERNALS:
             continue
         entries = holders[name].entries
         is_attribute = holders[name].owner == name
@@ -324,7 +324,7 @@ def _parents(path: str) -> Iterator[str]:
 
 
 def _entries(holder: _Holder) -> list[tuple[str, Any]]:
-    return [item for item in holder.entries.items() if item[0] not in _TORCH_ATTRIBUTES]
+    return [item for item in holder.entries.items() if item[0] not in _INTERNALS]
 
 
 def _shallow_forms(holder: _Holder) -> dict[str, Any]:
