@@ -10,14 +10,13 @@ from collections.abc import Collection
 from types import FunctionType, ModuleType
 from typing import Any
 
-from torch import Tensor, nn
+from torch import Tensor
 
 from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import Content, Snapshot
-from decentral.utils.object_walk import PLAIN
+from decentral.utils.object_walk import PLAIN, TORCH_ATTRIBUTES
 
 _CONTAINERS = (list, deque, set, dict, defaultdict, OrderedDict, Counter)
-_TORCH_ATTRIBUTES = vars(nn.Module()).keys()
 
 
 class Histories:
@@ -49,7 +48,7 @@ class Histories:
         if type(grown.obj) not in _CONTAINERS:
             return False
         names = before.names_of(grown.obj)
-        if not names or any(name.rpartition(".")[2] in _TORCH_ATTRIBUTES for name in names):
+        if not names or any(name.rpartition(".")[2] in TORCH_ATTRIBUTES for name in names):
             return False
         if any(name.startswith(f"{grown.name}.") for name in self._tensors):
             return False
