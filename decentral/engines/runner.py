@@ -23,7 +23,7 @@ from decentral.engines.checkpoints.model_files import read_ema, read_module, set
 from decentral.engines.checkpoints.restarting import cleared, resumed_or_cleared
 from decentral.engines.checkpoints.resume_command import resume_command
 from decentral.engines.checkpoints.resuming import Resumed, resumed_run
-from decentral.engines.checks.first_batches import first_batches, warn_of_equal_batches
+from decentral.engines.checks.first_batches import check_distinct_batches, first_batches
 from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.clock.options import has_network
 from decentral.engines.coordinator.coordinator import Coordinator
@@ -476,7 +476,7 @@ def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> En
     if experiment.config.engine == "sim":
         experiment = with_trial(experiment)
         workers = range(min(2, experiment.config.workers))
-        warn_of_equal_batches(experiment, first_batches(experiment, workers))
+        check_distinct_batches(experiment, first_batches(experiment, workers))
         return Simulator(experiment)
     with programs.showing_wait(watcher, "starting the workers on Ray"):
         with without_garbage_collection():

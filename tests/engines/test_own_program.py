@@ -7,6 +7,7 @@ import multiprocessing
 import re
 import sys
 from collections.abc import MutableMapping, MutableSequence
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import patch
 
@@ -297,12 +298,11 @@ def of_data(workers, seed, data: str):
         pytest.param("ray", "global generator", None, marks=pytest.mark.nightly),
     ],
 )
-def test_workers_that_read_the_same_batches_cause_a_warning(request, engine, data, remedy):
+def test_workers_that_read_the_same_batches_are_refused(request, engine, data, remedy):
     if engine == "ray":
         request.getfixturevalue("cluster")
-    summary = decentral.run(with_task(of_data, data=data), engine=engine).summary
-    warnings = [each for each in summary.get("warnings", ()) if "same batches" in each]
-    assert [remedy in each for each in warnings] == [True] * bool(remedy)
+    with pytest.raises(decentral.UserError, match=remedy) if remedy else nullcontext():
+        decentral.run(with_task(of_data, data=data), engine=engine)
 
 
 class Record(MutableMapping):

@@ -405,3 +405,35 @@ def test_collators_that_do_not_augment_or_are_confirmed_serve_the_test_set():
         run(classifier(collate, DATA))
     run(classifier(mixup, DATA, test_collate=mixup))
     run(classifier(mixup, DataLoader(DATA, 8, collate_fn=mixup)))
+
+
+def paired(samples, partners, noise=0.0):
+    x = default_collate(samples)[0]
+    others = partners(len(x))
+    pairs = torch.stack([x, x[others] + noise * torch.randn(x.shape)], 1)
+    return pairs, x[:, 0] - x[others, 0]
+
+
+@pytest.mark.parametrize(
+    "partners", [lambda size: torch.arange(size).roll(1), lambda size: torch.randint(size, (size,))]
+)
+def test_a_collator_may_pair_unchanged_samples(partners):
+    def ranker(**keys):
+        model = nn.Sequential(nn.Flatten(), nn.Linear(6, 1), nn.Flatten(0))
+        collate = partial(paired, partners=partners, **keys)
+        return Task(model, nn.functional.mse_loss, DATA, DATA, collate=collate)
+
+    run(ranker(), **{"task.batch_size": 4})
+    with pytest.raises(UserError, match="mixes or augments"):
+        run(ranker(noise=0.1), **{"task.batch_size": 4})
+
+
+def test_a_loss_gets_a_column_that_cannot_be_stacked():
+    def loss(model, batch):
+        lengths = torch.tensor([len(each["wave"]) for each in batch.get("audio", ())])
+        assert lengths.equal(batch["y"])
+        return model(batch["x"]).square().mean()
+
+    rows = [{"x": X[i], "audio": {"wave": np.zeros(i + 1)}, "y": i + 1} for i in range(16)]
+    result = run(Task(nn.Linear(3, 1), loss, rows), **{"task.batch_size": 4})
+    assert "warnings" not in result.summary

@@ -14,6 +14,7 @@ from decentral.config.user_code import error_with_line
 from decentral.engines.evaluation.own_models import count_test_parts
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
+from decentral.network.checksums import digest
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.collation import Collator
 from decentral.tasks.batches.nests import nodes, tensors_in
@@ -78,6 +79,7 @@ def _augments(collator: Collator, data: Data, indices: Tensor) -> bool:
         seed_generators(seed)
         tensors = tensors_in(collator([*map(copy.deepcopy, samples)]))
         tensors = [t for t in tensors if t.is_floating_point() and t.shape[:1] == indices.shape]
+        tensors = _without_pairs(tensors, samples)
         return [t for t in tensors if not (t.eq(0) | t.eq(1)).all()]  # a mask defines the task
 
     def pooled(tensors: list[Tensor]) -> Tensor:
@@ -101,6 +103,23 @@ def _augments(collator: Collator, data: Data, indices: Tensor) -> bool:
             if differ(pooled(first), pooled(reordered)):
                 return True
     return False
+
+
+def _without_pairs(tensors: list[Tensor], samples: list[Any]) -> list[Tensor]:
+    """Drop the `tensors` that give each of the unchanged `samples` a partner, and their targets."""
+    inputs = [max(tensors_in(sample), key=Tensor.numel, default=None) for sample in samples]
+    originals = {digest(each) for each in inputs if each is not None}
+    size = 0 if inputs[0] is None else inputs[0].numel()
+    members, others = [], []
+    for tensor in tensors:
+        has_rows = size > 0 and tensor[0].numel() in (size, 2 * size, 3 * size)  # up to triplets
+        rows = [*map(digest, tensor.reshape(-1, size))] if has_rows else []
+        if rows and originals.issuperset(rows):
+            members += rows
+        elif tensor[0].numel() > 1:
+            others.append(tensor)
+    has_pairs = len(members) >= 2 * len(samples) and {*members} == originals
+    return others if has_pairs else tensors
 
 
 def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> bool:
@@ -130,15 +149,19 @@ def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> boo
     )
 
 
-def lost_sample_warnings(task: Task, data: Data, samples: Tensor, size: int) -> list[str]:
-    """Return a warning if a batch of `samples` loses some that batches of `size` would keep."""
-    with suppress(Exception):  # the collator for evaluations may refuse the size of training
-        if not keeps_all_samples(task, data, samples, size):
-            return [
-                f"`collate` seems to drop samples from a batch of {len(samples)}, so evaluations"
-                f" may miss them; set record.batch_size={size}, as in training"
-            ]
-    return []
+def check_keeps_samples(task: Task, data: Data, samples: Tensor, size: int) -> None:
+    """Raise UserError if a batch of `samples` loses some that batches of `size` would keep."""
+    try:
+        keeps_all = keeps_all_samples(task, data, samples, size)
+    except Exception:  # the collator for evaluations may refuse the size of training
+        return
+    if not keeps_all:
+        raise UserError(
+            f"an evaluation must cover all samples, but `collate` drops some from a batch of"
+            f" {len(samples)}. Set record.batch_size={size}, as in training, or give the Task a"
+            " `test_collate` that keeps them",
+            "record.batch_size",
+        )
 
 
 def held_out_sizes(experiment: Experiment) -> list[tuple[Data, Tensor, int]]:

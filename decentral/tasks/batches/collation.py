@@ -7,7 +7,7 @@ batch is a tuple of one `Nested`.
 
 import copy
 import inspect
-from collections import UserDict
+from collections import UserDict, UserList
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -23,7 +23,7 @@ from decentral.errors import UserError
 from decentral.tasks.batches.nests import is_flat, is_numeric, is_object, nodes, stack, stack_nests
 from decentral.tasks.batches.own_generators import generators_of, seeding
 from decentral.utils.generators import generator_states, set_generator_states
-from decentral.utils.messages import warn_once
+from decentral.utils.messages import say_once
 
 Batch: TypeAlias = tuple[Any, ...]
 Collate: TypeAlias = Callable[[list[Any]], Any]
@@ -188,7 +188,10 @@ def _own_copy(sample: Any, keys: Sequence[str] | None) -> Any:
 
 
 def _stack_columns(optional: set[str], samples: list[Any]) -> dict[str, Any]:
-    """Stack dicts. Leave out the `optional` columns that cannot be stacked, such as raw audio."""
+    """Stack dicts. An `optional` column that cannot be stacked, such as raw audio, stays a list.
+
+    Like a text, that list is no input of the model, but a loss can look it up.
+    """
     batch = {}
     for key in samples[0]:
         try:
@@ -196,10 +199,8 @@ def _stack_columns(optional: set[str], samples: list[Any]) -> dict[str, Any]:
         except (UserError, TypeError, RuntimeError):  # other shapes, or missing values
             if key not in optional:
                 raise
-            warn_once(
-                f"Batches lack the column {key!r}, because it cannot be stacked. If the model or"
-                " the loss needs it, give the Task a `collate` function that pads it."
-            )
+            batch[key] = UserList(sample[key] for sample in samples)  # a leaf of the nest
+            say_once(f"the column {key!r} cannot be stacked, so the model does not get it")
     return batch
 
 
@@ -287,9 +288,7 @@ def call_with_dict(
     if not any(each.kind is each.VAR_KEYWORD for each in accepted.values()):
         unused = [key for key in inputs if key not in accepted and not is_numeric(inputs[key])]
         for key in unused if len(unused) < len(inputs) else ():
-            warn_once(
-                "The model does not get the batch's %r, because it has no such parameter.", key
-            )
+            say_once(f"the model has no parameter {key!r}, so it does not get that column")
             del inputs[key]
         if len(inputs) == 1 and not inputs.keys() & accepted:
             return model(*inputs.values(), **target)

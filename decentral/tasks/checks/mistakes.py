@@ -30,7 +30,7 @@ def check_class_labels(task: Task) -> None:
                 raise UserError(
                     f"all data sets must number their classes alike, but {each!r} has the label"
                     f" {trained[each]} in `train`, and {label} in `{name}`. Convert the labels of"
-                    f" `{name}` with a target_transform. If they are already converted, give it the"
+                    f" `{name}` with a target_transform. If they are already right, give it the"
                     " `class_to_idx` of `train`",
                     "task.name",
                 )
@@ -55,4 +55,11 @@ def _listed_labels(data: Any) -> dict[str, int]:
         return {**labels}
     names = getattr(data, "classes", None)
     names = names if isinstance(names, list | tuple) else ()
-    return {name: label for label, name in enumerate(names) if isinstance(name, str)}
+    listed = {name: label for label, name in enumerate(names) if isinstance(name, str)}
+    for labels in getattr(data, "__dict__", {}).values() if listed else ():
+        # Beside a dict that numbers the classes, such as `label2id`, the list only names them.
+        has_names = isinstance(labels, dict) and listed.keys() <= labels.keys()
+        is_numeric = has_names and all(type(label) is int for label in labels.values())
+        if is_numeric and sorted(labels.values()) == [*range(len(labels))]:
+            return {name: labels[name] for name in listed}
+    return listed

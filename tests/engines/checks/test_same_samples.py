@@ -1,4 +1,4 @@
-"""Workers that read the same samples cause a warning, also with augmentation. Others do not."""
+"""Workers that read the same samples are noticed, also with augmentation. Others are not."""
 
 import pytest
 import torch
@@ -56,19 +56,45 @@ RIGHT = {
 }
 
 
-@pytest.mark.parametrize("name", WRONG | RIGHT)
-def test_a_run_warns_only_of_the_same_samples(name):
-    data = (WRONG | RIGHT)[name]
+INTENDED = {
+    "full batch": lambda worker: (inputs(0)[:SIZE], classes(0)[:SIZE]),
+    "tiny": lambda worker: (inputs(0)[:10], classes(0)[:10]),
+    "constant samples": lambda worker: (torch.ones(SAMPLES, 6), POSITIONS * 0),
+}
+
+
+def run(data, size=SIZE, loss=nn.functional.cross_entropy, **arguments):
     stream = decentral.Stream(lambda worker, epoch: zip(*data(worker), strict=True))
-    task = decentral.Task(nn.Linear(6, 100), nn.functional.cross_entropy, stream)
+    task = decentral.Task(nn.Linear(6, 100), loss, stream, **arguments)
     config = {
         "workers": 3,
         "steps": 1,
         "optimizer": {"name": "sgd", "lr": 0.01},
         "algorithm": {"name": "local_sgd", "period": 1},
     }
-    summary = decentral.run(config, task={"name": task, "batch_size": SIZE}).summary
-    assert any("same batches" in each for each in summary.get("warnings", ())) == (name in WRONG)
+    return decentral.run(config, task={"name": task, "batch_size": size})
+
+
+@pytest.mark.parametrize("name", WRONG)
+def test_a_run_refuses_the_same_samples_unless_they_are_confirmed(name):
+    with pytest.raises(decentral.UserError, match="same batches"):
+        run(WRONG[name])
+    run(WRONG[name], check_data=False)
+
+
+def test_a_run_refuses_the_same_samples_in_batches_of_one():
+    with pytest.raises(decentral.UserError, match="same batches"):
+        run(WRONG["equal"], size=1)
+    run(INTENDED["tiny"], size=1)
+
+
+@pytest.mark.parametrize("name", RIGHT | INTENDED)
+def test_a_run_accepts_different_samples_and_tiny_data_sets(name):
+    assert "warnings" not in run((RIGHT | INTENDED)[name]).summary
+
+
+def test_a_run_accepts_a_stream_that_only_counts_steps():
+    run(lambda worker: [POSITIONS], loss=lambda model, batch: model.weight.square().sum())
 
 
 def launch_warns(batches_of, monkeypatch):

@@ -437,9 +437,9 @@ def test_a_batch_is_not_enlarged_if_collate_takes_only_its_first_item():
     assert "warnings" not in result.summary
 
 
-def test_a_chosen_batch_size_that_loses_samples_causes_a_warning():
-    result = decentral.run(config_of(ready_batches()), **{"task.batch_size": 1})
-    assert "seems to drop samples from a batch of 7" in result.summary["warnings"][0]
+def test_a_chosen_batch_size_that_loses_samples_is_refused():
+    with pytest.raises(decentral.UserError, match="drops some from a batch of 7"):
+        decentral.run(config_of(ready_batches()), **{"task.batch_size": 1})
 
 
 def test_a_batch_is_enlarged_if_collate_pads_or_crops():
