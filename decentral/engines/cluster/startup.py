@@ -12,7 +12,7 @@ from typing import Any
 import ray
 
 from decentral.algorithms.early_sending import LEAVE_LATE, SendingPlan, recipe_sends_early
-from decentral.engines.checks.first_batches import warn_of_equal_batches
+from decentral.engines.checks.first_batches import check_distinct_batches
 from decentral.engines.checks.lost_settings import expected_of
 from decentral.engines.cluster import placement
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
@@ -87,7 +87,7 @@ class Startup:
             self.send_first_call(handle, is_late=False)
         group.wait_for(workers)
         batches = [each for handle in group.workers.values() for each in handle.answers[0]]
-        warn_of_equal_batches(self._experiment, batches)
+        check_distinct_batches(self._experiment, batches)
         self._describe_placement(topology, _nodes_of(group, workers))
         self._describe_backend()
         group.rendezvous(workers, join_rendezvous)

@@ -22,10 +22,10 @@ from decentral.engines.evaluation.batch_trials import (
 )
 from decentral.engines.evaluation.class_scores import are_class_scores
 from decentral.engines.evaluation.collate_checks import (
+    check_keeps_samples,
     check_unaugmented,
     drops_last,
     keeps_all_samples,
-    lost_sample_warnings,
 )
 from decentral.engines.evaluation.outputs import (
     MAX_BYTES,
@@ -272,7 +272,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             " layers such as dropout and norms"
         )
     check_unaugmented(experiment)
-    messages += lost_sample_warnings(task, data, samples, config.task.batch_size)
+    check_keeps_samples(task, data, samples, config.task.batch_size)
     messages += trial.warnings()
     return replace(plan, warnings=(*plan.warnings, *messages), notes=tuple(notes))
 
