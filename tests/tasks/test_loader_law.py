@@ -1,6 +1,7 @@
 """The law: a run trains and evaluates on the batches that torch's own DataLoader gives."""
 
 import copy
+import json
 import random
 import signal
 from functools import partial
@@ -437,3 +438,45 @@ def test_a_loss_gets_a_column_that_cannot_be_stacked():
     rows = [{"x": X[i], "audio": {"wave": np.zeros(i + 1)}, "y": i + 1} for i in range(16)]
     result = run(Task(nn.Linear(3, 1), loss, rows), **{"task.batch_size": 4})
     assert "warnings" not in result.summary
+
+
+# The fingerprint of a stored run.
+
+
+class Jittered(Noise):
+    def __getitem__(self, index):
+        return torch.tensor([random.random()]), 1.0
+
+
+def jittered(workers, seed):
+    return Task(
+        nn.Linear(1, 1), lambda out, y: (out[:, 0] - y).square().mean(), Jittered(GENERATOR)
+    )
+
+
+def test_a_run_that_did_not_seed_the_generators_of_its_data_can_be_resumed(tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr("decentral.tasks.batches.own_generators.seed_own", lambda _: None)
+        run(jittered, steps=2, out=tmp_path, checkpoint={"every": 2}, **{"task.batch_size": 4})
+    stored = json.loads((tmp_path / "task.json").read_text())
+    del stored["reads_as_0_15"]
+    (tmp_path / "task.json").write_text(json.dumps(stored))
+    assert decentral.resume(tmp_path, steps=4).summary["status"] == "done"
+
+
+SCALE = [1.0]
+
+
+def for_workers(workers, seed):
+    return Task(nn.Linear(3, 3), cross_entropy, (SCALE[0] * X[: 8 * workers], Y[: 8 * workers]))
+
+
+def test_a_resume_with_other_workers_refuses_only_data_that_have_changed(tmp_path):
+    run(for_workers, steps=2, out=tmp_path, checkpoint={"every": 2}, **{"task.batch_size": 4})
+    SCALE[0] = 2.0
+    try:
+        with pytest.raises(UserError, match="differs from that of the checkpoint in input 1"):
+            decentral.resume(tmp_path, steps=4, workers=3)
+    finally:
+        SCALE[0] = 1.0
+    assert "warnings" not in decentral.resume(tmp_path, steps=4, workers=3).summary

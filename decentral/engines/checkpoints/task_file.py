@@ -4,6 +4,7 @@ A built-in task follows from its config and its files, which a resumed run compa
 """
 
 import json
+import re
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
@@ -16,12 +17,15 @@ from decentral.engines.data.batch_size import default_batch_size
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.records.run_directory import open_file
+from decentral.tasks.batches.own_generators import generators_of
+from decentral.tasks.build import build_task
 from decentral.tasks.checks.fingerprint import (
     CAUSES,
     FROZEN,
     IN_BATCHES,
     INITIAL,
     LAYOUT,
+    SHARDS,
     data_fingerprint,
     differences,
     gaps,
@@ -32,9 +36,9 @@ from decentral.utils.messages import warn
 
 NAME = "task.json"
 LOADER_BATCH_SIZE = "loader_batch_size"
-# Marks a fingerprint in which a held-out sample counts as often as its loader's sampler yields it.
-# Files up to version 0.14 lack this key, and count each sample once.
-COUNTS_REPEATS = "counts_repeated_samples"
+# Marks a fingerprint whose samples were read as version 0.15 reads them: as often as a held-out
+# loader's sampler yields them, and with seeded generators. Earlier files lack this key.
+READS_AS_0_15 = "reads_as_0_15"
 
 
 def content(experiment: Experiment) -> bytes | None:
@@ -47,7 +51,7 @@ def content(experiment: Experiment) -> bytes | None:
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
     known["batch_size"] = config.task.batch_size
-    known[COUNTS_REPEATS] = True
+    known[READS_AS_0_15] = True
     if (size := default_batch_size(config, experiment.task)) is not None:
         known[LOADER_BATCH_SIZE] = size
     return json.dumps(known).encode()
@@ -81,12 +85,19 @@ def restore(directory: Path, experiment: Experiment, batch_size: int) -> Experim
     return frozen_file.restore(experiment, differing)
 
 
-def _without_repeating_sets(data: dict[str, Any], task: Task) -> dict[str, Any]:
-    """Return the fingerprint `data` without the held-out sets whose samplers repeat samples."""
+def _comparable_with_0_14(data: dict[str, Any], task: Task) -> dict[str, Any]:
+    """Return the fingerprint `data` of version 0.14, without the samples that it read otherwise.
+
+    That version ignored a held-out sampler's repeats, and did not seed a data set's generators.
+    """
     for name, loader in loaders_of(task).items():
         indices = loader.data.indices if isinstance(loader.data, Subset) else ()
         if name != "train" and len({*map(int, indices)}) < len(indices):
             data = {key: value for key, value in data.items() if f" {name}" not in key}
+    for name, samples in {"train": task.train, **task.held_out}.items():
+        if generators_of(samples):
+            of_samples = re.compile(rf"(input \d+|the targets) of {name}")
+            data = {key: value for key, value in data.items() if not of_samples.match(key)}
     return data
 
 
@@ -97,27 +108,27 @@ def _check_unchanged(
     try:
         with open_file(directory / NAME) as file:
             stored = json.loads(file.read())
-        # A task may generate its data for the number of workers.
-        data = stored["data"] if stored["workers"] == experiment.config.workers else {}
+        config, task, data = experiment.config, experiment.task, stored["data"]
         found = experiment.fingerprints()
-        batch_size = stored.get("batch_size", batch_size)
-        if batch_size and batch_size != experiment.config.task.batch_size:  # it affects `collate`
-            found = found | {"data": data_fingerprint(experiment.task, batch_size)}
+        batch_size = stored.get("batch_size", batch_size) or config.task.batch_size
+        if stored["workers"] != config.workers:
+            data = data | {SHARDS: None}
+            if differences(data, found["data"]):  # a task may make its data for its workers
+                with suppress(UserError):
+                    task = build_task(config.task, stored["workers"], config.seed)
+        # The batch size affects `collate`.
+        if task is not experiment.task or batch_size != config.task.batch_size:
+            found = found | {"data": data_fingerprint(task, batch_size)}
         if experiment.was_compiled and "plain_names" not in stored:  # as version 0.7 wrote it
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
-            found = found | {"data": data_fingerprint(experiment.task)}  # as version 0.5 read them
-        if COUNTS_REPEATS not in stored:
-            data = _without_repeating_sets(data, experiment.task)
+            found = found | {"data": data_fingerprint(task)}  # as version 0.5 read them
+        if READS_AS_0_15 not in stored:
+            data = _comparable_with_0_14(data, task)
         model = stored["model"] | dict.fromkeys(ignored)
         frozen = {name: value for name, value in model.items() if name.startswith(FROZEN)}
         other_weights = differences(frozen, found["model"])
         names = differences(model | data, found["model"] | found["data"])
-        if not data and (other := differences(stored["data"], found["data"])):
-            warn(
-                f"the task has changed in {other:.300}, which is right only if its data"
-                " depend on the number of workers"
-            )
     except FileNotFoundError:
         if ":" in experiment.config.task.name:
             warn(f"cannot verify that the task is unchanged, because the run has no {NAME}")

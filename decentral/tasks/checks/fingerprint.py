@@ -47,6 +47,7 @@ IN_BATCHES = " in batches"
 ROUNDING = 1e-4  # relative to the norm
 PIXEL_ROUNDING = 0.02  # decoding or resizing an image elsewhere changes some pixels by one level
 FIRST_EPOCH = "the first epoch of the sampler"
+SHARDS = "the list of shards"
 LAYOUT = "the list of the model's tensors"
 INITIAL = "the initial value of "
 FROZEN = "the frozen parameter "
@@ -88,7 +89,7 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
     if (order := order_of(task)) is not None:
         entries[FIRST_EPOCH] = order.checksum()
     if task.shards is not None:
-        entries["the list of shards"] = _summary(torch.cat([*task.shards]), MAX_DATA_VALUES)
+        entries[SHARDS] = _summary(torch.cat([*task.shards]), MAX_DATA_VALUES)
     return entries
 
 

@@ -99,8 +99,7 @@ def test_renumbered_tags_are_found_although_most_samples_have_none(monkeypatch):
 
 
 def test_a_resume_says_what_it_cannot_compare(tmp_path, capsys):
-    generator = np.random.default_rng(0)
-    random = task(Lazy(X, Y, lambda x: x + generator.random()))
+    random = task(Lazy(X, Y, lambda x: x + np.random.default_rng().random()))
     for steps in (2, 4):
         decentral.run(CONFIG, task=random, steps=steps, out=tmp_path, auto_resume=True)
     assert "same data: each read changes input 1 of train" in capsys.readouterr().err
