@@ -1,10 +1,12 @@
 """Walks the Python objects that a model, a loss or a data set holds."""
 
+import dis
+import sys
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import suppress
-from functools import cache, partial
-from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from functools import cache, lru_cache, partial
+from types import CellType, CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import numpy as np
@@ -82,3 +84,30 @@ def _slots_of(kind: type) -> tuple[str, ...]:
         for name, member in vars(base).items()
         if isinstance(member, MemberDescriptorType)
     )
+
+
+def is_users(function: FunctionType) -> bool:
+    """Return whether `function` is the user's code, and not that of a library."""
+    package = str(function.__module__).partition(".")[0]
+    is_library = package == "decentral" or package in sys.stdlib_module_names
+    return not is_library and "-packages" not in function.__code__.co_filename
+
+
+@lru_cache(maxsize=1024)
+def global_names(code: CodeType) -> tuple[set[str], set[str]]:
+    """Return the global variables that `code` and its inner functions read, and assign."""
+    instructions = list(dis.get_instructions(code))
+    read = {each.argval for each in instructions if each.opname == "LOAD_GLOBAL"}
+    assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            inner_read, inner_assigned = global_names(constant)
+            read |= inner_read
+            assigned |= inner_assigned
+    return read, assigned
+
+
+def names_in(code: CodeType) -> set[str]:
+    """Return the attributes and global variables that `code` and its inner functions use."""
+    inner = [names_in(each) for each in code.co_consts if isinstance(each, CodeType)]
+    return {*code.co_names}.union(*inner)

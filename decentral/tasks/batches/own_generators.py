@@ -13,9 +13,8 @@ from typing import Any
 import numpy as np
 import torch
 
-from decentral.tasks.checks.outer_state import global_names, is_users, names_in
 from decentral.tasks.snapshot import RANDOM_STATES, is_library_class, restoring
-from decentral.utils.object_walk import MAX_ITEMS, walk
+from decentral.utils.object_walk import MAX_ITEMS, global_names, is_users, names_in, walk
 
 # The run seeds these global generators itself.
 _GLOBAL = vars(random)["_inst"], vars(np.random.mtrand)["_rand"], torch.default_generator

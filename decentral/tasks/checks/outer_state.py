@@ -1,14 +1,13 @@
 """Saves the closure and global variables of a user's functions, which no copy of a model has."""
 
-import dis
-import sys
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
-from functools import lru_cache, partial
-from types import CellType, CodeType, FunctionType, MethodType
+from functools import partial
+from types import CellType, FunctionType, MethodType
 from typing import Any
 
 from decentral.tasks.snapshot import Snapshot, is_library_class
+from decentral.utils.object_walk import global_names, is_users
 
 Place = CellType | tuple[dict[str, Any], str]  # a cell, or global variables and a name
 
@@ -112,30 +111,3 @@ def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
                 with suppress(ValueError, KeyError):
                     pending.append(_value_at(place))
     return places
-
-
-def is_users(function: FunctionType) -> bool:
-    """Return whether `function` is the user's code, and not that of a library."""
-    package = str(function.__module__).partition(".")[0]
-    is_library = package == "decentral" or package in sys.stdlib_module_names
-    return not is_library and "-packages" not in function.__code__.co_filename
-
-
-@lru_cache(maxsize=1024)
-def global_names(code: CodeType) -> tuple[set[str], set[str]]:
-    """Return the global variables that `code` and its inner functions read, and assign."""
-    instructions = list(dis.get_instructions(code))
-    read = {each.argval for each in instructions if each.opname == "LOAD_GLOBAL"}
-    assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            inner_read, inner_assigned = global_names(constant)
-            read |= inner_read
-            assigned |= inner_assigned
-    return read, assigned
-
-
-def names_in(code: CodeType) -> set[str]:
-    """Return the attributes and global variables that `code` and its inner functions use."""
-    inner = [names_in(each) for each in code.co_consts if isinstance(each, CodeType)]
-    return {*code.co_names}.union(*inner)

@@ -18,8 +18,8 @@ from typing import Any
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.tasks.checks.outer_state import global_names, names_in
 from decentral.tasks.snapshot import is_library_class
+from decentral.utils.object_walk import global_names, names_in
 
 # deepcopy leaves these unchanged, or leaves the functions within them unchanged.
 UNCOPIED = (FunctionType, MethodType, BuiltinMethodType, partial, weakref.ref, tuple)
