@@ -117,12 +117,19 @@ def until_run(texts: Mapping[str, str]) -> dict[str, str]:
         for node in [tree, *(each for each in tree.body if isinstance(each, ast.FunctionDef))]:
             for index, statement in reversed([*enumerate(node.body)]):
                 is_simple = isinstance(statement, ast.Assign | ast.Expr)
-                if is_simple and "auto_resume" in ast.dump(statement):
+                if is_simple and any(map(_is_resumable_run, ast.walk(statement))):
                     # Without its assignment, the call is a side effect, which `used` follows.
                     node.body[index:] = [ast.Expr(cast(ast.Expr, statement).value)]
                     break
         return {**texts, script: ast.unparse(tree)}
     return dict(texts)
+
+
+def _is_resumable_run(node: ast.AST) -> bool:
+    """Return whether `node` is a call of `run` with the keyword `auto_resume`."""
+    if not isinstance(node, ast.Call) or ast.unparse(node.func).rpartition(".")[2] != "run":
+        return False
+    return any(keyword.arg == "auto_resume" for keyword in node.keywords)
 
 
 def differing_files(functions: Sequence[str], texts: Mapping[str, str]) -> list[str]:

@@ -85,9 +85,8 @@ MAX_FILES = 1000  # files of user code that are read
 # Every run writes or replaces these, besides config.yaml and metrics.jsonl.
 ALWAYS_WRITTEN = ("format.json", "workers.jsonl", INCIDENTS, "summary.json", CODE)
 MAX_BYTES = 2**26  # for one record, and for small files such as summary.json
-# For metrics.jsonl, on every machine. No run writes that much: it keeps its records in memory,
-# where they are several times as large.
-MAX_METRICS = 2**36
+# For metrics.jsonl. A run keeps its records in memory, where they are several times as large.
+MAX_METRICS = max(2**32, psutil.virtual_memory().total // 8)
 NO_LOCKS = (errno.ENOLCK, errno.ENOSYS, errno.EOPNOTSUPP)  # the file system has no locks
 
 

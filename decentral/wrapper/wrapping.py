@@ -13,7 +13,7 @@ from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 
 from decentral.algorithms import Algorithm
-from decentral.algorithms.selection import choose_algorithm
+from decentral.algorithms.selection import choose_algorithm, outer_defaults
 from decentral.compat.data import earlier_method_defaults
 from decentral.config.choices import Choices
 from decentral.errors import UserError
@@ -145,7 +145,7 @@ def wrap(
         "average_buffers": buffers == "average",
         "outer_device": outer_device,
         "by_speed": pace == "by_speed",
-        "earlier": _with_earlier_defaults(chosen, checked.choices),
+        "begun_with": partial(_begun_with, chosen, checked.choices),
         "settings": json.dumps(
             [checked.choices.algorithm.model_dump(), buffers, checked.replica_groups.processes],
             sort_keys=True,
@@ -180,15 +180,21 @@ def wrap(
     return wrapped
 
 
-def _with_earlier_defaults(algorithm: Algorithm, choices: Choices) -> Algorithm:
-    """Return `algorithm` with the defaults of release 0.14 for the options that `choices` omit."""
+def _begun_with(algorithm: Algorithm, choices: Choices, workers: int | None) -> Algorithm:
+    """Return `algorithm` with the defaults of a run that was begun with this number of `workers`.
+
+    None stands for a run of release 0.14 or an earlier one.
+    """
     method = choices.algorithm
-    options = earlier_method_defaults(method.name, method.options)
-    if not options:
+    if workers is None:
+        options = earlier_method_defaults(method.name, method.options)
+    else:
+        options = outer_defaults(choices, workers)
+    if options == outer_defaults(choices, choices.workers):
         return algorithm
     method = method.model_copy(update=options)
-    earlier = choose_algorithm(choices.model_copy(update={"algorithm": method}))
-    return replace(algorithm, rule=earlier.rule, outer=earlier.outer)
+    begun = choose_algorithm(choices.model_copy(update={"algorithm": method}))
+    return replace(algorithm, rule=begun.rule, outer=begun.outer)
 
 
 def _needs_own_group(checked: Checked, device: torch.device) -> bool:

@@ -204,3 +204,11 @@ def test_the_code_of_a_script_is_its_file(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "__main__", main)
     texts = own_code.read(["__main__:task"])
     assert texts == {"__main__.py": "import own_part\n", "own_part.py": "x = 1\n"}
+
+
+@pytest.mark.parametrize("mention", ['"It needs auto_resume."', "keys = dict(auto_resume=True)"])
+def test_only_the_call_of_run_ends_the_code_that_matters(mention):
+    script = f"def make():\n    {mention}\n    return 1\nrun(make, auto_resume=True)\nplot(2)"
+    (kept,) = own_code.until_run({"__main__.py": script}).values()
+    assert "return 1" in kept
+    assert "plot" not in kept

@@ -88,3 +88,23 @@ def modified_inside_averaged(rank):
 
 def test_averaged_restores_the_model_and_warns_once_that_it_discards_changes():
     assert run_on_ranks(2, modified_inside_averaged) == [[0, 1, 1]] * 2
+
+
+def resumed_twice(rank, folder, steps, momentum):
+    torch.manual_seed(0)
+    model = nn.Linear(2, 1)
+    sgd = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = decentral.wrap(model, sgd, "diloco", period=2, momentum=momentum)
+    for until in steps:
+        decentral.load(folder, model, optimizer, missing_ok=True)
+        weights = train(rank, model, optimizer, until)
+        decentral.save(folder, model, optimizer).result()
+    return weights
+
+
+def test_a_run_keeps_its_default_momentum_with_another_number_of_workers(tmp_path):
+    found = []
+    for momentum in None, 0.7:  # the default is 0.7 for five workers, and 0.5 for two
+        run_on_ranks(5, resumed_twice, tmp_path / str(momentum), [4], momentum)
+        found.append(run_on_ranks(2, resumed_twice, tmp_path / str(momentum), [8, 12], momentum))
+    assert found[0] == found[1]

@@ -17,7 +17,8 @@ from decentral.tasks.snapshot import RANDOM_STATES, is_library_class, restoring
 from decentral.utils.object_walk import MAX_ITEMS, global_names, is_users, names_in, walk
 
 # The run seeds these global generators itself.
-_GLOBAL = vars(random)["_inst"], vars(np.random.mtrand)["_rand"], torch.default_generator
+_DRAWS: Any = random.random, np.random.rand
+_GLOBAL = *(draw.__self__ for draw in _DRAWS), torch.default_generator
 
 
 def generators_of(root: Any) -> list[Any]:

@@ -1,7 +1,7 @@
 """The method's state in a user's loop, and how it is saved and loaded with the optimizer."""
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -60,8 +60,8 @@ class MethodState:
     """Holds the method's replica of the model, the step counts, and the measured worker speed.
 
     The keyword arguments come from `wrap`. `by_speed` is True if slow workers skip steps.
-    `settings` describes the arguments that determine the messages. `earlier` is the method with
-    the defaults of release 0.14, which a run keeps if it was begun with them.
+    `settings` describes the arguments that determine the messages. `begun_with` returns the method
+    with the defaults of a run that was begun with a number of workers, or with release 0.14 (None).
 
     Attributes:
         has_moved: Whether the loaded state came from another worker. It is None once the workers
@@ -80,13 +80,13 @@ class MethodState:
         outer_device: torch.device | str | None,
         by_speed: bool,
         settings: str,
-        earlier: Algorithm,
+        begun_with: Callable[[int | None], Algorithm],
     ):
         self._model = model
         self._optimizers = optimizers
         self._algorithm = algorithm
-        self._current = algorithm
-        self._earlier = earlier
+        self._begun_with = begun_with
+        self._first_workers = len(model.replica_groups.workers)
         self._settings = zlib.crc32(settings.encode())
         device, replica_groups = model.parameters.device, model.replica_groups
         self._prints = replica_groups.is_first_process
@@ -153,6 +153,8 @@ class MethodState:
             numbers = {} if self.pace is None else self.pace.numbers()
             if replica.overlap is not None:
                 numbers["settings"] = self._settings
+            if self._first_workers != comm.n:
+                numbers["first_workers"] = self._first_workers
             if self.replaced.found:
                 numbers["replaced"] = 1
             next(iter(states.values())).update(exact_numbers(remembered, progress, numbers))
@@ -179,7 +181,9 @@ class MethodState:
             return False
         workers, number, sent = self.position.load(progress)
         comm.continue_from(sent)
-        algorithm = self._earlier if self.position.has_earlier_defaults else self._current
+        self._first_workers = int(numbers.get("first_workers", workers))
+        is_earlier = self.position.has_earlier_defaults
+        algorithm = self._begun_with(None if is_earlier else self._first_workers)
         if algorithm is not self._algorithm:
             self._algorithm = algorithm
             self.renew_replica(comm)
