@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from decentral.tasks.weights import Alignment
 
@@ -25,6 +25,9 @@ class EvaluationPlan:
         metrics: The names of the metrics that are defined for the model's output.
         gathered: The metrics that are computed once, on the outputs of all batches.
         kept: Which leaves of the model's output are gathered.
+        lists: The paths, within (output, target), of the lists with an entry per sample.
+        means: For each averaged value that is no plain mean over batches, whether it has the
+            loss's weights, and the exponent of its power mean.
         unmergeable: The metric objects that must see all batches in one process.
         on_cpu: The metric functions that fail on the GPU, such as scikit-learn's.
         entries: For a loss or metric that returns a dict, the names of its recorded entries.
@@ -50,6 +53,8 @@ class EvaluationPlan:
     metrics: tuple[str, ...] = ()
     gathered: tuple[str, ...] = ()
     kept: tuple[bool, ...] = ()
+    lists: tuple[tuple[Any, ...], ...] = ()
+    means: Mapping[str, tuple[bool, int]] = field(default_factory=dict)
     unmergeable: tuple[str, ...] = ()
     on_cpu: tuple[str, ...] = ()
     entries: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
