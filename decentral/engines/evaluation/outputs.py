@@ -2,29 +2,47 @@
 
 import copy
 import math
-from collections.abc import Mapping, Sequence
-from functools import partial
+import mmap
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial, reduce
+from operator import getitem
 from typing import Any, NamedTuple
 
 import numpy as np
 import torch
 from torch import Tensor
-from torch.nn.functional import pad
-from torch.utils._pytree import tree_flatten, tree_leaves, tree_map, tree_unflatten
+from torch.utils._pytree import TreeSpec, tree_flatten, tree_leaves, tree_map, tree_unflatten
 
+from decentral.engines.evaluation.means import PLAIN, means_of, varied
+from decentral.errors import UserError
 from decentral.tasks import Task
 from decentral.tasks.batches.nests import map_leaves, tensors_in
-from decentral.tasks.metrics import entries_of, numbers_of, own_copy
-from decentral.tasks.target_counts import TargetCounts
-from decentral.utils.messages import warn_once
+from decentral.tasks.data import is_integer
+from decentral.tasks.metrics import numbers_of, own_copy
 
-# The outputs and targets of a set are gathered up to this size. Joining them takes as much again.
-MAX_BYTES = 2**30
+MAX_BYTES = 2**30  # the outputs and targets of a set are gathered up to this size
 IGNORED_TARGET = -100  # pads integers, as in the collators of transformers
-REMEDY = (
-    "That is wrong for a metric that is not a mean over samples, such as F1; pass such a metric as"
-    " a torchmetrics object"
-)
+MIN_MAPPED_BYTES = 2**17
+TRIAL_BATCHES = 4  # the number of batches on which a mean is tried
+
+Path = tuple[Any, ...]  # the keys that lead from (output, target) to one of its parts
+
+
+class NoMean(UserError):
+    """A metric is no mean over samples, and the outputs of all batches cannot be joined for it."""
+
+    def __init__(self, name: str, reason: str):
+        super().__init__(
+            f"the metric {name} is not a mean over samples, so it needs the outputs of all held-out"
+            f" samples at once, but {reason}. Pass an object with `update`, `compute` and `reset`,"
+            " such as a torchmetrics object. For a mean over batches, pass a function of (model,"
+            " batch), and do not name it like F1 or another metric of a whole set",
+            "task.name",
+        )
+
+
+class _Entries(list[Any]):
+    """A list with an entry per sample, as from a detector. It is a leaf for torch's pytrees."""
 
 
 class Prediction(NamedTuple):
@@ -35,18 +53,44 @@ class Prediction(NamedTuple):
     weight: float
 
 
-def leaf_choices(output: Any, target: Any, batch_size: int, samples: int) -> list[tuple[bool, ...]]:
-    """List the choices of the leaves of a batch's `output` to gather, from the smallest upwards.
+def list_paths(small: Any, large: Any, path: Path = ()) -> Iterator[Path]:
+    """Yield the paths of the lists that are twice as long in a batch of twice the size."""
+    if isinstance(small, list | tuple) and 0 < 2 * len(small) == len(large):
+        yield path
+    elif isinstance(small, Mapping | list | tuple):
+        for key in small if isinstance(small, Mapping) else range(len(small)):
+            yield from list_paths(small[key], large[key], (*path, key))
+
+
+def flattened(output: Any, target: Any, lists: Sequence[Path]) -> list[tuple[list[Any], TreeSpec]]:
+    """Flatten `output` and `target`. Each of the `lists` becomes a single leaf."""
+    found = {id(reduce(getitem, path, (output, target))) for path in lists}
+    trees = [tree_flatten(each, lambda node: id(node) in found) for each in (output, target)]
+    return [
+        ([_Entries(leaf) if id(leaf) in found else leaf for leaf in leaves], structure)
+        for leaves, structure in trees
+    ]
+
+
+def has_rows(leaf: Any, size: int) -> bool:
+    """Return whether a leaf of `flattened` has an entry for each of `size` samples."""
+    return isinstance(leaf, _Entries) or (isinstance(leaf, Tensor) and leaf.shape[:1] == (size,))
+
+
+def leaf_choices(
+    leaves: Sequence[Any], target: Any, batch_size: int, samples: int
+) -> list[tuple[bool, ...]]:
+    """List the choices of the `leaves` of a batch's output to gather, from the smallest upwards.
 
     Each choice adds the next larger leaves, as long as a set of `samples` samples fits MAX_BYTES.
     The first choice has only the scalars.
     """
     sizes = []
-    for leaf in tree_leaves(output):
-        if isinstance(leaf, Tensor) and leaf.shape[:1] in ((), (batch_size,)):
-            sizes.append(leaf.nbytes if leaf.ndim else 0)
+    for leaf in leaves:
+        if has_rows(leaf, batch_size):
+            sizes.append(sum(tensor.nbytes for tensor in tensors_in(leaf)))
         else:
-            sizes.append(math.inf)
+            sizes.append(0 if isinstance(leaf, Tensor) and not leaf.ndim else math.inf)
     available = MAX_BYTES * batch_size / samples - sum(t.nbytes for t in tensors_in(target))
     choices = []
     for limit in sorted({0, *sizes}):
@@ -56,21 +100,34 @@ def leaf_choices(output: Any, target: Any, batch_size: int, samples: int) -> lis
 
 
 def prediction_of(
-    output: Any, target: Any, kept: Sequence[bool], weight: float, is_loss: bool
+    output: Any,
+    target: Any,
+    kept: Sequence[bool],
+    lists: Sequence[Path],
+    weight: float,
+    is_loss: bool,
 ) -> Prediction:
     """Copy `target` and the `kept` leaves of `output` to the CPU. Other leaves become None.
 
     `is_loss` says whether a scalar output is the model's own loss.
     """
+    (leaves, structure), targets = flattened(output, target, lists)
+    target = tree_unflatten(*targets)
     if isinstance(output, Tensor) and _size(target) == 1 and not is_loss:
-        output = torch.atleast_1d(output)  # the model may have squeezed its batch axis
-    leaves, structure = tree_flatten(output)
-    leaves = [
-        leaf.detach().to("cpu", copy=True) if keep else None
-        for leaf, keep in zip(leaves, kept, strict=True)
-    ]
-    target = tree_map(lambda leaf: leaf.to("cpu", copy=True), target)
-    return Prediction(tree_unflatten(leaves, structure), target, weight)
+        leaves = [torch.atleast_1d(output)]  # the model may have squeezed its batch axis
+    leaves = [leaf if keep else None for leaf, keep in zip(leaves, kept, strict=True)]
+    copy_all = partial(tree_map, partial(map_leaves, _copy_on_cpu))
+    return Prediction(copy_all(tree_unflatten(leaves, structure)), copy_all(target), weight)
+
+
+def _copy_on_cpu(leaf: Any) -> Any:
+    """Copy a tensor. A large copy bypasses the heap, which would grow to several times its size."""
+    if not isinstance(leaf, Tensor):
+        return leaf
+    if leaf.layout is not torch.strided or leaf.nbytes < MIN_MAPPED_BYTES:
+        return leaf.detach().to("cpu", copy=True)
+    memory = torch.frombuffer(mmap.mmap(-1, leaf.nbytes, access=mmap.ACCESS_COPY), dtype=leaf.dtype)
+    return memory.view(leaf.shape).detach().copy_(leaf.detach())
 
 
 def on_cpu(nest: Any) -> Any:
@@ -91,33 +148,30 @@ def with_cpu_metrics(task: Task, names: Sequence[str]) -> Task:
     return copied
 
 
-def can_join(output: Any, target: Any, size: int) -> bool:
-    """Return whether batches like this one, of `size` samples, can be joined tensor by tensor."""
-    if isinstance(output, list) and len(output) == size:  # an entry per sample, as from a detector
-        return False
-    if isinstance(target, list | tuple) and len(target) == size:
-        return False
-    return all(isinstance(t, Tensor) and t.shape[:1] == (size,) for t in tree_leaves(target))
-
-
 def _size(target: Any) -> int:
     return len(tree_leaves(target)[0])
 
 
-def metric_of_all(task: Task, name: str, predictions: Sequence[Prediction]) -> dict[str, float]:
+def metric_of_all(
+    task: Task, name: str, predictions: Sequence[Prediction], may_free: bool = False
+) -> dict[str, float]:
     """Compute the entries of the metric `name` on all `predictions` as one batch.
 
     Sequences of different lengths are padded, provided that this changes the metric of no batch.
-    Otherwise the result is the mean over the batches, with a warning.
+    Otherwise the metric must be a mean over samples. See `as_one_batch` for `may_free`.
+
+    Raises:
+        NoMean: If neither holds.
     """
     batches = [(each.output, each.target) for each in predictions]
-    pairs = zip(batches, _padded_batches(predictions), strict=True)
-    if all(_is_unchanged(task, name, *pair) for pair in pairs):
-        return numbers_of(name, task.score(name, *as_one_batch(predictions)))
-    warn_once(
-        f"The metric {name} is averaged over batches, because their shapes differ and it does not"
-        f" ignore the target {IGNORED_TARGET}. {REMEDY}."
-    )
+    blank = tree_map(_largest, *batches)
+    for value in _pad_values(predictions):
+        if all(_ignores_padding(task, name, batch, blank, value) for batch in batches):
+            return numbers_of(name, task.score(name, *as_one_batch(predictions, value, may_free)))
+    output, target = as_one_batch(predictions[:TRIAL_BATCHES], 0)
+    size = _size(target)
+    if {*means_of(task, name, varied(output, target, size), target, size).values()} != {PLAIN}:
+        raise NoMean(name, "their shapes differ, and padding changes the metric")
     results = [(numbers_on(task, name, batch), _size(batch[1])) for batch in batches]
     samples = sum(size for _, size in results)
     return {
@@ -131,68 +185,52 @@ def numbers_on(task: Task, name: str, batch: tuple[Any, Any]) -> dict[str, float
     return numbers_of(name, task.score(name, *own_copy(batch)))
 
 
-def is_sample_mean(task: Task, name: str, output: Any, target: Any) -> bool | None:
-    """Return whether the metric `name` of a batch is the mean of its values on single samples.
+def as_one_batch(
+    predictions: Sequence[Prediction], value: int = IGNORED_TARGET, may_free: bool = False
+) -> tuple[Any, Any]:
+    """Concatenate `predictions`, pad integers with `value`, and return the output and the target.
 
-    A cross entropy is weighted by its number of targets, as in `Task.evaluate`. Return None if this
-    batch cannot tell, because all its samples have nearly the same value.
+    If `may_free`, the tensors of `predictions` are emptied, so that they are in memory only once.
     """
-    size = _size(target)
-
-    def weighted_entries(rows: slice) -> dict[str, tuple[float, float]]:
-        def select(leaf: Any) -> Any:
-            if not isinstance(leaf, Tensor) or leaf.shape[:1] != (size,):
-                return leaf
-            is_rounded = leaf.dtype in (torch.float16, torch.bfloat16)
-            return leaf[rows].float() if is_rounded else leaf[rows]
-
-        batch = own_copy(map_leaves(select, (output, target)))
-        with TargetCounts(evaluates=True) as means:
-            entries = entries_of(name, task.score(name, *batch))
-        counts = {key: means.count_of(value) for key, value in entries.items()}
-        return {k: (float(entries[k]), 1 if n is None else float(n)) for k, n in counts.items()}
-
-    singles = [weighted_entries(slice(row, row + 1)) for row in range(size)]
-    is_shown = True
-    for key, (whole, _) in weighted_entries(slice(None)).items():
-        values, weights = np.array([each[key] for each in singles if each[key][1]]).T
-        scale = np.abs(np.nan_to_num(values)).max()
-        if not np.isclose(np.average(values, weights=weights), whole, 0, 1e-4 * scale, True):
-            return False
-        is_shown = is_shown and bool(np.ptp(values) > 1e-2 * scale)
-    return True if is_shown else None
-
-
-def as_one_batch(predictions: Sequence[Prediction]) -> tuple[Any, Any]:
-    """Pad and concatenate `predictions`, and return the output and the target."""
     weights = torch.tensor([each.weight for each in predictions], dtype=torch.float64)
-    return tree_map(lambda *parts: _concatenate(parts, weights), *_padded_batches(predictions))
-
-
-def _padded_batches(predictions: Sequence[Prediction]) -> list[tuple[Any, Any]]:
-    """Return the output and the target of each batch, padded to common shapes."""
     batches = [(each.output, each.target) for each in predictions]
-    blank = tree_map(_largest, *batches)
-    return [tree_map(_padded, batch, blank) for batch in batches]
+    return tree_map(lambda *parts: _concatenate(parts, weights, value, may_free), *batches)
 
 
-def _largest(*leaves: Tensor | None) -> Tensor | None:
+def _pad_values(predictions: Sequence[Prediction]) -> Iterator[int]:
+    """Yield the targets that a metric may ignore: the usual one, and those that end sequences."""
+    yield IGNORED_TARGET
+    target = predictions[0].target
+    if isinstance(target, Tensor) and target.ndim > 1 and is_integer(target):
+        ends = torch.cat([each.target[..., -1].flatten() for each in predictions])
+        values, counts = ends.unique(return_counts=True)
+        yield from values[counts.argsort(descending=True, stable=True)[:3]].tolist()
+
+
+def _largest(*leaves: Any) -> Tensor | None:
     """Return a meta tensor with the largest size of `leaves` along each axis."""
-    shapes = [leaf.shape for leaf in leaves if leaf is not None]
+    shapes = [leaf.shape for leaf in leaves if isinstance(leaf, Tensor)]
     return torch.empty([*map(max, zip(*shapes, strict=False))], device="meta") if shapes else None
 
 
-def _padded(leaf: Tensor | None, like: Tensor) -> Tensor | None:
-    """Pad all axes of `leaf` but the first to the shape of `like`."""
-    if leaf is None or leaf.shape[1:] == like.shape[1:]:
-        return leaf
-    widths = [n for i in range(leaf.ndim - 1, 0, -1) for n in (0, like.shape[i] - leaf.shape[i])]
-    is_index = leaf.is_signed() and not leaf.is_floating_point()
-    return pad(leaf, widths, value=IGNORED_TARGET if is_index else 0)
+def _write(rows: Tensor, part: Tensor, value: int) -> Tensor:
+    """Copy `part` into `rows`, and fill the remainder with `value` if it has integers, else 0."""
+    if rows.shape != part.shape:
+        is_index = is_integer(part) and (part.is_signed() or value >= 0)
+        rows.fill_(value if is_index else 0)
+    rows[tuple(map(slice, part.shape))] = part
+    return rows
 
 
-def _is_unchanged(task: Task, name: str, batch: Any, padded: Any) -> bool:
-    """Return whether the metric `name` has the same value on `batch` and on its `padded` copy."""
+def _ignores_padding(task: Task, name: str, batch: Any, blank: Any, value: int) -> bool:
+    """Return whether the metric `name` stays the same if `batch` is padded to match `blank`."""
+
+    def pad(leaf: Any, like: Tensor) -> Any:
+        if not isinstance(leaf, Tensor) or leaf.shape[1:] == like.shape[1:]:
+            return leaf
+        return _write(leaf.new_empty(len(leaf), *like.shape[1:]), leaf, value)
+
+    padded = tree_map(pad, batch, blank)
     if all(a is b for a, b in zip(tree_leaves(batch), tree_leaves(padded), strict=True)):
         return True
     try:
@@ -207,10 +245,21 @@ def are_close(a: Mapping[str, float], b: Mapping[str, float], equal_nan: bool = 
     return a.keys() == b.keys() and all(np.isclose(a[k], b[k], 1e-5, 0, equal_nan) for k in a)
 
 
-def _concatenate(parts: Sequence[Any], weights: Tensor) -> Tensor | None:
+def _concatenate(parts: Sequence[Any], weights: Tensor, value: int, may_free: bool) -> Any:
     """Concatenate one leaf of all batches. A scalar, such as `output.loss`, is averaged."""
     if parts[0] is None:
         return None
-    if any(part.ndim for part in parts):
-        return torch.cat([torch.atleast_1d(part) for part in parts])
-    return torch.where(weights > 0, torch.stack([*parts]) * weights, 0).sum() / weights.sum()
+    if isinstance(parts[0], _Entries):
+        entries = _Entries(entry for part in parts for entry in part)
+        return entries if may_free else own_copy(entries)
+    if not any(part.ndim for part in parts):
+        return torch.where(weights > 0, torch.stack([*parts]) * weights, 0).sum() / weights.sum()
+    parts = [part if part.ndim else part.view(1) for part in parts]
+    sizes = [len(part) for part in parts]
+    shape = map(max, zip(*(part.shape[1:] for part in parts), strict=True))
+    joined = parts[0].new_empty(sum(sizes), *shape)
+    for rows, part in zip(joined.split(sizes), parts, strict=True):
+        _write(rows, part, value)
+        if may_free:
+            part.set_()
+    return joined

@@ -27,17 +27,22 @@ from decentral.engines.evaluation.collate_checks import (
     drops_last,
     keeps_all_samples,
 )
+from decentral.engines.evaluation.means import MEANS, PLAIN, Mean, find_mean, means_of, varied
 from decentral.engines.evaluation.outputs import (
     MAX_BYTES,
-    REMEDY,
+    NoMean,
+    Path,
+    Prediction,
     are_close,
     as_one_batch,
-    can_join,
-    is_sample_mean,
+    flattened,
+    has_rows,
     leaf_choices,
+    list_paths,
     metric_of_all,
     on_cpu,
     prediction_of,
+    with_cpu_metrics,
 )
 from decentral.engines.evaluation.queues import find_queues
 from decentral.engines.evaluation.scoring import (
@@ -86,7 +91,7 @@ BATCH = 512
 MAX_TENSOR_BYTES = 2**25
 TINY_TENSOR_BYTES = 2**22
 RANDOM_TRIALS, MAX_STANDARD_ERRORS = 12, 4  # chance exceeds this in one of 500 tasks
-MIN_TRIAL_SAMPLES = 4  # the number of different samples for batch_trials.py
+MIN_TRIAL_SAMPLES, MAX_TRIAL_SAMPLES = 4, 16  # for batch_trials.py and means.py
 COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
 # The names of well-known metrics that are not a mean over samples.
 NO_MEAN = re.compile(
@@ -181,7 +186,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     with checking_collectives(), single_process():
         with _blaming(f"{config.task.name} fails on a batch of its evaluation"):
             seed_generators(0)
-            trial = _MetricTrial(experiment, model, model.cast(fetch(data, samples)))
+            trial = _MetricTrial(experiment, model, data, samples)
             with _LargestTensor(model, trial.batch) as largest:
                 trial.try_loss(
                     may_train=not (config.diagnostics and config.diagnostics.of_the_model)
@@ -192,9 +197,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
                 _RefusingOriginals(task),
             ):
                 trial.try_metric(name, count)
-        is_in_batch = trial.try_joining(
-            lambda indices: model.cast(fetch(data, samples[indices])), len(samples)
-        )
+        is_in_batch = trial.is_in_batch
         counts_passes = False
         if values.differences(model.module):  # unlike a counter, a cache changes only once
             trial.loss_of(data, samples)
@@ -239,33 +242,22 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     plan = replace(plan, drops_last=drops_last(experiment, plan.batch_size))
     may_resize = not (chosen or is_in_batch or of_batches)
     plan = with_last_batches(plan, loss_of, experiment, may_resize)
-    messages = []
     notes = [*of_batches, *trial.notes]
-    for name in trial.too_large if count > plan.batch_size else ():
-        with checking_collectives(), single_process(), torch.no_grad():
-            is_mean = trial.is_mean(name, data, trial_samples[:MIN_TRIAL_SAMPLES])
-        if is_mean is None:
-            trial.averaged[name] = "the model's outputs are too large to keep"
-        elif not is_mean:
-            raise UserError(
-                f"the metric {name} is not a mean over samples, so it needs the outputs of all"
-                f" {count:,} held-out samples at once, but these exceed {MAX_BYTES / 2**30:g} GiB."
-                " Pass an object with `update`, `compute` and `reset`, such as a torchmetrics"
-                " object. For a mean over batches, pass a function of (model, batch)",
-                "task.name",
-            )
-    for name, reason in trial.averaged.items() if count > plan.batch_size else ():
-        line = (
+    if count > plan.batch_size:
+
+        def has_batch_loss() -> bool:
+            with suppress(Exception):  # the loss takes only some sizes
+                return _depends_on_batch(experiment, plan, model, max(1, size // 2))
+            return False
+
+        few = trial_samples[:: math.ceil(len(trial_samples) / MAX_TRIAL_SAMPLES)]
+        with checking_collectives(), single_process():
+            plan = replace(plan, means=trial.find_means(plan, few, has_batch_loss))
+        notes += [
             f"the metric {name} is averaged over batches of {plan.batch_size} samples"
             f" (record.batch_size), because {reason}"
-        )
-        # A function of a batch is meant to be averaged, unlike a function of the outputs.
-        if name in task.take_model and not any(map(NO_MEAN.search, plan.expanded([name]))):
-            notes.append(line)
-        else:
-            messages.append(f"{line}. {REMEDY}")
-    for name in filter(NO_MEAN.search, plan.expanded(["loss"])) if count > plan.batch_size else ():
-        messages.append(f"the entry {name} of the loss is averaged over batches. {REMEDY}")
+            for name, reason in trial.averaged.items()
+        ]
     if plan.loss_trains:
         notes.append(
             "the loss requires the training mode, so it is evaluated in that mode, except for"
@@ -273,8 +265,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         )
     check_unaugmented(experiment)
     check_keeps_samples(task, data, samples, config.task.batch_size)
-    messages += trial.warnings()
-    return replace(plan, warnings=(*plan.warnings, *messages), notes=tuple(notes))
+    return replace(plan, warnings=(*plan.warnings, *trial.warnings()), notes=tuple(notes))
 
 
 def _untrained_state(model: FlatModel, task: Task) -> dict[str, int]:
@@ -361,24 +352,31 @@ def _blaming(subject: str) -> Iterator[None]:
 
 
 class _MetricTrial:
-    """Finds out how each metric can be computed, from one `batch`.
+    """Finds out how each metric can be computed, from one batch of `samples` of `data`.
 
     Attributes:
-        averaged: Maps each metric that can only be averaged over batches to the reason.
-        too_large: The metric functions that need more of the outputs than can be gathered.
+        averaged: Maps each metric that is by nature a mean over batches to the reason.
+        is_in_batch: Whether a metric needs outputs that grow with the batch, as in-batch scores do.
         notes: Messages that require no action.
     """
 
-    def __init__(self, experiment: Experiment, model: FlatModel, batch: Batch):
+    def __init__(self, experiment: Experiment, model: FlatModel, data: Data, samples: Tensor):
         self._experiment = experiment
         self._model = model
         self._task = experiment.task
         self._module = model.module
         self._device = model.device
         self._on_cpu: list[str] = []
-        self.batch = batch
+        self._data = data
+        self._samples = samples
+        self.batch = model.cast(fetch(data, samples))
         self.averaged: dict[str, str] = {}
-        self.too_large: list[str] = []
+        self.is_in_batch = False
+        self._too_large: list[str] = []  # the functions that need outputs that cannot be gathered
+        self._unjoinable: list[str] = []  # the functions whose targets cannot be gathered
+        self._lists: tuple[Path, ...] = ()
+        self._grows = False  # whether a sample's output grows with the batch
+        self._can_join = False
         self.notes: list[str] = []
         self._needs_grad = self._loss_trains = False
         self._metrics: list[str] = []
@@ -406,6 +404,7 @@ class _MetricTrial:
             metrics=tuple(self._metrics),
             gathered=tuple(self._gathered),
             kept=self._choices[0],
+            lists=self._lists,
             unmergeable=tuple(self._unmergeable),
             on_cpu=tuple(self._on_cpu),
             entries=self._entries,
@@ -540,36 +539,46 @@ class _MetricTrial:
             self.attempt(lambda: self._task.evaluate(*arguments))
         self._compared = means.compared
         scores, target = scores_of(self._output), target_of(self._task.unpacked(self.batch))
-        self._choices = leaf_choices(self._output, target, size_of(self.batch), samples)
+        if any(m is not top1 and not is_stateful(m) for m in self._task.all_metrics.values()):
+            self._compare_sizes()
+        size = size_of(self.batch)
+        (leaves, _), (targets, _) = flattened(self._output, target, self._lists)
+        self._choices = leaf_choices(leaves, target, size, samples)
+        self._can_join = all(has_rows(leaf, size) for leaf in targets)
         if isinstance(scores, Tensor) and isinstance(target, Tensor) and is_integer(target):
             self._is_sequence = target.ndim > 1 and scores.shape[:-1] == target.shape
             if self._is_sequence:
                 self._alignment = find_alignment(scores, target, self._compared)
 
-    def try_joining(self, read: Callable[[Tensor], Batch], size: int) -> bool:
-        """Return whether a sample's output grows with the batch, and if so, gather no outputs.
+    def _pair_of(self, samples: Tensor) -> tuple[Any, Any]:
+        """Return the output and the target of another batch."""
+        batch = self._model.cast(fetch(self._data, samples))
+        with torch.set_grad_enabled(self._needs_grad):
+            return self._task.forward(self._module, batch), target_of(self._task.unpacked(batch))
 
-        In-batch scores, [batch, batch], do so. `read` makes a batch from some of `size` samples.
-        """
-
-        def shapes(indices: Tensor) -> list[torch.Size]:
-            seed_generators(0)
-            output = self.attempt(lambda: self._task.forward(self._module, read(indices)))
-            return [tensor.shape[1:] for tensor in tensors_in(output)]
-
-        names = [*self._gathered, *self.too_large]
+    def _compare_sizes(self) -> None:
+        """Find the lists with an entry per sample, and outputs such as scores [batch, batch]."""
         # Repeating the samples keeps their padding. A model may squeeze a batch of one.
-        half, needs_grad = torch.arange(max(2, size // 2)) % size, self._needs_grad
+        size = len(self._samples)
+        half = self._samples[torch.arange(max(2, size // 2)) % size]
+        pairs, shapes = [], []
         try:
-            if not names or shapes(half) == shapes(half.repeat(2)):
-                return False
+            for samples in half, half.repeat(2):
+                seed_generators(0)
+                pairs.append(self._pair_of(samples))
+            self._lists = tuple(list_paths(pairs[0], pairs[1]))
         except Exception:  # the model or the collator takes only some sizes
-            self._needs_grad = needs_grad
-            return False
-        self.averaged |= dict.fromkeys(names, "a sample's output depends on its batch")
-        self._gathered = []
-        self.too_large = []
-        return True
+            pair = enumerate((self._output, target_of(self._task.unpacked(self.batch))))
+            kinds = list, list | tuple
+            self._lists = tuple((i,) for i, p in pair if isinstance(p, kinds[i]) and len(p) == size)
+            return
+        for pair in pairs:
+            leaves = flattened(*pair, self._lists)[0][0]
+            shapes.append([leaf.shape[1:] for leaf in leaves if isinstance(leaf, Tensor)])
+        self._grows = shapes[0] != shapes[1]
+
+    def _prediction(self, output: Any, target: Any, kept: Sequence[bool]) -> Prediction:
+        return prediction_of(output, target, kept, self._lists, 1, self._task.loss is model_loss)
 
     def _checked(self, name: str, result: Any) -> dict[str, float]:
         """Note the entries of a metric's `result`, and return them. They must be numbers."""
@@ -647,9 +656,9 @@ class _MetricTrial:
 
     def _growing_outputs(self) -> Iterator[tuple[Any, Any]]:
         """Yield the joined outputs and targets of 1, 2, 4, ... and finally all held-out batches."""
-        task, size = self._task, size_of(self.batch)
+        task = self._task
         kept = self._choices[-1]
-        if not (all(kept) and can_join(self._output, self._target, size)):
+        if not (all(kept) and self._can_join):
             return
         data, samples = max(
             self._experiment.evaluation_data.held_out.values(), key=lambda each: len(each[1])
@@ -662,7 +671,7 @@ class _MetricTrial:
             with torch.set_grad_enabled(self._needs_grad):
                 output = task.forward(self._module, batch)
             target = require_target(task.unpacked(batch))
-            predictions.append(prediction_of(output, target, kept, 1, task.loss is model_loss))
+            predictions.append(self._prediction(output, target, kept))
             if number.bit_count() == 1 or number == count:
                 yield moved(as_one_batch(predictions), self._device, self._model.dtype)
 
@@ -674,12 +683,15 @@ class _MetricTrial:
                 self._unmergeable.append(name)
             return
         self._try_function(name, output, target)
-        if not can_join(self._output, self._target, size_of(self.batch)):
-            self.averaged[name] = "the model's outputs cannot be joined"
+        if self._grows:
+            self.averaged[name] = "a sample's output depends on its batch"
+            self.is_in_batch = True
+        elif not self._can_join:
+            self._unjoinable.append(name)
         elif self._choose_leaves(name, output, target):
             self._gathered.append(name)
         else:
-            self.too_large.append(name)
+            self._too_large.append(name)
 
     def _try_function(self, name: str, output: Any, target: Any) -> None:
         """Compute the metric function `name`, and note whether it requires the CPU."""
@@ -701,26 +713,131 @@ class _MetricTrial:
         """Gather as much of the output as the metric `name` needs. Return False if it cannot."""
         for index, kept in enumerate(self._choices):
             try:
-                prediction = prediction_of(output, target, kept, 1, self._task.loss is model_loss)
-                metric_of_all(self._task, name, [prediction] * 2)
+                metric_of_all(self._task, name, [self._prediction(output, target, kept)] * 2)
             except Exception:  # the user's function needs a leaf that is not kept
                 continue
             del self._choices[:index]
             return True
         return False
 
-    def is_mean(self, name: str, data: Data, samples: Tensor) -> bool | None:
-        """Return `is_sample_mean` for the metric `name` on `samples`, or None if that fails."""
-        try:
-            batch = self._model.cast(fetch(data, samples))
-            with torch.set_grad_enabled(self._needs_grad):
-                output = self._task.forward(self._module, batch)
-            pair = output, require_target(self._task.unpacked(batch))
-            return is_sample_mean(
-                self._task, name, *(on_cpu(pair) if name in self._on_cpu else pair)
+    def find_means(
+        self, plan: EvaluationPlan, samples: Tensor, has_batch_loss: Callable[[], bool]
+    ) -> dict[str, Mean]:
+        """Return the plan's `means`, by trying each value that is not gathered on `samples`.
+
+        Raises:
+            NoMean: If a metric of the whole set cannot be computed.
+        """
+        self._check_padding(plan, samples)
+        means: dict[str, Mean] = {}
+        for name in "loss", *self._too_large, *self._unjoinable, *self.averaged:
+            keys = plan.expanded([name])
+            if name in self._too_large:
+                found = self._means_of_outputs(plan, name, samples)
+                reason = f"these exceed {MAX_BYTES / 2**30:g} GiB, or have no row for each sample"
+            elif name in self._unjoinable:
+                found = self._means_of_batches(plan, name, samples)
+                reason = "its targets have no row for each sample"
+            else:  # a function of a batch is meant to be averaged, unless its name says otherwise
+                keys = [*filter(NO_MEAN.search, keys)]
+                if not keys or self.is_in_batch or has_batch_loss():
+                    continue
+                found = self._means_of_batches(plan, name, samples)
+                reason = "it is computed from the model and one batch"
+            for key in keys:
+                if (mean := found.get(key)) is None:
+                    self._refuse(NoMean(key, reason))
+                elif mean != PLAIN:
+                    means[key] = mean
+        return means
+
+    def _refuse(self, error: NoMean) -> None:
+        """Raise `error`, unless the run is resumed: an earlier release may have begun it."""
+        if not self._experiment.is_resumed:
+            raise error
+        self._warnings.append(error.message)
+
+    @torch.no_grad()
+    def _check_padding(self, plan: EvaluationPlan, samples: Tensor) -> None:
+        """Raise NoMean if a gathered metric has no value for batches of different shapes."""
+        predictions = []
+        with suppress(Exception):  # the model takes only some sizes
+            parts = [*samples.split(1), self._samples] if self._gathered else []
+            predictions = [self._prediction(*self._pair_of(part), plan.kept) for part in parts]
+        for name in self._gathered if predictions else ():
+            try:
+                metric_of_all(self._task, name, predictions)
+            except NoMean as error:
+                self._refuse(error)
+            except Exception:  # the metric needs more samples
+                continue
+
+    @torch.no_grad()
+    def _means_of_outputs(
+        self, plan: EvaluationPlan, name: str, samples: Tensor
+    ) -> Mapping[str, Mean | None]:
+        """Return `means_of` the metric `name` on varied outputs, or nothing if that fails."""
+        if self._lists:
+            return self._means_of_batches(plan, name, samples)
+        alignment, size = self._alignment, len(samples)
+        for masks_targets in True, False:
+            with suppress(Exception):  # the model or the metric takes only some sizes or targets
+                seed_generators(0)
+                loss_weight = self._weighted(plan, "loss", samples)["loss"][1]
+                seed_generators(0)
+                output, target = own_copy(self._pair_of(samples))
+                counts = None
+                if alignment is not None:
+                    aligned = target[..., alignment.shift :]
+                    is_known = (aligned != alignment.ignore_index).sum() == loss_weight
+                    if masks_targets:  # so that the samples differ in their numbers of targets
+                        aligned[1::2, ..., 1::2] = alignment.ignore_index
+                    if is_known:
+                        counts = (aligned != alignment.ignore_index).flatten(1).sum(1).cpu()
+                pair = varied(output, target, size, alignment.shift if alignment else 0), target
+                pair = on_cpu(pair) if name in self._on_cpu else pair
+                found = means_of(self._task, name, *pair, size, counts)
+                if all(found.values()):
+                    return found
+        return {}
+
+    def _means_of_batches(
+        self, plan: EvaluationPlan, name: str, samples: Tensor
+    ) -> Mapping[str, Mean | None]:
+        """Return `find_mean` for each entry of `name` on real batches, or nothing if that fails."""
+        for parts in samples.split(1), samples.repeat(2).tensor_split([2, 5]):
+            try:
+                whole = self._weighted(plan, name, torch.cat(parts))
+                values = [self._weighted(plan, name, part) for part in parts]
+            except Exception:  # the model or the metric takes only some sizes
+                continue
+            counts = torch.tensor([each["loss"][1] for each in values], dtype=torch.float64)
+            found = {}
+            for key in whole:
+                rows, means = [each[key] for each in values], MEANS
+                if NO_MEAN.search(key):  # an untrained model's values may fit several means
+                    means = sorted(MEANS, key=lambda mean: mean[1] == 1)
+                found[key] = find_mean(whole[key][0], rows, counts, means, _rounding(self._model))
+            return found
+        return {}
+
+    def _weighted(self, plan: EvaluationPlan, name: str, samples: Tensor) -> dict[str, list[float]]:
+        """Return the value and the weight of each entry of the loss and of `name` on a batch."""
+        names = [*dict.fromkeys(["loss", name])]
+        seed_generators(0)
+        batch = self._model.cast(fetch(self._data, samples))
+        task = with_cpu_metrics(self._task, self._on_cpu) if self._on_cpu else self._task
+        with torch.set_grad_enabled(self._needs_grad):
+            result = task.evaluate(
+                self._module,
+                batch,
+                names,
+                loss_trains=plan.loss_trains,
+                entries=plan.entries,
+                size=None if plan.counts_rows else len(samples),
+                follows_count=plan.follows_count,
             )
-        except Exception:  # the model or the metric takes only some sizes
-            return None
+        return dict(zip(plan.expanded(names), result.T.tolist(), strict=True))
 
     def _can_merge(self, name: str, output: Any, target: Any) -> bool:
         """Return whether merged copies of a metric object give the result of a single one."""

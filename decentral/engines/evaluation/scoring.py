@@ -6,7 +6,7 @@ any batch, and the result does not depend on how the batches are dealt out.
 
 import copy
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
@@ -19,6 +19,7 @@ from torch.func import vmap
 from torch.nn import Module, Parameter
 
 from decentral.config.user_code import error_with_line
+from decentral.engines.evaluation.means import Mean, power_mean
 from decentral.engines.evaluation.outputs import (
     Prediction,
     metric_of_all,
@@ -56,6 +57,7 @@ class Scores(NamedTuple):
     Attributes:
         names: `loss` and the names of all metrics.
         averaged: The names that are averaged over batches.
+        means: Those of them that are no plain mean.
         gathered: The metrics that are computed from `predictions`.
         values: The averaged values and their weights, float64 [batches, 2, averaged, m].
         predictions: The outputs for the gathered metrics. This requires m = 1.
@@ -65,6 +67,7 @@ class Scores(NamedTuple):
 
     names: Sequence[str]
     averaged: Sequence[str]
+    means: Mapping[str, Mean]
     gathered: Sequence[str]
     values: Tensor
     predictions: list[Prediction]
@@ -160,8 +163,9 @@ class Scoring:
                         _note_failure(errors, name, error)
                         del states[name]
             if self._gathered:
-                kept, is_loss = self._plan.kept, self._task.loss is model_loss
-                predictions.append(prediction_of(output, target, kept, float(weight), is_loss))
+                layout = self._plan.kept, self._plan.lists
+                is_loss = self._task.loss is model_loss
+                predictions.append(prediction_of(output, target, *layout, float(weight), is_loss))
 
         evaluate = partial(
             self._task.evaluate,
@@ -196,7 +200,8 @@ class Scoring:
                         model, partial(evaluate, size=count), *models, batch, is_shared, skip_metric
                     )
         states = {name: to_cpu(state) for name, state in states.items()}
-        return Scores(names, averaged, self._gathered, values.cpu(), predictions, states, errors)
+        means, gathered = self._plan.means, self._gathered
+        return Scores(names, averaged, means, gathered, values.cpu(), predictions, states, errors)
 
     def _pass(
         self,
@@ -258,19 +263,24 @@ class Scoring:
 def total(task: Task, parts: Sequence[Scores]) -> Tensor:
     """Combine the scores of all batches of a set, given in order, to float64 [names, m].
 
-    The errors of metrics that fail only now are added to the first part.
+    The errors of metrics that fail only now are added to the first part. The outputs in
+    `parts` are freed.
     """
     first = parts[0]
     values, weights = torch.cat([part.values for part in parts]).unbind(1)
-    means = torch.where(weights > 0, values * weights, 0).sum(0) / weights.sum(0)
+    means = power_mean(values, weights)
     results = dict(zip(first.averaged, means, strict=True))
+    for name in first.means.keys() & results.keys():
+        by_targets, power = first.means[name]
+        row = first.averaged.index(name)
+        results[name] = power_mean(values[:, row], weights[:, 0 if by_targets else row], power)
     numbers: dict[str, float] = {}
     predictions = [each for part in parts for each in part.predictions]
     for name in (*first.states, *first.gathered):
         try:
             if name in first.gathered:
                 seed_generators(0)
-                numbers |= metric_of_all(task, name, predictions)
+                numbers |= metric_of_all(task, name, predictions, name == first.gathered[-1])
             elif all(name in part.states for part in parts):
                 for part in parts[1:]:
                     first.states[name].merge_state(part.states[name])

@@ -132,19 +132,12 @@ def test_a_metric_may_expect_sorted_keys_although_the_loss_does_not(caplog):
     assert caplog.text.count("The metric sorted_loss fails on its batch") == 1
 
 
-@pytest.mark.parametrize(
-    ("name", "takes_model", "warns"),
-    [
-        ("f1", False, False),
-        ("f1", True, True),  # a mean over batches is wrong
-        ("error", True, False),
-        ("brier_score", False, False),
-    ],
-)
-def test_a_metric_causes_a_warning_only_if_the_user_should_act(name, takes_model, warns):
+@pytest.mark.parametrize("name", ["f1", "error"])
+@pytest.mark.parametrize("takes_model", [False, True])
+def test_a_mean_over_samples_causes_no_warning_whatever_its_name(name, takes_model):
     metric = (lambda model, batch: model(batch[0]).mean()) if takes_model else cross_entropy
     summary = run(classifier(metrics={name: metric}), record={"batch_size": 7}).summary
-    assert ("warnings" in summary) == warns
+    assert "warnings" not in summary
 
 
 def rmse(output, target):

@@ -112,16 +112,152 @@ def of_tokens(output, target):
     return cross_entropy(output.flatten(0, 1), target.flatten())
 
 
-def test_sequences_are_padded_only_for_a_metric_that_ignores_padding(caplog):
+def test_sequences_are_padded_only_for_a_metric_that_ignores_padding():
     sizes = [*range(1, 20), 13]
     rows = [*zip(X.split(sizes), Y.split(sizes), strict=True)]
-    metrics = {"f1": f1, "width": lambda output, target: float(target.shape[1])}
+    metrics = {"f1": f1, "last": lambda output, target: output[:, -1].mean()}
     task = decentral.Task(task_of().model, of_tokens, rows, rows, metrics=metrics, collate=padding)
     result = decentral.run(config_of(task))
     final = result.summary["final"]
     assert final["eval_f1"] == pytest.approx(f1(result.model(X), Y).item())
-    assert final["eval_width"] == pytest.approx((7 * 7 + 7 * 14 + 6 * 19) / 20)
-    assert "The metric width is averaged over batches" in caplog.text
+    ends = [result.model(padding(rows[i : i + 7])[0])[:, -1] for i in (0, 7, 14)]
+    assert final["eval_last"] == pytest.approx(torch.cat(ends).mean().item())
+    assert "warnings" not in result.summary
+
+
+def rows_task(metrics, pad=-100):
+    def collate(samples):
+        inputs, targets = zip(*samples, strict=True)
+        return pad_sequence(inputs, True), pad_sequence(targets, True, padding_value=pad)
+
+    def loss(output, target):
+        return cross_entropy(output.flatten(0, 1), target.flatten(), ignore_index=pad)
+
+    sizes = [*range(1, 20), 13]
+    rows = [*zip(X.split(sizes), Y.split(sizes), strict=True)]
+    return decentral.Task(task_of().model, loss, rows, rows, metrics=metrics, collate=collate)
+
+
+def test_sequences_are_padded_with_the_target_that_the_metric_ignores():
+    def hits(output, target):
+        return (output.argmax(-1) == target)[target != 9].double().mean()
+
+    result = decentral.run(config_of(rows_task({"hits": hits}, pad=9)))
+    assert result.summary["final"]["eval_hits"] == pytest.approx(hits(result.model(X), Y).item())
+
+
+def test_a_metric_that_padding_changes_is_refused_unless_it_is_a_mean():
+    task = rows_task({"spread": lambda output, target: output.std()})
+    with pytest.raises(decentral.UserError, match=r"spread is not a mean.*padding changes"):
+        prepare(load(config_of(task)))
+
+
+class Detector(nn.Linear):
+    def forward(self, inputs):
+        return [{"scores": scores} for scores in map(super().forward, inputs)]
+
+
+def of_detections(function):
+    def metric(output, target):
+        scores = torch.cat([each["scores"] for each in output])
+        return function(scores, torch.cat([each["labels"] for each in target]))
+
+    return metric
+
+
+@pytest.mark.parametrize("size", [1, 2, 7])
+def test_lists_with_an_entry_per_sample_are_concatenated(size):
+    sizes = [*range(1, 20), 13]
+    rows = [(x, {"labels": y}) for x, y in zip(X.split(sizes), Y.split(sizes), strict=True)]
+    task = decentral.Task(
+        Detector(5, 2),
+        of_detections(cross_entropy),
+        rows,
+        rows,
+        metrics={"f1": of_detections(f1), "again": of_detections(f1)},
+        collate=lambda samples: tuple(zip(*samples, strict=True)),
+    )
+    result = decentral.run(config_of(task, record={"batch_size": size}))
+    expected = f1(result.model([X])[0]["scores"], Y).item()
+    for name in "f1", "again", "f1_workers":
+        assert result.summary["final"][f"eval_{name}"] == pytest.approx(expected)
+    assert "warnings" not in result.summary
+
+
+def next_token(output, target):
+    return of_tokens(output[:, :-1], target[:, 1:])
+
+
+def masked_hits(output, target):
+    return (output[:, :-1].argmax(-1) == target[:, 1:])[target[:, 1:] >= 0].double().mean()
+
+
+def test_perplexity_and_masked_accuracy_are_exact_without_keeping_outputs(monkeypatch):
+    monkeypatch.setattr(outputs, "MAX_BYTES", 2000)
+    tokens = (torch.arange(40)[:, None] ** 2 + torch.arange(9)) % 50
+    targets = tokens.clone()
+    targets[1:8, 3:] = -100  # the trial's samples have no padding
+    metrics = {
+        "exp": lambda output, target: next_token(output, target).exp(),
+        "hits": masked_hits,
+        "ppl": lambda model, batch: next_token(model(batch[0]), batch[1]).exp(),
+    }
+    torch.manual_seed(0)
+    data = tokens, targets
+    task = decentral.Task(nn.Embedding(50, 50), next_token, data, data, metrics=metrics)
+    result = decentral.run(config_of(task, optimizer={"name": "sgd", "lr": 10}))
+    final, output = result.summary["final"], result.model(tokens)
+    assert 0 < final["eval_hits"] < 1
+    assert final["eval_hits"] == pytest.approx(masked_hits(output, targets).item())
+    assert final["eval_exp"] == pytest.approx(next_token(output, targets).exp().item())
+    assert final["eval_ppl"] == pytest.approx(final["eval_exp"])
+    assert final["eval_exp_workers"] == pytest.approx(final["eval_exp"])
+
+
+def test_f1_is_refused_where_it_would_be_a_mean_over_batches(monkeypatch):
+    of_batch = {"f1": lambda model, batch: f1(model(batch[0]), batch[1])}
+    with pytest.raises(decentral.UserError, match="f1 is not a mean over samples"):
+        prepare(load(config_of(task_of(metrics=of_batch))))
+    monkeypatch.setattr(outputs, "MAX_BYTES", 2000)
+    with pytest.raises(decentral.UserError, match="score is not a mean over samples"):
+        prepare(load(config_of(task_of(metrics={"score": f1}))))
+
+
+def test_a_stored_run_is_not_refused_for_its_metric(tmp_path, monkeypatch):
+    def task(workers, seed):
+        return task_of(metrics={"f1": f1})
+
+    decentral.run(config_of(task), out=tmp_path, watcher=Diary(stop_at=4))
+    monkeypatch.setattr(outputs, "MAX_BYTES", 2000)
+    summary = decentral.resume(tmp_path, **{"task.name": task}).summary
+    assert "f1 is not a mean over samples" in summary["warnings"][0]
+
+
+def test_a_perplexity_that_the_loss_returns_is_that_of_the_whole_test_set():
+    def loss(output, target):
+        value = cross_entropy(output, target)
+        return {"loss": value, "ppl": value.exp()}
+
+    final = decentral.run(config_of(task_of(loss=loss))).summary["final"]
+    assert final["eval_ppl"] == pytest.approx(math.exp(final["eval_loss"]))
+
+
+def test_joining_frees_the_outputs_of_the_batches():
+    parts = [outputs.Prediction(X[rows].clone(), Y[rows].clone(), 1) for rows in ([0, 1], [2])]
+    assert outputs.as_one_batch(parts, may_free=True)[0].equal(X[:3])
+    assert not any(part.output.untyped_storage().nbytes() for part in parts)
+
+
+def test_a_diverged_run_without_a_directory_keeps_its_records_and_its_best_model():
+    def loss(output, target):
+        return (output.sum(1) - target).square().mean()
+
+    record = {"every": 4, "evaluate_every": 4, "metric_for_best_model": "loss"}
+    config = config_of(task_of(loss=loss), steps=400, record=record)
+    with pytest.raises(decentral.RunError, match="`metrics` and `best_model`") as caught:
+        decentral.run(config, **{"optimizer.lr": 100})
+    error = caught.value
+    assert loss(error.best_model(X), Y).item() == pytest.approx(error.metrics.eval_loss.min())
 
 
 class LanguageModel(nn.Embedding):
