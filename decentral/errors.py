@@ -29,7 +29,15 @@ class UserError(ValueError):
 
 
 class RunError(RuntimeError):
-    """A run has started and cannot continue. The command line exits with code 1."""
+    """A run has started and cannot continue. The command line exits with code 1.
+
+    Attributes:
+        metrics: The records so far, as in `Result`, if the run has no directory. Otherwise None.
+        best_model: Likewise, the best model so far.
+    """
+
+    metrics: Any = None
+    best_model: Any = None
 
 
 class WorkerError(RunError):

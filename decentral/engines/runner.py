@@ -343,6 +343,11 @@ def _execute(
         except BaseException as error:
             summary = _summary(experiment, coordinator, output, "failed")
             output.writer.finish(summary | {"error": str(error)})
+            if out is None and isinstance(error, RunError):
+                import pandas  # slow to import
+
+                error.metrics = pandas.DataFrame(output.writer.records)
+                error.best_model = _users_model(output.best)
             raise
         finally:
             watcher.end()
@@ -455,10 +460,14 @@ def _result(
         summary,
         out,
         workers.rename(columns={"workers": "worker"}),
-        None if best.module is None else model_and_loss(with_one_dtype(best.module))[0],
+        _users_model(best),
         loss_module,
         None if ema_model is None else with_one_dtype(ema_model),
     )
+
+
+def _users_model(best: BestModel) -> torch.nn.Module | None:
+    return None if best.module is None else model_and_loss(with_one_dtype(best.module))[0]
 
 
 def _count_initial_workers(config: Config) -> int:
