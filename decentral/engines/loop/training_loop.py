@@ -170,7 +170,10 @@ class TrainingLoop:
     def _check_divergence(self) -> None:
         coordinator = self._coordinator
         if self._has_diverged:
-            raise RunError(f"{coordinator.not_finite}; stopped after {coordinator.step} steps")
+            message = f"{coordinator.not_finite}; stopped after {coordinator.step} steps"
+            if self._checkpoints is None:
+                message += ". This error has the results so far, as `metrics` and `best_model`"
+            raise RunError(message)
 
     def _check_early_stopping(self) -> None:
         patience = self._config.record.early_stopping_patience
