@@ -28,7 +28,6 @@ from decentral.network.checksums import digest
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Reader, Task
 from decentral.tasks.batches.collation import Batch, size_of
-from decentral.tasks.checks.mistakes import task_warnings
 from decentral.tasks.target_counts import TargetCounts
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
@@ -148,8 +147,9 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             "task.name",
         )
     _check_state_dict(model)
+    _check_norms(experiment, model)
     plan = plan_evaluation(experiment, model)
-    found = [*task_warnings(experiment.task, experiment.config.workers)]
+    found = []
     if untrained := outside - {*experiment.task.model.parameters(), *dict(originals).values()}:
         found.append(
             f"the loss uses {sum(p.numel() for p in untrained):,} parameters that are not trained."
@@ -160,6 +160,20 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):
         found.append(warning)
     return Trial(replace(plan, warnings=(*plan.warnings, *found)), batch_s)
+
+
+def _check_norms(experiment: Experiment, model: FlatModel) -> None:
+    """Raise UserError if a new run would train a SyncBatchNorm on several workers."""
+    if experiment.config.workers == 1 or experiment.is_resumed:
+        return
+    for name, layer in model.module.named_modules():
+        if isinstance(layer, torch.nn.SyncBatchNorm) and layer.training:
+            raise UserError(
+                "each worker normalizes its own batch, so a model cannot train a SyncBatchNorm; got"
+                f" the layer {name}. Use BatchNorm, without convert_sync_batchnorm, or GroupNorm if"
+                " the batches are small",
+                "task.name",
+            )
 
 
 def _signature_hint(task: Task) -> str:

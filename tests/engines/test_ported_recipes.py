@@ -22,10 +22,13 @@ def run(model, train=DATA, test=None, **keys):
     return decentral.run(config | {"optimizer": {"name": "sgd", "lr": 0.1}}, **keys)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
-def test_sync_batchnorm_gets_a_warning_with_several_workers(workers):
-    result = run(nn.Sequential(nn.SyncBatchNorm(4), nn.Linear(4, 3)), workers=workers)
-    assert ("SyncBatchNorm does not" in str(result.summary.get("warnings"))) == (workers > 1)
+def test_sync_batchnorm_is_refused_if_several_workers_train_it():
+    model = nn.Sequential(nn.SyncBatchNorm(4), nn.Linear(4, 3))
+    with pytest.raises(decentral.UserError, match="cannot train a SyncBatchNorm; got the layer 0"):
+        run(model)
+    assert "warnings" not in run(model, workers=1).summary
+    model[0].requires_grad_(False).eval()
+    assert "warnings" not in run(model).summary
 
 
 def test_a_test_set_with_other_labels_is_refused_unless_they_are_converted():
