@@ -1,24 +1,14 @@
 """Finds properties of a user's model or data that give other results than the user expects."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
-from torch import nn
 from torch.utils.data import Subset
 
 from decentral.errors import UserError
 from decentral.tasks.data import known_labels
 from decentral.tasks.sampling.prepared import unwrapped
 from decentral.tasks.task import Task
-
-
-def task_warnings(task: Task, workers: int) -> Iterator[str]:
-    """Yield a warning for each likely mistake in training `task` on `workers` workers."""
-    if workers > 1 and any(isinstance(layer, nn.SyncBatchNorm) for layer in task.model.modules()):
-        yield (
-            "SyncBatchNorm does not synchronize between workers, so each normalizes its own batch,"
-            " unlike in DDP; if these batches are small, use GroupNorm or a larger task.batch_size"
-        )
 
 
 def check_class_labels(task: Task) -> None:
