@@ -66,6 +66,7 @@ class Parts(NamedTuple):
     initial_workers: int
     keeps_shards: bool
     restored_tensors: Mapping[str, Tensor]
+    is_resumed: bool
     lock: str
 
 
@@ -84,6 +85,7 @@ def parts_of(experiment: Experiment) -> Parts:
         experiment.initial_workers,
         experiment.keeps_shards,
         experiment.restored_tensors,
+        experiment.is_resumed,
         lock_name(),
     )
     experiment.unread_data.restore()  # the config may hold the Task itself
@@ -271,7 +273,9 @@ def build_again(parts: Parts) -> Loaded:
             f"would run other code than the driver, because {files[0]} has changed or differs on"
             " this node. Restore the file, or restart the program to use the new code"
         )
-    experiment = replace(experiment, restored_tensors=parts.restored_tensors)
+    experiment = replace(
+        experiment, restored_tensors=parts.restored_tensors, is_resumed=parts.is_resumed
+    )
     load_restored(experiment)
     if not _has_same_data(experiment, parts.fingerprints["data"]):
         experiment = replace(experiment, has_common_data=False)
