@@ -572,8 +572,8 @@ class _MetricTrial:
             kinds = list, list | tuple
             self._lists = tuple((i,) for i, p in pair if isinstance(p, kinds[i]) and len(p) == size)
             return
-        for pair in pairs:
-            leaves = flattened(*pair, self._lists)[0][0]
+        for output, target in pairs:
+            leaves = flattened(output, target, self._lists)[0][0]
             shapes.append([leaf.shape[1:] for leaf in leaves if isinstance(leaf, Tensor)])
         self._grows = shapes[0] != shapes[1]
 
