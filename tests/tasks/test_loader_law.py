@@ -332,12 +332,6 @@ def test_own_generators_differ_between_workers_and_continue_after_a_resume(owner
     assert "warnings" not in whole.summary
 
 
-def test_reading_leaves_a_global_generator_as_it_was():
-    before = GENERATOR.bit_generator.state
-    run(noisy, **{"task.owner": "global of a data set"})
-    assert GENERATOR.bit_generator.state == before
-
-
 @pytest.mark.parametrize("owner", ["global of a data set", "global of a collator"])
 def test_a_global_generator_gives_the_same_numbers_on_ray(owner, cluster):
     task = noisy(2, 0, owner)
@@ -480,3 +474,27 @@ def test_a_resume_with_other_workers_refuses_only_data_that_have_changed(tmp_pat
     finally:
         SCALE[0] = 1.0
     assert "warnings" not in decentral.resume(tmp_path, steps=4, workers=3).summary
+
+
+def test_a_table_that_is_drawn_at_the_first_read_follows_the_users_seed():
+    generator, table = np.random.default_rng(0), []
+
+    class Shuffled(torch.utils.data.Dataset):
+        def __len__(self):
+            return 16
+
+        def __getitem__(self, index):
+            if not table:
+                table.extend(generator.permutation(16))
+            return torch.tensor([float(table[index])]), torch.zeros(1)
+
+    task = decentral.Task(torch.nn.Linear(1, 1), torch.nn.MSELoss(), Shuffled())
+    config = {"workers": 2, "steps": 2, "algorithm": "parallel_sgd"}
+    decentral.run(config | {"optimizer": {"name": "sgd", "lr": 1e-3}}, task=task)
+    assert table == [*np.random.default_rng(0).permutation(16)]
+
+
+def test_reading_leaves_a_global_generator_as_it_was():
+    before = GENERATOR.bit_generator.state
+    run(noisy, **{"task.owner": "global of a data set"})
+    assert GENERATOR.bit_generator.state == before

@@ -123,6 +123,8 @@ def _check_unchanged(
             stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
             found = found | {"data": data_fingerprint(task)}  # as version 0.5 read them
+        if task is not experiment.task:  # the function may have set global variables
+            build_task(config.task, config.workers, config.seed)
         if READS_AS_0_15 not in stored:
             data = _comparable_with_0_14(data, task)
         model = stored["model"] | dict.fromkeys(ignored)

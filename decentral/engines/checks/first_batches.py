@@ -15,6 +15,7 @@ from decentral.tasks import Reader, Stream
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import in_memory
 from decentral.training.model import trials
+from decentral.utils.messages import warn
 
 BATCHES = 2  # one batch could be equal by chance, or because all samples are equal
 MIN_SAMPLES = 16  # to read, however small the batches are
@@ -80,7 +81,7 @@ def check_distinct_batches(experiment: Experiment, batches: Sequence[FirstBatche
     counts = Counter(each.contents for each in set(batches))
     equal = sum(count for count in counts.values() if count > 1)
     alike = count_same_readers([*{each.indices: each.samples for each in batches}.values()])
-    if experiment.is_resumed or 2 * max(equal, alike) <= len(batches):
+    if 2 * max(equal, alike) <= len(batches):
         return
     if isinstance(experiment.task.train, Stream):
         remedy = (
@@ -92,10 +93,12 @@ def check_distinct_batches(experiment: Experiment, batches: Sequence[FirstBatche
             "The Dataset seems to ignore its index. Let the index or a random generator choose"
             " the sample, and not an iterator or a counter"
         )
+    if experiment.is_resumed or 2 * equal <= len(batches):  # similar samples may be distinct
+        warn(f"workers seem to read the same batches, apart from random augmentation. {remedy}")
+        return
     raise UserError(
-        "workers must read different samples, but they read the same batches, apart from any"
-        f" random augmentation, and would learn little more than one worker. {remedy}. If that is"
-        " intended, pass check_data=False to the Task",
+        "workers must read different samples, but they read the same batches, and would learn no"
+        f" more than one worker. {remedy}. If that is intended, pass check_data=False to the Task",
         "task.name",
     )
 

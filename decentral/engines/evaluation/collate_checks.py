@@ -151,11 +151,19 @@ def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> boo
 
 def check_keeps_samples(task: Task, data: Data, samples: Tensor, size: int) -> None:
     """Raise UserError if a batch of `samples` loses some that batches of `size` would keep."""
+
+    def contents(indices: Tensor) -> list[int]:
+        seed_generators(0)
+        return [digest(part) for part in walk(fetch(data, indices)) if isinstance(part, Tensor)]
+
     try:
-        keeps_all = keeps_all_samples(task, data, samples, size)
-    except Exception:  # the collator for evaluations may refuse the size of training
+        if keeps_all_samples(task, data, samples, size):
+            return
+        # A smaller batch may only have less padding, as when documents are packed.
+        ignores_last = contents(samples) == contents(samples[:-1])
+    except Exception:  # the collator for evaluations may refuse these sizes
         return
-    if not keeps_all:
+    if ignores_last:
         raise UserError(
             f"an evaluation must cover all samples, but `collate` drops some from a batch of"
             f" {len(samples)}. Set record.batch_size={size}, as in training, or give the Task a"

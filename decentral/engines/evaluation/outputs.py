@@ -19,6 +19,7 @@ from decentral.tasks import Task
 from decentral.tasks.batches.nests import map_leaves, tensors_in
 from decentral.tasks.data import is_integer
 from decentral.tasks.metrics import numbers_of, own_copy
+from decentral.utils.messages import warn_once
 
 MAX_BYTES = 2**30  # the outputs and targets of a set are gathered up to this size
 IGNORED_TARGET = -100  # pads integers, as in the collators of transformers
@@ -36,7 +37,7 @@ class NoMean(UserError):
             f"the metric {name} is not a mean over samples, so it needs the outputs of all held-out"
             f" samples at once, but {reason}. Pass an object with `update`, `compute` and `reset`,"
             " such as a torchmetrics object. For a mean over batches, pass a function of (model,"
-            " batch), and do not name it like F1 or another metric of a whole set",
+            " batch)",
             "task.name",
         )
 
@@ -171,7 +172,9 @@ def metric_of_all(
     output, target = as_one_batch(predictions[:TRIAL_BATCHES], 0)
     size = _size(target)
     if {*means_of(task, name, varied(output, target, size), target, size).values()} != {PLAIN}:
-        raise NoMean(name, "their shapes differ, and padding changes the metric")
+        if any(_size(each.target) > 1 for each in predictions):
+            raise NoMean(name, "their shapes differ, and padding changes the metric")
+        warn_once(f"the metric {name} is the mean of its values on single samples")  # like PSNR
     results = [(numbers_on(task, name, batch), _size(batch[1])) for batch in batches]
     samples = sum(size for _, size in results)
     return {
@@ -186,9 +189,9 @@ def numbers_on(task: Task, name: str, batch: tuple[Any, Any]) -> dict[str, float
 
 
 def as_one_batch(
-    predictions: Sequence[Prediction], value: int = IGNORED_TARGET, may_free: bool = False
+    predictions: Sequence[Prediction], value: float = IGNORED_TARGET, may_free: bool = False
 ) -> tuple[Any, Any]:
-    """Concatenate `predictions`, pad integers with `value`, and return the output and the target.
+    """Concatenate `predictions`, pad them with `value`, and return the output and the target.
 
     If `may_free`, the tensors of `predictions` are emptied, so that they are in memory only once.
     """
@@ -197,12 +200,14 @@ def as_one_batch(
     return tree_map(lambda *parts: _concatenate(parts, weights, value, may_free), *batches)
 
 
-def _pad_values(predictions: Sequence[Prediction]) -> Iterator[int]:
-    """Yield the targets that a metric may ignore: the usual one, and those that end sequences."""
+def _pad_values(predictions: Sequence[Prediction]) -> Iterator[float]:
+    """Yield the targets that a metric may ignore: the usual one, and the ends of sequences."""
     yield IGNORED_TARGET
     target = predictions[0].target
-    if isinstance(target, Tensor) and target.ndim > 1 and is_integer(target):
-        ends = torch.cat([each.target[..., -1].flatten() for each in predictions])
+    if not isinstance(target, Tensor) or target.ndim < 2:
+        return
+    for end in -1, 0:
+        ends = torch.cat([each.target[..., end].flatten() for each in predictions])
         values, counts = ends.unique(return_counts=True)
         yield from values[counts.argsort(descending=True, stable=True)[:3]].tolist()
 
@@ -213,22 +218,30 @@ def _largest(*leaves: Any) -> Tensor | None:
     return torch.empty([*map(max, zip(*shapes, strict=False))], device="meta") if shapes else None
 
 
-def _write(rows: Tensor, part: Tensor, value: int) -> Tensor:
-    """Copy `part` into `rows`, and fill the remainder with `value` if it has integers, else 0."""
+def _write(rows: Tensor, part: Tensor, value: float) -> Tensor:
+    """Copy `part` into `rows`. The remainder gets `value` if that has their type, and else 0."""
     if rows.shape != part.shape:
-        is_index = is_integer(part) and (part.is_signed() or value >= 0)
-        rows.fill_(value if is_index else 0)
+        if isinstance(value, float):
+            fits = rows.is_floating_point()
+        else:
+            fits = is_integer(rows) and (rows.is_signed() or value >= 0)
+        rows.fill_(value if fits else 0)
     rows[tuple(map(slice, part.shape))] = part
     return rows
 
 
-def _ignores_padding(task: Task, name: str, batch: Any, blank: Any, value: int) -> bool:
+def _ignores_padding(task: Task, name: str, batch: Any, blank: Any, value: float) -> bool:
     """Return whether the metric `name` stays the same if `batch` is padded to match `blank`."""
 
     def pad(leaf: Any, like: Tensor) -> Any:
         if not isinstance(leaf, Tensor) or leaf.shape[1:] == like.shape[1:]:
             return leaf
-        return _write(leaf.new_empty(len(leaf), *like.shape[1:]), leaf, value)
+        rows = _write(leaf.new_empty(len(leaf), *like.shape[1:]), leaf, value)
+        if value != IGNORED_TARGET and isinstance(value, int) and leaf.is_floating_point():
+            # Scores of zero predict the class 0, which leaves a perfect accuracy unchanged.
+            rows.normal_(generator=torch.Generator().manual_seed(0))
+            rows[tuple(map(slice, leaf.shape))] = leaf
+        return rows
 
     padded = tree_map(pad, batch, blank)
     if all(a is b for a, b in zip(tree_leaves(batch), tree_leaves(padded), strict=True)):
@@ -245,7 +258,7 @@ def are_close(a: Mapping[str, float], b: Mapping[str, float], equal_nan: bool = 
     return a.keys() == b.keys() and all(np.isclose(a[k], b[k], 1e-5, 0, equal_nan) for k in a)
 
 
-def _concatenate(parts: Sequence[Any], weights: Tensor, value: int, may_free: bool) -> Any:
+def _concatenate(parts: Sequence[Any], weights: Tensor, value: float, may_free: bool) -> Any:
     """Concatenate one leaf of all batches. A scalar, such as `output.loss`, is averaged."""
     if parts[0] is None:
         return None
@@ -257,7 +270,8 @@ def _concatenate(parts: Sequence[Any], weights: Tensor, value: int, may_free: bo
     parts = [part if part.ndim else part.view(1) for part in parts]
     sizes = [len(part) for part in parts]
     shape = map(max, zip(*(part.shape[1:] for part in parts), strict=True))
-    joined = parts[0].new_empty(sum(sizes), *shape)
+    dtype = reduce(torch.promote_types, {part.dtype for part in parts})
+    joined = parts[0].new_empty(sum(sizes), *shape, dtype=dtype)
     for rows, part in zip(joined.split(sizes), parts, strict=True):
         _write(rows, part, value)
         if may_free:

@@ -93,6 +93,7 @@ TINY_TENSOR_BYTES = 2**22
 RANDOM_TRIALS, MAX_STANDARD_ERRORS = 12, 4  # chance exceeds this in one of 500 tasks
 MIN_TRIAL_SAMPLES, MAX_TRIAL_SAMPLES = 4, 16  # for batch_trials.py and means.py
 COLLATED_BATCH = 16  # the maximum for dicts and collators, whose later samples may be much longer
+POWER_MEAN = re.compile("(?<![a-z])(ppl|perplexity|rmse)(?![a-z])", re.IGNORECASE)
 # The names of well-known metrics that are not a mean over samples.
 NO_MEAN = re.compile(
     r"(?<![a-z])(f1|fbeta|auc|auroc|precision|recall|m?iou|m?ap|mcc|r2|rmse|perplexity|ppl|bleu)"
@@ -732,6 +733,7 @@ class _MetricTrial:
         means: dict[str, Mean] = {}
         for name in "loss", *self._too_large, *self._unjoinable, *self.averaged:
             keys = plan.expanded([name])
+            needs_mean = name in self._too_large or name in self._unjoinable
             if name in self._too_large:
                 found = self._means_of_outputs(plan, name, samples)
                 reason = f"these exceed {MAX_BYTES / 2**30:g} GiB, or have no row for each sample"
@@ -745,10 +747,16 @@ class _MetricTrial:
                 found = self._means_of_batches(plan, name, samples)
                 reason = "it is computed from the model and one batch"
             for key in keys:
-                if (mean := found.get(key)) is None:
+                if (mean := found.get(key)) is not None:
+                    if mean != PLAIN:
+                        means[key] = mean
+                elif needs_mean or (key in found and name != "loss"):
                     self._refuse(NoMean(key, reason))
-                elif mean != PLAIN:
-                    means[key] = mean
+                else:
+                    self._warnings.append(
+                        f"{key} is computed from one batch, so it is averaged over batches. For"
+                        " the value of the whole set, pass a metric function of (output, target)"
+                    )
         return means
 
     def _refuse(self, error: NoMean) -> None:
@@ -815,9 +823,11 @@ class _MetricTrial:
             found = {}
             for key in whole:
                 rows, means = [each[key] for each in values], MEANS
-                if NO_MEAN.search(key):  # an untrained model's values may fit several means
+                if POWER_MEAN.search(key):  # an untrained model's values may fit several means
                     means = sorted(MEANS, key=lambda mean: mean[1] == 1)
-                found[key] = find_mean(whole[key][0], rows, counts, means, _rounding(self._model))
+                if len({value for value, _ in rows}) > 1:  # equal values show nothing
+                    rounding = _rounding(self._model)
+                    found[key] = find_mean(whole[key][0], rows, counts, means, rounding)
             return found
         return {}
 

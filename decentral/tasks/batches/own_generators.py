@@ -14,8 +14,10 @@ import numpy as np
 import torch
 
 from decentral.tasks.snapshot import RANDOM_STATES, is_library_class, restoring
-from decentral.utils.object_walk import MAX_ITEMS, global_names, is_users, names_in, walk
+from decentral.utils.object_walk import MAX_ITEMS, PLAIN, global_names, is_users, names_in, walk
 
+MIN_TABLE_ROWS = 32
+_DATA = (*PLAIN, dict, list, tuple)
 # The run seeds these global generators itself.
 _DRAWS: Any = random.random, np.random.rand
 _GLOBAL = *(draw.__self__ for draw in _DRAWS), torch.default_generator
@@ -24,10 +26,15 @@ _GLOBAL = *(draw.__self__ for draw in _DRAWS), torch.default_generator
 def generators_of(root: Any) -> list[Any]:
     """Return the generators in the attributes, closures and global variables that `root` uses."""
 
-    def enters(part: Any) -> bool:
-        return not isinstance(part, dict) or len(part) <= MAX_ITEMS
+    return generators_among(walk([root], {*map(id, _GLOBAL)}, _may_hold_generators, _used_by))
 
-    return generators_among(walk([root], {*map(id, _GLOBAL)}, enters, _used_by))
+
+def _may_hold_generators(part: Any) -> bool:
+    """Return False for a table of data, which would take long to search."""
+    if not isinstance(part, dict | list | tuple) or len(part) <= MIN_TABLE_ROWS:
+        return True
+    items = part.values() if isinstance(part, dict) else part
+    return len(part) <= MAX_ITEMS and not all(type(item) in _DATA for item in items)
 
 
 def _used_by(part: Any) -> list[Any]:

@@ -75,11 +75,15 @@ def run(data, size=SIZE, loss=nn.functional.cross_entropy, **arguments):
     return decentral.run(config, task={"name": task, "batch_size": size})
 
 
-@pytest.mark.parametrize("name", WRONG)
-def test_a_run_refuses_the_same_samples_unless_they_are_confirmed(name):
+def test_a_run_refuses_the_same_samples_unless_they_are_confirmed():
     with pytest.raises(decentral.UserError, match="same batches"):
-        run(WRONG[name])
-    run(WRONG[name], check_data=False)
+        run(WRONG["equal"])
+    run(WRONG["equal"], check_data=False)
+
+
+@pytest.mark.parametrize("name", ["augmented", "many classes"])
+def test_a_run_only_warns_of_similar_samples_which_may_be_the_frames_of_a_clip(name):
+    assert "same batches" in run(WRONG[name]).summary["warnings"][0]
 
 
 def test_a_run_refuses_the_same_samples_in_batches_of_one():

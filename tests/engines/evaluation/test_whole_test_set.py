@@ -578,6 +578,21 @@ def test_a_chosen_batch_size_that_loses_samples_is_refused():
         decentral.run(config_of(ready_batches()), **{"task.batch_size": 1})
 
 
+def test_a_collate_that_packs_samples_with_less_padding_is_accepted():
+    def packed(items):
+        x, y = map(torch.stack, zip(*items, strict=True))
+        padding = -len(x) % 4
+        return nn.functional.pad(x, (0, 0, 0, padding)), nn.functional.pad(
+            y, (0, padding), value=-100
+        )
+
+    items = [*zip(X, Y, strict=True)]
+    task = decentral.Task(nn.Linear(5, 2), cross_entropy, items, items, collate=packed)
+    result = decentral.run(config_of(task), **{"task.batch_size": 1})
+    loss = cross_entropy(result.model(X), Y).item()
+    assert result.summary["final"]["eval_loss"] == pytest.approx(loss)
+
+
 def test_a_batch_is_enlarged_if_collate_pads_or_crops():
     for length in max, min:
 
@@ -595,3 +610,20 @@ def test_a_batch_is_enlarged_if_collate_pads_or_crops():
             collate=collate,
         )
         assert prepare(load(config_of(task, record={}))).evaluation.batch_size == 16
+
+
+def test_batches_of_integers_and_of_floats_are_joined_without_rounding():
+    targets = [torch.zeros(2, dtype=torch.int64), torch.tensor([0.5, 1.5])]
+    predictions = [outputs.Prediction(torch.zeros(2), target, 1) for target in targets]
+    assert outputs.as_one_batch(predictions)[1].tolist() == [0, 0, 0.5, 1.5]
+
+
+@pytest.mark.parametrize("pad", [0, -100.0])
+def test_a_metric_that_ignores_padding_on_the_left_is_that_of_all_targets(pad):
+    def masked_mean(output, target):
+        return target[target != pad].double().mean().item()
+
+    targets = [torch.tensor([[pad, 1], [2, 3]]), torch.tensor([[pad, pad, 4], [5, 6, 7]])]
+    predictions = [outputs.Prediction(target.float(), target, 1) for target in targets]
+    task = decentral.Task(nn.Linear(5, 2), cross_entropy, (X, Y), metrics={"m": masked_mean})
+    assert outputs.metric_of_all(task, "m", predictions) == {"m": 4}
