@@ -85,8 +85,8 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.compress_gradients": "",
         "decentral.wrap": "",
         "decentral.wrapper.optimizer.AveragingOptimizer": """
-            step average averaged average_gradients consensus_distance rests join restart train eval
-            add_param_group state_dict load_state_dict steps period bytes_sent batches close
+            step average averaged no_sync average_gradients consensus_distance rests join restart
+            train eval add_param_group state_dict load_state_dict steps period bytes_sent batches close
             is_finished""",
         "decentral.Bucket": """
             url quorum grace_s patience_s delay site total_steps total_tokens outlier_factor""",

@@ -130,6 +130,10 @@ class SynchronousReplica(Replica):
         """Return whether the current or a later `step` belongs to the warm-up of `recipe`."""
         return self.recipe is not None and self.recipe.is_warmup(step)
 
+    def ends_warmup(self, step: int) -> bool:
+        """Return whether `step` is the last of the warm-up."""
+        return self.is_warmup(step) and not self.is_warmup(step + 1)
+
     def reset_state(self) -> None:
         """Reset the method's state, taking the current x as the initial model of all workers."""
         self.state.clear()
@@ -216,15 +220,18 @@ class SynchronousReplica(Replica):
             raise UserError(NOT_PASSED, "algorithm")
         passes.finish_step(None if self.scaling is None else self.scaling.overflowed)
         self._record_once()
-        self._repair(self)
-        ends_warmup = self.is_warmup(step) and not self.is_warmup(step + 1)
-        if ends_warmup or (is_last and segment.global_average and self.overlap is None):
-            self._set_anchor()
+        self.repair_and_anchor(step, is_last and segment.global_average and self.overlap is None)
         if self._hooks is not None:  # after the anchor is set, which must be equal on all workers
             self._hooks.call(AFTER_STEP, segment, step)
         if self.ema is not None:
             self.ema.update(step, None if self.weighting is None else self.weighting.shares(step))
         self._local_optimizer.step_schedule(segment, step)
+
+    def repair_and_anchor(self, step: int, has_averaged: bool) -> None:
+        """End `step`: restore workers that are not finite, and keep a model that all now share."""
+        self._repair(self)
+        if has_averaged or self.ends_warmup(step):
+            self._set_anchor()
 
     @contextmanager
     def following_recipe(self, step: int) -> Iterator[None]:

@@ -51,6 +51,8 @@ def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None
             if "decentral_workers" not in vars(accelerator):
                 accelerator.decentral_workers = Workers(accelerator)
             if accelerator.decentral_workers is not None:
+                state = accelerator.gradient_state  # all Accelerators of a process share it
+                peers.defers_average["accelerate"] = lambda state=state: not state.sync_gradients
                 accelerator.decentral_workers.follow(optimizer)
 
 

@@ -123,8 +123,12 @@ class Average(TrainerCallback):
     def _with_local_token_count(self, call: Callable[..., Any], *more: Any, **named: Any) -> Any:
         """Run a trainer method, `call`, with `average_tokens_across_devices` turned off.
 
-        The loss is then normalized by this process's token count, which needs no collective.
+        The loss is then normalized by this process's token count, which needs no collective. A
+        step that averages gradients keeps the trainer's setting, and so equals a step under DDP.
         """
+        peers = self._training.optimizer.peers
+        if peers is not None and peers.averages_gradients:
+            return call(*more, **named)
         args = self._trainer.args
         before = args.average_tokens_across_devices
         args.average_tokens_across_devices = False

@@ -34,6 +34,9 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     It shares its `param_groups` with your optimizers, so learning rate schedulers work as before.
 
+    In a step that averages gradients, as with `parallel_sgd`, they hold the mean of all workers
+    when `backward()` returns, as under DDP.
+
     If a GradScaler finds an infinity in a step without an exchange, this worker leaves its model
     unchanged, and the step still counts. In the first step and in steps with an exchange, all
     workers skip the step; they all-reduce one number to agree on that.
@@ -44,7 +47,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         # Exactly one of these is set. Some methods exist only for peers, or only for a site.
         self.peers = strategy if isinstance(strategy, Peers) else None
         self.site = strategy if isinstance(strategy, SiteStrategy) else None
-        self._ddp = ddp
+        self._follow_ddp(ddp)
         self._optimizers = strategy.optimizers
         self._mean: Mean | None = None  # of the outermost `averaged`
         self._pending: tuple[float | Tensor, int] | None = None  # see `add_batch`
@@ -98,8 +101,14 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
         All workers must call this.
         """
-        self._ddp = DataParallel(self.strategy.model.module, self.strategy.replica_groups)
-        self._ddp.confine()
+        ddp = DataParallel(self.strategy.model.module, self.strategy.replica_groups)
+        ddp.confine(self.peers is not None and self.peers.averages_gradients)
+        self._follow_ddp(ddp)
+
+    def _follow_ddp(self, ddp: DataParallel) -> None:
+        self._ddp = ddp
+        if self.peers is not None:
+            self.peers.defers_average["ddp"] = ddp.is_in_no_sync
 
     def follow_loop(self) -> None:
         """Declare that the training loop steps the user's original optimizers itself from now on.
@@ -184,19 +193,34 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """Reset the gradients, unless Accelerate is still accumulating them."""
         if not self._optimizers.accumulates:
             super().zero_grad(set_to_none)
+            if self.peers is not None:
+                self.peers.reset_gradients()
+
+    @contextmanager
+    def no_sync(self) -> Iterator[None]:
+        """Keep the gradients of the backward passes in a block local, as DDP's `no_sync` does.
+
+            with optimizer.no_sync():
+                for batch in batches[:-1]:
+                    loss_of(batch).backward()
+            loss_of(batches[-1]).backward()  # averages the sum
+
+        If no backward pass follows the block, `step` averages the gradients. In steps that average
+        models, this has no effect.
+        """
+        reasons = {} if self.peers is None else self.peers.defers_average
+        before = reasons.get("no_sync", lambda: False)
+        reasons["no_sync"] = lambda: True
+        try:
+            yield
+        finally:
+            reasons["no_sync"] = before
 
     def average_gradients(self) -> None:
         """Replace each gradient by its mean over all workers, if the method averages gradients.
 
-        With `parallel_sgd`, all workers must call this before they clip or read the gradients:
-
-            loss.backward()
-            optimizer.average_gradients()
-            torch.nn.utils.clip_grad_norm_(model.parameters(), 1.0)
-            optimizer.step()
-
-        With a GradScaler, call `scaler.unscale_(optimizer)` first. `step` does not average again,
-        unless there was another `backward`. In steps that average models, this does nothing.
+        `backward()` already does so. Call this on all workers before you clip or read gradients
+        that you have assigned yourself, or have computed inside `no_sync`.
         """
         if self.peers is not None:
             self.peers.average_gradients()
@@ -324,7 +348,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
             *copies: Modules or lists of tensors outside the model that are averaged too, such as a
                 moving average of the weights.
         """
-        with self._optimizers.evaluating():
+        with self._optimizers.evaluating(), self.no_sync():
             outer, mean = self._mean, Mean(self.strategy, copies)
             self._mean = outer or mean
             try:

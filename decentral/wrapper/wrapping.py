@@ -131,9 +131,9 @@ def wrap(
         pace,
         over is not None,
     )
-    checked.ddp.confine()
-    trained = UserModel(model, checked.parameters, checked.replica_groups)
     chosen = checked.algorithm
+    checked.ddp.confine(chosen.rule.averages_gradients or chosen.ddp_warmup is not None)
+    trained = UserModel(model, checked.parameters, checked.replica_groups)
     if chosen.compiles_codec(sum(p.numel() for p in model.parameters() if p.requires_grad)):
         # Under `launch`, this group has one worker, and the others do not wait for it yet.
         with without_timeout(dist.group.WORLD, trained.parameters.device):

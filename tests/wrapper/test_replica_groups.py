@@ -232,7 +232,6 @@ def change(rank, how):
         for step in range(STEPS):
             loop.model[0].requires_grad_(not 3 <= step < 6)
             loop.backward(step)
-            loop.optimizer.average_gradients()
             nn.utils.clip_grad_norm_(loop.model.parameters(), 0.01)
             loop.optimizer.step()
         ends.append(loop.weights())

@@ -36,7 +36,6 @@ class Loop:
             x, y = task.train[sampler.indices(step)[0]]
             self.optimizer.zero_grad()
             task.loss(self.model(x.double()), y).backward()
-            self.optimizer.average_gradients()
             self.optimizer.step()
             (group,) = self.optimizer.param_groups
             expected = OPTIONS | {"lr": pytest.approx(0.01 * 0.9**step), "betas": group["betas"]}
@@ -84,7 +83,8 @@ def test_torchs_checkpoint_keeps_the_switch(group_of_one, tmp_path):
     first, second = Loop(0, config).train(WARMUP + 1), Loop(0, config)
     dcp.save({"all": get_state_dict(first.model, first.optimizer)[1]}, checkpoint_id=tmp_path)
     weights, state = get_state_dict(second.model, second.optimizer)
-    dcp.load({"all": state}, checkpoint_id=tmp_path)
+    planner = dcp.DefaultLoadPlanner(allow_partial_load=True)  # an unused layer has no state yet
+    dcp.load({"all": state}, checkpoint_id=tmp_path, planner=planner)
     set_state_dict(second.model, second.optimizer, model_state_dict=weights, optim_state_dict=state)
     assert second.optimizer.peers.replica.recipe.has_switched
 

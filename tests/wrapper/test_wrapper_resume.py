@@ -64,7 +64,7 @@ METHODS: dict[str, dict[str, Any]] = {
     "sgp": {},
     "relay_sgd": {},
     "noloco": OUTER_STEPS | {"lr": 0.6, "momentum": 0.3, "keep": 0.1, "wire": {"name": "int8"}},
-    "gasloc": OUTER_STEPS | {"lr": 0.9, "momentum": 0.2, "wire": {"name": "bfloat16"}},
+    "gasloc": OUTER_STEPS | {"lr": 0.9, "momentum": 0.2, "keep": 0.3, "wire": {"name": "bfloat16"}},
     "choco_sgd": {"compression": {"name": "random_k", "fraction": 0.5}, "consensus_step": 0.4},
 }
 SCHEDULE_OPTIONS: dict[str, dict[str, Any]] = {

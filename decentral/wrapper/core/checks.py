@@ -30,22 +30,27 @@ def check_not_replaced(model: UserModel) -> None:
             )
 
 
-def check_first_step(model: UserModel, comm: PeerComm) -> None:
+def have_same_gradients(model: UserModel, comm: PeerComm) -> bool:
+    """Return whether all workers have the same gradients. All workers must call this function."""
+    gradients = [parameter.grad for parameter in model.named.values()]
+    return bool(same_on_all(model.whole_fingerprints(gradients), comm).all())
+
+
+def check_first_step(model: UserModel, comm: PeerComm, have_differed: bool) -> None:
     """Check that the workers start from equal weights and compute different gradients.
 
-    All workers must call this function, with the gradients of their first step.
+    All workers must call this function, with the gradients of their first step. `have_differed`
+    says that these were different before they were averaged.
     """
     check_not_replaced(model)
-    parameters = [*model.named.values()]
-    gradient_fingerprints = model.whole_fingerprints([parameter.grad for parameter in parameters])
-    stacked = torch.stack([gradient_fingerprints, model.whole_fingerprints(parameters)])
-    same_gradients, same_weights = same_on_all(stacked, comm).all(dim=1).tolist()
+    same_gradients = not have_differed and have_same_gradients(model, comm)
+    same_weights = same_on_all(model.whole_fingerprints([*model.named.values()]), comm).all()
     if comm.failure is not None:  # the comparison did not complete
         return
     gradients = model.gradients()
     # Infinite gradients, for which a GradScaler skips the step, can be equal on all workers.
     is_finite = all(g.sum().isfinite() for g in gradients)
-    if comm.n > 1 and same_gradients and is_finite and any(g.any() for g in gradients):
+    if comm.n > 1 and same_gradients and is_finite and any(g.to_dense().any() for g in gradients):
         raise UserError(
             "all workers have the same gradient. Either gradients are already averaged, for example"
             " by DistributedDataParallel in a trainer (docs/wrapper.md shows how to turn that off),"

@@ -31,6 +31,7 @@ class DataParallel:
     def __init__(self, model: nn.Module, replica_groups: ReplicaGroups):
         self._model = model
         self._replica_groups = replica_groups
+        self._all: list[DistributedDataParallel] = []  # including those within one worker
         self._ddp_modules: list[DistributedDataParallel] = []
         if len(replica_groups.local_ranks) == dist.get_world_size():
             return
@@ -40,16 +41,25 @@ class DataParallel:
                     f"FullyShardedDataParallel shards the model over the ranks {_ranks(module)},"
                     " which are several workers; use fully_shard, with the processes of one worker"
                 )
-        self._ddp_modules = [ddp for ddp in _find_ddp_modules(model) if self._spans_workers(ddp)]
+        self._all = _find_ddp_modules(model)
+        self._ddp_modules = [ddp for ddp in self._all if self._spans_workers(ddp)]
         self.check()
 
-    def confine(self) -> None:
-        """Stop all DDP modules from averaging across workers. All processes must call this."""
+    def is_in_no_sync(self) -> bool:
+        """Return whether the loop is inside the `no_sync` context of a DDP module."""
+        return not all(ddp.require_backward_grad_sync for ddp in self._all)
+
+    def confine(self, averages_gradients: bool) -> None:
+        """Stop all DDP modules from averaging across workers. All processes must call this.
+
+        If the method `averages_gradients` in some steps, it needs `is_in_no_sync`.
+        """
         for module in self._model.modules():
             if isinstance(module, Replicated):
                 state: Any = replicate.state(module)
                 if not state.has_initialized:  # `replicate` creates its DDP on the first forward
                     state.lazy_init()
+                    self._all.append(state._ddp)
                     self._ddp_modules += [state._ddp] if self._spans_workers(state._ddp) else []
         self.check()
         for ddp in self._ddp_modules:
@@ -58,6 +68,8 @@ class DataParallel:
                 or len(self._replica_groups.local_ranks) == 1
             ):
                 turn_off(ddp)
+                if not averages_gradients:  # saves some work in each forward pass
+                    set_existing(ddp, require_backward_grad_sync=False)
             else:
                 ddp._update_process_group(self._replica_groups.local_group)
 
@@ -100,11 +112,11 @@ class DataParallel:
 def turn_off(model: DistributedDataParallel) -> None:
     """Permanently stop a DDP module from synchronizing gradients and buffers.
 
-    Training loops and trainers reset DDP's flags, so this also removes the hooks through which
+    Training loops and trainers set DDP's flags themselves, so this removes the hooks through which
     `backward` starts the all-reduce. The module keeps its class, for code that checks
     `type(model)`.
     """
-    set_existing(model, require_backward_grad_sync=False, require_forward_param_sync=False)
+    set_existing(model, require_forward_param_sync=False)
     set_existing(model, modules_buffers=[])  # the buffers that a forward pass would broadcast
     model._remove_autograd_hooks()
     for hook in model._accum_grad_hooks:  # of the reducer for compiled autograd

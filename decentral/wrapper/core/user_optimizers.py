@@ -81,6 +81,11 @@ class UserOptimizers:
         states = [getattr(each, "gradient_state", None) for each in self._given]
         return any(state is not None and not state.sync_gradients for state in states)
 
+    def sparse_parameters(self) -> set[Tensor]:
+        """Return the parameters whose optimizer requires sparse gradients."""
+        sparse = [each for each in self._optimizers if isinstance(each, torch.optim.SparseAdam)]
+        return {p for each in sparse for group in each.param_groups for p in group["params"]}
+
     @property
     def state(self) -> dict[Tensor, dict[str, Any]]:
         """A shallow copy of the optimizers' state, by parameter."""

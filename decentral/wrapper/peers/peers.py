@@ -10,10 +10,11 @@ from typing import Any, ClassVar, TypeVar
 
 import numpy as np
 import torch
+import torch.distributed as dist
 from torch import Tensor
-from torch.utils.hooks import RemovableHandle
 
 from decentral.algorithms import Algorithm
+from decentral.algorithms.rules.parallel import Parallel
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.errors import UserError
 from decentral.network.codecs.quantization import BFLOAT16_BITS
@@ -23,20 +24,28 @@ from decentral.training.measurements import squared_distance
 from decentral.training.model.flat_model import copy_tensors
 from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
-from decentral.training.segment import Segment
+from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import say, warn
-from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
-from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
+from decentral.wrapper.core.backward import BackwardHooks, unwatch
+from decentral.wrapper.core.checks import (
+    check_arguments,
+    check_first_step,
+    find_different,
+    have_same_gradients,
+)
+from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters, unwrapped
 from decentral.wrapper.core.state import State
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
 from decentral.wrapper.peers.deferred_send import DeferredSend
+from decentral.wrapper.peers.mean_gradient import MeanGradient
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
 
 T = TypeVar("T")
+ACCUMULATING_STEPS = 3  # before the advice to use `no_sync`; one may follow a skipped batch
 
 
 class Peers(Strategy):
@@ -69,7 +78,13 @@ class Peers(Strategy):
         self._has_reported_replacement = False
         self._timer = StepTimer(algorithm.rule.delay)
         self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
-        self._hooks: list[RemovableHandle] = []  # detect a `backward` after `average_gradients`
+        # If one of these returns True, `backward` leaves the gradients local.
+        self.defers_average: dict[str, Callable[[], bool]] = {}
+        self._backward = BackwardHooks(self._notice_backward, self._end_backward)
+        self._has_own_gradients = False  # whether the workers' gradients have ever differed
+        self._trains_in_eval_mode = True  # until a step shows otherwise
+        self._accumulating_steps = 0  # consecutive steps with more than one average
+        self._watch_gradients()
 
     @property
     def replica(self) -> SynchronousReplica:
@@ -92,6 +107,107 @@ class Peers(Strategy):
         """The time in seconds that this worker waits for the others in an exchange."""
         return self.comm.transport.timeout.seconds
 
+    @property
+    def averages_gradients(self) -> bool:
+        """Whether the next step takes the mean of the workers' gradients."""
+        return self.replica.rule_at(self.steps).averages_gradients
+
+    # The backward pass.
+
+    def _watch_gradients(self) -> None:
+        """Watch the backward passes if the next step averages gradients, and otherwise stop."""
+        self.ignore_backward()
+        is_quantized = self.algorithm.quantized_bits is not None
+        self._mean_gradient = MeanGradient(self.model, self.optimizers, is_quantized)
+        if self.averages_gradients:
+            self._backward.watch(self._optimized())
+
+    def ignore_backward(self) -> None:
+        """Leave the gradients of all backward passes local, until the next `restart`."""
+        unwatch(self._optimized())
+
+    def _optimized(self) -> list[Tensor]:
+        return [p for group in self.optimizers.param_groups for p in group["params"]]
+
+    def _notice_backward(self) -> None:
+        # Averaging an accumulated sum again is correct: the mean of a mean is that mean.
+        self.replica.has_mean_gradient = False
+
+    def _end_backward(self) -> None:
+        """Average the gradients, unless the loop accumulates them or only evaluates the model."""
+        evaluates = not (unwrapped(self.model.module).training or self._trains_in_eval_mode)
+        if evaluates or any(defers() for defers in self.defers_average.values()):
+            return
+        if dist.is_initialized():
+            self.average_gradients(in_place=True)
+
+    @torch.no_grad()
+    def average_gradients(self, in_place: bool = False) -> None:
+        """Replace each gradient by its mean over all workers, if the method averages gradients.
+
+        `in_place` says that the tensors in `.grad` are those of `backward`.
+        """
+        if not self.averages_gradients or self.optimizers.accumulates or self.comm.n == 1:
+            return
+        self.check_ready()
+        # A loop may freeze layers for a single pass, as GANs do, so only `step` reacts to that.
+        averaged = {*self.model.named.values()}
+        if any(p.grad is not None and p not in averaged for p in self._optimized()):
+            self._follow_changes()
+        if self.replica.has_mean_gradient:
+            return
+        if self._announce_batch is not None:
+            self._announce_batch()
+        self.replica.step = self.steps
+        with self.comm.doing("gradients"):
+            if self.is_new and not self._has_own_gradients:
+                self._has_own_gradients = not have_same_gradients(self.model, self.comm)
+            self._mean_gradient.average(self.replica, in_place)
+        self._mean_gradient.show_overflow(self.replica)
+
+    def reset_gradients(self) -> None:
+        """Record that the loop has reset the gradients."""
+        self.replica.has_mean_gradient = False
+        self._mean_gradient.forget()
+
+    def _prepare_mean_gradient(self) -> None:
+        """Ensure that the model has the mean gradient, for the step that follows."""
+        replica, mean = self.replica, self._mean_gradient
+        replica.step = self.steps
+        if self.comm.n == 1:
+            replica.has_mean_gradient = True
+        elif not replica.has_mean_gradient:
+            mean.average(replica, in_place=False)
+        elif self.steps == 0 or (self.has_one_group and not self._has_stepped):
+            mean.check_equal(replica)
+        mean.before_step(replica)
+        mean.forget()
+        self.model.begin_step()
+        self._trains_in_eval_mode = not unwrapped(self.model.module).training
+        if self._accumulating_steps < ACCUMULATING_STEPS:
+            self._accumulating_steps = self._accumulating_steps + 1 if mean.averages > 1 else 0
+            is_due = self._accumulating_steps == ACCUMULATING_STEPS
+            if is_due and self.replica_groups.is_first_process:
+                say(
+                    "Each backward pass sends the gradients, and a step has several. To send them"
+                    " once, put all passes but the last into `with optimizer.no_sync():`."
+                )
+        mean.averages = 0
+
+    def _step_with_mean_gradient(self, step: int) -> None:
+        """Take the step of `Parallel` on the model itself, which needs no flat copy of it."""
+        replica = self.replica
+        replica.has_mean_gradient = False
+        self.model.gather(parameters=False)
+        with replica.averaging_buffers(Averaging.EVERYONE):
+            self.optimizers.step_model()
+        needs_copy = replica.ends_warmup(step) or self.model.reshards
+        needs_copy |= self.comm.left_out is not None
+        if needs_copy:
+            self.model.gather(buffers=False)
+            replica.repair_and_anchor(step, has_averaged=False)
+        self.model.scatter(parameters=needs_copy)
+
     # A step.
 
     def check_ready(self) -> None:
@@ -110,8 +226,6 @@ class Peers(Strategy):
         self._deferred.after_gradient(self.comm)
         self._prepare_step()
         self.model.begin_step()
-        while self._hooks:
-            self._hooks.pop().remove()
 
     def _prepare_step(self) -> None:
         """Check for weights loaded since the last step, and adapt to frozen or added parameters.
@@ -183,7 +297,8 @@ class Peers(Strategy):
         """
         if not self._any_overflows(found_inf):
             return False
-        self.replica.has_mean_gradient = False
+        self.reset_gradients()
+        self._mean_gradient.averages = 0
         if self._is_alone_in_step():  # the other workers continue, so the step counts
             self.run_step(self.next_segment(), skips=True)
         return True
@@ -205,9 +320,8 @@ class Peers(Strategy):
 
     def _begin_run(self) -> None:
         """Compare the workers' first weights and gradients, and reset the method's state."""
-        if not self.replica.has_mean_gradient:  # or `average_gradients` has checked it
-            check_first_step(self.model, self.comm)
-        self.restart()
+        check_first_step(self.model, self.comm, self._has_own_gradients)
+        self._reset_method()
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         if loss is not None:
@@ -240,7 +354,11 @@ class Peers(Strategy):
             self._restart_outer_if_replaced()
         if skips:
             segment = replace(segment, pace=(0.0,))
-        if not self.exchanges(segment):  # without a copy of the model
+        if self.averages_gradients and not skips:
+            self._prepare_mean_gradient()
+        if type(replica.rule_at(step)).step is Parallel.step and not skips:
+            self._step_with_mean_gradient(step)
+        elif not self.exchanges(segment):  # without a copy of the model
             with replica.following_recipe(step):
                 if not skips:
                     self.optimizers.step_model()
@@ -255,8 +373,9 @@ class Peers(Strategy):
                 replica.run_step(segment, step)
             self.model.scatter()
             self.optimizers.average_remembered(replica.mix_)
-        if replica.is_warmup(step) and not replica.is_warmup(step + 1):
+        if replica.ends_warmup(step):
             self.model.free_gradient()
+            self.ignore_backward()
         self.comm.take_events()  # only the simulated clock reads them
         if self.method.pace is not None or rule.delay:  # reading the stopwatch syncs a GPU
             step_s = self._timer.end_step(stopwatch.take())
@@ -350,6 +469,7 @@ class Peers(Strategy):
         model.average_only(now)
         self.method.renew_replica(self.comm)
         self.method.replaced.accept()
+        self._watch_gradients()
         if not starts_anew:
             carry_over(parts, old, self.replica, model)
 
@@ -359,34 +479,6 @@ class Peers(Strategy):
         return pace is None or self.is_new or bool(trains((pace.fraction,), self.steps)[0])
 
     # Other calls of the loop: see `AveragingOptimizer`.
-
-    @torch.no_grad()
-    def average_gradients(self) -> None:
-        """Replace each gradient by its mean over all workers, if the method averages gradients."""
-        if not self.replica.rule_at(self.steps).averages_gradients or self.optimizers.accumulates:
-            return
-        self.check_ready()
-        self._follow_changes()
-        if self.replica.has_mean_gradient:
-            return
-        self.model.begin_step()
-        if self.is_new:
-            check_first_step(self.model, self.comm)
-        with self.comm.doing("gradients"):
-            self.replica.clip_(self.model.value)
-            self.replica.step = self.steps
-            mean = self.model.value.clone()
-            self.replica.rule.average_gradient_(self.replica, mean)
-            self.model.set_gradient(mean)
-        self.replica.has_mean_gradient = True
-        for parameter in self.model.named.values():
-            hook = parameter.register_post_accumulate_grad_hook(self._notice_backward)
-            self._hooks.append(hook)
-
-    def _notice_backward(self, _: Tensor) -> None:
-        """Record that another `backward` has run, so the gradients need averaging again."""
-        # Averaging the accumulated sum again is correct: the mean of a mean is that mean.
-        self.replica.has_mean_gradient = False
 
     @torch.no_grad()
     def rests(self) -> bool:
@@ -424,8 +516,12 @@ class Peers(Strategy):
             self._announce_batch = None
             self.replica.lr_of_all = None
 
-    @torch.no_grad()
     def restart(self) -> None:
+        self._reset_method()
+        self._watch_gradients()
+
+    @torch.no_grad()
+    def _reset_method(self) -> None:
         self._discard_started_average()
         self._loaded_weights.forget()
         self.model.gather()
@@ -516,6 +612,7 @@ class Peers(Strategy):
         self._loaded_weights.forget()
         self.method.replaced.forget()
         self.is_new = not self.method.load(state_dict, self.comm)
+        self._watch_gradients()
         if not self.is_new:
             self._loaded_weights.expect()  # the script may load the model second
             self._mark_started()

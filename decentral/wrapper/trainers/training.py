@@ -268,6 +268,8 @@ class Training:
                 self.site.set_model(present)
         # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
         self._mean = None
+        if self.optimizer.peers is not None:
+            self.optimizer.peers.ignore_backward()
 
 
 def has_user_hook(owners: Iterable[Any], name: str) -> bool:

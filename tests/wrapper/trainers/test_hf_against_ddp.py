@@ -133,9 +133,9 @@ def outcome(out, average, options):
     return seen
 
 
-def differences(folder, options):
+def differences(folder, options, average=None):
     ddp = outcome(folder / "ddp", None, options)
-    ours = outcome(folder / "ours", {"algorithm": "local_sgd", "period": 1}, options)
+    ours = outcome(folder / "ours", average or {"algorithm": "local_sgd", "period": 1}, options)
     assert ours.keys() == ddp.keys()
     # The trainer sums the losses that it logs in float32.
     tolerances = {name: 1e-5 if name.startswith("log") else 1e-12 for name in ddp}
@@ -150,6 +150,31 @@ def on_two_ranks(function, *arguments):
 @pytest.mark.nightly_except("defaults", "best model", "a callback writes")
 def test_the_trainer_does_what_it_does_with_ddp(tmp_path, name):
     assert on_two_ranks(differences, tmp_path, OPTIONS[name]) == [[], []]
+
+
+def sent_by(folder, options):
+    trainer = make_trainer(folder, {"algorithm": "parallel_sgd"}, **options)
+    trainer.train()
+    return trainer.optimizer.optimizer.bytes_sent
+
+
+@pytest.mark.parametrize(
+    "average",
+    [
+        {"algorithm": "parallel_sgd"},
+        {"algorithm": "local_sgd", "period": 4, "ddp_recipe": True, "ddp_warmup": 9},
+    ],
+    ids=["parallel_sgd", "warm-up"],
+)
+def test_with_averaged_gradients_clipping_and_accumulation_are_those_of_ddp(tmp_path, average):
+    options = {"max_grad_norm": 0.1, "masked": True, "gradient_accumulation_steps": 3}
+    options |= {"optim": "adamw_torch"}
+    assert on_two_ranks(differences, tmp_path, options, average) == [[], []]
+
+
+def test_accumulated_gradients_are_sent_once(tmp_path):
+    accumulated = on_two_ranks(sent_by, tmp_path, {"gradient_accumulation_steps": 3})
+    assert accumulated == on_two_ranks(sent_by, tmp_path, {})
 
 
 @pytest.mark.parametrize("name", LISTED)

@@ -143,9 +143,10 @@ def outcome(out, average, options, callback):
     return seen
 
 
-def differences(folder, options, callback=None):
+def differences(folder, options, callback=None, average=None):
     ddp = outcome(folder / "ddp", None, options, callback)
-    ours = outcome(folder / "ours", {"algorithm": "local_sgd", "period": 1}, options, callback)
+    average = average or {"algorithm": "local_sgd", "period": 1}
+    ours = outcome(folder / "ours", average, options, callback)
     assert ours.keys() == ddp.keys()
     tolerances = {name: 1e-6 if name == "metrics.csv" else 1e-12 for name in ddp}  # float32
     return [name for name in ddp if ours[name] != pytest.approx(ddp[name], abs=tolerances[name])]
@@ -165,6 +166,31 @@ def on_two_ranks(function, *arguments):
 @pytest.mark.nightly_except("defaults", "accumulation")
 def test_an_option_does_what_it_does_with_ddp(tmp_path, name):
     assert on_two_ranks(differences, tmp_path, OPTIONS[name]) == [[], []]
+
+
+@pytest.mark.parametrize(
+    "average",
+    [
+        {"algorithm": "parallel_sgd"},
+        {"algorithm": "local_sgd", "period": 4, "ddp_recipe": True, "ddp_warmup": 99},
+    ],
+    ids=["parallel_sgd", "warm-up"],
+)
+def test_with_averaged_gradients_clipping_and_accumulation_are_those_of_ddp(tmp_path, average):
+    options = {"gradient_clip_val": 0.1, "accumulate_grad_batches": 2}
+    assert on_two_ranks(differences, tmp_path, options, None, average) == [[], []]
+
+
+def sent_by(folder, batches):
+    from decentral.lightning import Average
+
+    average = Average("parallel_sgd")
+    fit(folder, None, make_module(), average, max_steps=2, accumulate_grad_batches=batches)
+    return average.optimizer.bytes_sent
+
+
+def test_accumulated_gradients_are_sent_once(tmp_path):
+    assert on_two_ranks(sent_by, tmp_path, 2) == on_two_ranks(sent_by, tmp_path, 1)
 
 
 @pytest.mark.parametrize("callback", CALLBACKS, ids=[name for name, _ in CALLBACKS])

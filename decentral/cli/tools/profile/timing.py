@@ -99,7 +99,7 @@ class Timing:
         averages = (hooks.averages - before) / count
 
         self.unsynced_from = hooks.steps
-        ddp.confine()
+        ddp.confine(averages_gradients=False)
         stop_messages(trainer)
         first = yield from _time(2, device)
         count = min(_all_gather(local_steps_to_time(min(first), loop.steps, count)))

@@ -1,0 +1,170 @@
+"""Replaces the gradients in the user's model by their mean over all workers, as DDP does."""
+
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor
+from torch.distributed.tensor import DTensor
+
+from decentral.errors import UserError
+from decentral.network.comm import all_finite
+from decentral.training.measurements import sketch
+from decentral.training.model.flat_model import copy_tensors
+from decentral.training.synchronous import SynchronousReplica
+from decentral.training.unused_by_all import UnusedByAll
+from decentral.wrapper.core.model import UserModel
+from decentral.wrapper.core.user_optimizers import UserOptimizers
+
+
+class MeanGradient:
+    """Averages the gradients of the parameters that `model` currently averages.
+
+    `is_quantized` says whether the method sends gradients with `bits`.
+
+    Attributes:
+        averages: The number of averages since the last step.
+    """
+
+    def __init__(self, model: UserModel, optimizers: UserOptimizers, is_quantized: bool):
+        self.averages = 0
+        self._model = model
+        self._optimizers = optimizers
+        self._is_quantized = is_quantized
+        self._unused_by_all = UnusedByAll(model)
+        self._is_sharded = any(isinstance(p, DTensor) for p in model.named.values())
+        self._last_mean: Tensor | None = None  # to which a further backward pass may add
+        # The mean of the finite workers, while the model's gradients show that one is not finite.
+        self._finite_mean: list[Tensor] | None = None
+        self._not_finite: Any = None  # which worker that was, from `take_not_finite`
+
+    def average(self, replica: SynchronousReplica, in_place: bool) -> None:
+        """Set each gradient to its mean. A gradient that is None on all workers stays None.
+
+        Args:
+            replica: Its rule averages the gradient.
+            in_place: Whether to overwrite the tensors in `.grad`, which autograd has allocated.
+        """
+        mean = self._flat_mean(replica)
+        unused = self._find_unused(mean, replica)
+        sparse = self._optimizers.sparse_parameters()
+        shards, gradients = [], []
+        parameters = self._model.named.values()
+        for p, shard, is_unused in zip(parameters, self._model.shards(mean), unused, strict=True):
+            if is_unused:
+                continue
+            if p in sparse:
+                p.grad = shard.to(p.dtype).to_sparse(1)
+                continue
+            if p.grad is None or p.grad.is_sparse or not in_place:
+                p.grad = torch.empty_like(p)
+            shards.append(shard)
+            gradients.append(p.grad)
+        copy_tensors(shards, gradients)
+        replica.has_mean_gradient = True
+        self.averages += 1
+
+    def _flat_mean(self, replica: SynchronousReplica) -> Tensor:
+        """Return the mean of the workers' flat gradients, [D]."""
+        last = None if self._last_mean is None else self._last_mean.clone()
+        self._model.begin_step()
+        gradient = self._model.value
+        if last is None:
+            replica.clip_(gradient)
+            replica.rule.average_gradient_(replica, gradient)
+        else:  # quantizing an accumulated mean again would multiply its error
+            common = self._common_part(gradient, last, replica)
+            replica.clip_(gradient.sub_(common))
+            replica.rule.average_gradient_(replica, gradient)
+            gradient += common
+        self._last_mean = gradient if self._is_quantized else None
+        return gradient
+
+    def _common_part(self, gradient: Tensor, last: Tensor, replica: SynchronousReplica) -> Tensor:
+        """Scale each parameter's part of the `last` mean to fit the workers' `gradient` best.
+
+        The result is equal on all workers. The factor is about 1 if the loop accumulates, and
+        follows any reset, clipping or unscaling since that mean.
+        """
+        parts = [*self._model.views(last.nan_to_num_(0.0, 0.0, 0.0))]
+        pairs = zip(self._model.views(gradient), parts, strict=True)
+        factors = torch.stack(
+            [(g.float() * part).sum() / part.float().square().sum() for g, part in pairs]
+        )
+        factors = replica.comm.mean(factors.nan_to_num_(0.0, 0.0, 0.0), replica.step, counted=False)
+        for part, factor in zip(parts, factors, strict=True):
+            part *= factor
+        return last
+
+    def _find_unused(self, mean: Tensor, replica: SynchronousReplica) -> np.ndarray:
+        """Return which parameters have no gradient on any worker, bool [P]."""
+        model, reduction = self._model, self._model.reduction
+        unused = np.array([p.grad is None for p in model.named.values()])
+        if model.reshards:  # the worker's processes must all take part in each exchange
+            flags = torch.tensor(unused, dtype=torch.float32, device=mean.device)
+            return replica.comm.minimum(flags, replica.step, counted=False).cpu().numpy() > 0
+        reduction.unused = unused if unused.any() else None
+        reduction.sum_shards = model.replica_groups.sum if self._is_sharded else None
+        try:
+            self._unused_by_all(mean, replica.comm, replica.step)
+        finally:
+            reduction.unused = reduction.sum_shards = None
+        return unused
+
+    def show_overflow(self, replica: SynchronousReplica) -> None:
+        """Fill the gradients with NaN if the mean has left out a worker that was not finite.
+
+        A GradScaler, or a loop that skips bad batches, then decides alike on all workers.
+        """
+        found = replica.comm.left_out is not None
+        if self._model.replica_groups.local_ranks[1:]:
+            flag = torch.tensor(float(found), device=replica.x.device)
+            found = bool(self._model.replica_groups.sum(flag) > 0)
+        if found:
+            self._not_finite = replica.comm.take_not_finite()
+            self._finite_mean = [values.clone() for values in self._values()]
+            for values in self._values():
+                values.fill_(torch.nan)
+        elif self._finite_mean is not None and self._are_finite():  # the loop has reset them
+            self._finite_mean = None
+
+    def before_step(self, replica: SynchronousReplica) -> None:
+        """Continue with the mean of the finite workers, if the loop steps despite the NaN.
+
+        That mean lacks any later backward pass of the step.
+        """
+        finite, comm = self._finite_mean, replica.comm
+        if finite is None or self._are_finite():
+            return
+        if [t.shape for t in finite] == [t.shape for t in self._values()]:
+            copy_tensors(finite, self._values())
+            comm.left_out, comm.masked, comm.not_finite = self._not_finite  # for `Repair`
+
+    def forget(self) -> None:
+        """Forget the earlier means, because the loop has stepped or has reset the gradients."""
+        self._last_mean = self._finite_mean = None
+
+    def check_equal(self, replica: SynchronousReplica) -> None:
+        """Raise UserError if the loop has made the averaged gradients differ between workers."""
+        model, comm = self._model, replica.comm
+        model.begin_step()
+        own = sketch(model.value, replica.shared_key())
+        mean = comm.mean(own.clone(), replica.step, counted=False)
+        rounding = max(torch.finfo(p.dtype).eps for p in model.named.values()) ** 0.5
+        differs = (own.dist(mean) > rounding * mean.norm()).float()
+        differs = model.replica_groups.mean_of_all(
+            differs, lambda flag: comm.mean(flag, replica.step, counted=False)
+        )
+        if comm.failure is None and differs > 0:
+            raise UserError(
+                "gradients are averaged when backward() returns, and must then stay equal on all"
+                " workers, but the loop changes them differently, or has different loss scales. To"
+                " average them in step(), call backward() inside `with optimizer.no_sync():`"
+            )
+
+    def _values(self) -> list[Tensor]:
+        """Return the numbers of each gradient, for changes in place."""
+        return [g.values() if g.is_sparse else g for g in self._model.gradients()]
+
+    def _are_finite(self) -> bool:
+        return all(map(all_finite, self._values()))
