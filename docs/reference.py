@@ -86,8 +86,8 @@ PUBLIC: dict[str, dict[str, str]] = {
         "decentral.wrap": "",
         "decentral.wrapper.optimizer.AveragingOptimizer": """
             step average averaged no_sync average_gradients consensus_distance rests join restart
-            train eval add_param_group state_dict load_state_dict steps period bytes_sent batches close
-            is_finished""",
+            train eval add_param_group state_dict load_state_dict steps period bytes_sent
+            batches close is_finished""",
         "decentral.Bucket": """
             url quorum grace_s patience_s delay site total_steps total_tokens outlier_factor""",
         "decentral.save": "",

@@ -100,7 +100,7 @@ class MeanGradient:
         """Return which parameters have no gradient on any worker, bool [P]."""
         model, reduction = self._model, self._model.reduction
         unused = np.array([p.grad is None for p in model.named.values()])
-        if model.reshards:  # the worker's processes must all take part in each exchange
+        if model.replica_groups.sizes:  # of unequal workers; idle processes do not see the mean
             flags = torch.tensor(unused, dtype=torch.float32, device=mean.device)
             return replica.comm.minimum(flags, replica.step, counted=False).cpu().numpy() > 0
         reduction.unused = unused if unused.any() else None

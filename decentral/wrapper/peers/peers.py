@@ -81,7 +81,8 @@ class Peers(Strategy):
         # If one of these returns True, `backward` leaves the gradients local.
         self.defers_average: dict[str, Callable[[], bool]] = {}
         self._backward = BackwardHooks(self._notice_backward, self._end_backward)
-        self._has_own_gradients = False  # whether the workers' gradients have ever differed
+        # Whether the workers' gradients have differed. `launch` compares their batches instead.
+        self._has_own_gradients = not self.has_one_group
         self._trains_in_eval_mode = True  # until a step shows otherwise
         self._accumulating_steps = 0  # consecutive steps with more than one average
         self._watch_gradients()
