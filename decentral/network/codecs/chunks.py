@@ -5,7 +5,7 @@ does not depend on the order of the tensors, or on which of them are averaged to
 """
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -280,13 +280,14 @@ def encoded_size(chunks: Sequence[Chunk], workers: int) -> int:
     return pieces * sum(chunk.piece_bytes(pieces) for chunk in chunks)
 
 
-def find_pruned(tensors: Mapping[str, Tensor]) -> str | None:
-    """Return the name of a matrix with many zeros that a chunk cannot keep: it keeps zero rows."""
-    for name, tensor in tensors.items():
-        if tensor.dim() > 1:
-            rows = tensor.detach().flatten(1)
-            nonzero = torch.count_nonzero(rows, dim=1)
-            zeros = ((rows.shape[1] - nonzero) * (nonzero > 1)).sum()  # an identity is not pruned
-            if zeros > MIN_PRUNED_SHARE * rows.numel():
-                return name
-    return None
+def looks_pruned(tensor: Tensor) -> bool:
+    """Return whether `tensor` is a matrix with many zeros that a chunk cannot keep.
+
+    A chunk keeps only whole rows at zero.
+    """
+    if tensor.dim() < 2:
+        return False
+    rows = tensor.detach().flatten(1)
+    nonzero = torch.count_nonzero(rows, dim=1)
+    zeros = ((rows.shape[1] - nonzero) * (nonzero > 1)).sum()  # an identity is not pruned
+    return bool(zeros > MIN_PRUNED_SHARE * rows.numel())

@@ -1,7 +1,8 @@
 """`decentral.compress_gradients`: quantized gradients for DistributedDataParallel (DDP).
 
 `hook.py` registers the communication hook, `reducer.py` averages its buckets, and `exchanges.py`
-sends its messages. `hf.py` and `lightning.py` register the hook when a Trainer has built its DDP.
+sends its messages. `exact_parts.py` finds what must not be quantized. `hf.py` and `lightning.py`
+register the hook when a Trainer has built its DDP.
 """
 
 from typing import Any
@@ -24,8 +25,8 @@ def compress_gradients(
     same mean, so the rest of the script stays as it is with DDP. There is no state to save.
 
     Call this on every process, before the first backward pass. In a script that runs as a single
-    process, it only logs a warning. For a million parameters or more, it compiles the codec, which
-    takes up to a minute the first time. To accumulate gradients, use DDP's `no_sync`.
+    process, it only prints a message. For a million parameters or more, it compiles the codec,
+    which takes up to a minute the first time.
 
     Args:
         model: A `DistributedDataParallel`, a module that contains one (as `torch.compile`,

@@ -17,10 +17,9 @@ from decentral.network.agreement import without_timeout
 from decentral.network.codecs.encoding import count_pieces
 from decentral.network.codecs.quantization import BITS, Bits, compile_codec, is_worth_compiling
 from decentral.network.machines import machine_name
-from decentral.utils.messages import say, warn
+from decentral.utils.messages import say
 from decentral.wrapper.comm_hook.exchanges import MachineExchanges
 from decentral.wrapper.comm_hook.reducer import Reducer
-from decentral.wrapper.comm_hook.script_checks import warn_of_pruning
 
 log = logging.getLogger(__name__)
 
@@ -93,7 +92,6 @@ class GradientCompression:
             _log_machines(machines, self.bits, is_detected=self._machine is None)
         if reducer.exchanges is not None:
             self._exchanges.append(reducer.exchanges)
-            warn_of_pruning(ddp.module)
         size = sum(p.numel() for p in ddp.parameters() if p.requires_grad)
         if len(machines) > 1 and is_worth_compiling(size):
             with without_timeout(ddp.process_group, ddp.device):
@@ -144,7 +142,7 @@ def _register_hook(ddp: DistributedDataParallel, reducer: Reducer) -> None:
 def _log_machines(machines: list[list[int]], bits: Bits, is_detected: bool) -> None:
     """Show the ranks of each machine if they were detected, and otherwise only log them."""
     if len(machines) == 1:
-        warn(
+        say(
             "All processes run on one machine, so gradients are averaged exactly. To quantize them"
             " between these processes, pass machine=rank to compress_gradients."
         )

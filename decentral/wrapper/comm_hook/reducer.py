@@ -7,7 +7,9 @@ The reducer uses no callbacks of futures, whose order may differ between process
 message itself, on DDP's group, in an order that depends only on the buckets, as NCCL requires.
 """
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -19,15 +21,17 @@ from torch.nn.parallel import DistributedDataParallel
 from decentral.network.averaging.encoded import average_in_stages
 from decentral.network.codecs.chunks import split_into_messages
 from decentral.network.codecs.quantization import Bits
+from decentral.wrapper.comm_hook.exact_parts import EarlierMeans, find_pruned, start_keeping_zeros
 from decentral.wrapper.comm_hook.exchanges import LocalExchanges, MachineExchanges
-from decentral.wrapper.comm_hook.script_checks import AccumulationCheck
 
 
 class _Bucket(NamedTuple):
-    """A DDP bucket that is being averaged. `means` has an `average_in_stages` for each message."""
+    """A DDP bucket that is being averaged. Its lists are filled on a machine's first process."""
 
     buffer: Tensor
-    means: list[Iterator[None]]
+    parameters: list[Tensor]
+    means: list[Iterator[None]]  # an `average_in_stages` for each message
+    corrections: list[Callable[[], Tensor]]  # restore the exact parts, after `means`
     future: Future[Tensor]
 
 
@@ -44,7 +48,11 @@ class Reducer:
         self._bits: Bits = bits
         self._group: Any = ddp.process_group
         self._local: LocalExchanges | None = None
-        self._accumulation: AccumulationCheck | None = None
+        self._earlier_means: EarlierMeans | None = None
+        self._bases: dict[Tensor, Tensor] = {}  # by parameter, during a backward pass
+        self._parameters: list[Tensor] = [p for p in ddp.parameters() if p.requires_grad]
+        self._pruned: set[Tensor] | None = None  # found in the first backward pass
+        self._weight = 1.0  # of this machine, relative to the average machine
         self._machines = 1
         self._buckets: list[_Bucket] = []
         # On a GPU, waiting for a message blocks the current stream, so the hook has its own.
@@ -64,7 +72,8 @@ class Reducer:
         if len(machines) > 1 and rank == local[0]:
             leaders = [ranks[0] for ranks in machines]
             self.exchanges = MachineExchanges(self._group, leaders, ddp.device)
-            self._accumulation = AccumulationCheck(ddp.module)
+            self._earlier_means = EarlierMeans(self._parameters, self.exchanges)
+            self._weight = len(local) * len(machines) / self._group.size()
 
     def reduce(self, bucket: dist.GradBucket) -> Future[Tensor]:
         """Start averaging a DDP gradient bucket, and return a future for the mean.
@@ -74,7 +83,7 @@ class Reducer:
         assert self._local is not None, "compress_gradients has raised an error"
         buffer = bucket.buffer()
         if bucket.index() == 0:
-            self._buckets.clear()  # of a backward pass that has ended with an error
+            self._begin(buffer.device)
         future: Future[Tensor] = Future(devices=[] if buffer.is_cpu else [buffer.device])
         self._stream.wait_stream(self._streams.current_stream(buffer.device))
         with torch.no_grad(), self._streams.stream(self._stream):
@@ -84,7 +93,8 @@ class Reducer:
                 )
                 future = work.get_future().then(lambda done: done.value()[0])
             else:
-                self._buckets.append(_Bucket(buffer, self._start(bucket, self._local), future))
+                self._buckets.append(_Bucket(buffer, bucket.parameters(), [], [], future))
+                self._start(self._buckets[-1], self._local)
                 # A bucket's second stage follows one bucket later, when its pieces have arrived.
                 if len(self._buckets) > 1:
                     _advance(self._buckets[-2].means)
@@ -92,37 +102,56 @@ class Reducer:
                 self._finish(self._local)
         return future
 
-    def _start(self, bucket: dist.GradBucket, local: LocalExchanges) -> list[Iterator[None]]:
-        """Sum a gradient bucket within the machine, and start averaging it between machines.
+    @torch.no_grad()
+    def _begin(self, device: torch.device) -> None:
+        """Prepare for the buckets of a backward pass."""
+        self._buckets.clear()  # of a backward pass that has ended with an error
+        if self.exchanges is None or self._earlier_means is None:
+            return
+        if self._pruned is None:
+            self._pruned = find_pruned(self._parameters, self.exchanges)
+        self._bases = self._earlier_means.start_average(device)
 
-        Returns:
-            A generator per message of the bucket; each `next` runs one more stage of its average.
-            The list is empty except on the machine's first process.
-        """
-        buffer = bucket.buffer()
+    def _start(self, bucket: _Bucket, local: LocalExchanges) -> None:
+        """Sum a gradient bucket within the machine, and start averaging it between machines."""
+        buffer = bucket.buffer
         if self._machines < self._group.size():  # weight machines by their number of processes
             buffer.mul_(self._machines / self._group.size())
         local.sum_(buffer)
         if self.exchanges is None:
-            return []
-        shapes = tuple(_real_shape(parameter) for parameter in bucket.parameters())
+            return
+        shapes = tuple(_real_shape(parameter) for parameter in bucket.parameters)
+        if self._bases or self._pruned:
+            gradients = buffer.split([math.prod(shape) for shape in shapes])
+            for parameter, gradient in zip(bucket.parameters, gradients, strict=True):
+                if self._pruned and parameter in self._pruned:
+                    keep_zeros = start_keeping_zeros(parameter, gradient, self.exchanges)
+                    bucket.corrections.append(keep_zeros)
+                if parameter in self._bases:
+                    gradient.sub_(self._bases[parameter], alpha=self._weight)
+                    bucket.corrections.insert(0, partial(gradient.add_, self._bases[parameter]))
         # Several messages, so that one is on the link while the next is encoded or decoded.
         messages = split_into_messages(shapes, self._bits, buffer.is_cpu)
-        means = [average_in_stages(buffer, chunks, self.exchanges) for chunks in messages]
-        _advance(means)
-        return means
+        bucket.means.extend(average_in_stages(buffer, each, self.exchanges) for each in messages)
+        _advance(bucket.means)
 
     def _finish(self, local: LocalExchanges) -> None:
         """Complete the averages of all buckets, broadcast them locally, and resolve the futures."""
         buckets, self._buckets = self._buckets, []
         if buckets:
             _advance(buckets[-1].means)
-        for buffer, means, future in buckets:
+        for buffer, _, means, corrections, future in buckets:
             _advance(means)
+            for correct in corrections:
+                correct()
             local.broadcast_(buffer)
             future.set_result(buffer)  # DDP's stream waits for this stream when it uses the result
-        if self._accumulation is not None:
-            self._accumulation.record_average()
+        if self._earlier_means is not None:
+            self._earlier_means.finish_average({p for each in buckets for p in each.parameters})
+        for base in self._bases.values():
+            if not base.is_cpu:  # DDP's stream has allocated it, and must not reuse it too early
+                base.record_stream(self._stream)
+        self._bases = {}
 
 
 def _advance(means: list[Iterator[None]]) -> None:

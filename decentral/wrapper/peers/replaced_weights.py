@@ -8,7 +8,7 @@ for the GPU.
 import torch
 from torch import Tensor
 
-from decentral.network.codecs.chunks import find_pruned
+from decentral.network.codecs.chunks import looks_pruned
 from decentral.training.model.flat_model import local
 from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel
@@ -61,8 +61,8 @@ class ReplacedWeights:
 
     def warn_of_pruning(self) -> None:
         """Warn once if a matrix looks pruned."""
-        shards = {name: local(p) for name, p in self._model.named.items()}
-        if not self._has_warned and (name := find_pruned(shards)):
+        pruned = (name for name, p in self._model.named.items() if looks_pruned(local(p)))
+        if not self._has_warned and (name := next(pruned, None)):
             self._has_warned = True
             warn(
                 "%s looks pruned, but averages with bits keep only whole rows at zero. Mask the"

@@ -273,13 +273,13 @@ def with_launcher(rank, node_ranks):
     return compression.bytes_sent > 0, said
 
 
-def test_machines_are_those_of_the_launcher_and_a_single_one_gets_a_warning():
+def test_machines_are_those_of_the_launcher_and_a_single_one_is_reported():
     found = "Sending 2-bit gradients between 2 machines, with ranks [0, 1], [2]."
     assert run_on_ranks(3, with_launcher, "001") == [(True, [found]), (False, []), (True, [])]
     assert "containers on one host" in run_on_ranks(2, with_launcher, "01")[0][1][0]
-    (sends, [warning]), second = run_on_ranks(2, with_launcher, "00")
+    (sends, [message]), second = run_on_ranks(2, with_launcher, "00")
     assert (sends, second) == (False, (False, []))
-    assert "All processes run on one machine" in warning
+    assert message.startswith("All processes run on one machine")
 
 
 def with_sparse_and_complex(rank):

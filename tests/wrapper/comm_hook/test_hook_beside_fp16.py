@@ -19,7 +19,6 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import prune
 
 import decentral
-from decentral.utils.messages import sent_to
 from decentral.wrapper.comm_hook.exchanges import LocalExchanges
 from tests.helpers.processes import run_on_ranks
 
@@ -164,37 +163,6 @@ def with_short_timeout(rank):
 @pytest.mark.nightly
 def test_the_scripts_timeout_applies_within_a_machine_but_not_to_compiling():
     run_on_ranks(4, with_short_timeout)
-
-
-def warnings_of(rank):
-    def warned(script, mask=1):
-        model = ddp()
-        model.module[0].weight.data *= mask
-        with sent_to((said := []).append):
-            ours(model)
-            for _ in range(3):
-                script(model)
-        return said
-
-    def accumulate(model):
-        with model.no_sync():
-            backward(model)
-        backward(model)
-        model.zero_grad(set_to_none=False)
-
-    def reset_after_forward(model):
-        loss = model(inputs()).sum()
-        model.zero_grad()
-        loss.backward()
-
-    assert not warned(gradient) + warned(accumulate) + warned(reset_after_forward)
-    return warned(backward), warned(gradient, mask=torch.arange(64) % 2)
-
-
-def test_quantizing_a_sum_again_and_pruned_weights_get_one_warning_each():
-    [again], [masked] = run_on_ranks(4, warnings_of)[0]
-    assert "no_sync" in again
-    assert "Apply the mask after backward()" in masked
 
 
 def summed(rank):
