@@ -67,7 +67,8 @@ def plain(rank):
 def expected():
     """The weights and the bytes of a plain loop with the hook."""
     ends = run_on_ranks(2, plain)
-    assert ends[0][1] == STEPS * (3 * 13 + 3 * 2)
+    # Each step also sends a checksum, and the first step a flag for each parameter.
+    assert ends[0][1] == STEPS * (3 * 13 + 3 * 2 + 8) + 2
     return ends
 
 
