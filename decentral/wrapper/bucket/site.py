@@ -354,6 +354,12 @@ class Site:
             return True
         return all(each.now.is_open or self._is_at_end(each.now.head) for each in self.rounds)
 
+    @property
+    def is_transferring(self) -> bool:
+        """Whether this site is uploading or downloading, rather than waiting for other sites."""
+        has_work = any(rounds.due_s() == -math.inf for rounds in self.rounds)
+        return has_work and not self.standing.has_outage
+
     def leave_failure(self) -> str | None:
         """Return why the last steps of this leaving site cannot enter the outer model, or None."""
         return self.standing.leave_failure([each.now for each in self.rounds], self.open_steps > 0)

@@ -6,7 +6,7 @@ short collectives. No process therefore blocks for long in a collective, however
 
 import logging
 import math
-import os
+import threading
 import time
 import weakref
 from collections.abc import Callable, Mapping, Sequence
@@ -37,6 +37,7 @@ from decentral.wrapper.core.position import Position, has_begun
 from decentral.wrapper.core.state import State, by_parameter, exact_numbers, restore_dtypes, split
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.site.departure import PAUSE_S, Departure
 from decentral.wrapper.site.start import buffer_names, describe, join
 from decentral.wrapper.site.weights import FirstBatch, SiteWeights
 
@@ -47,7 +48,6 @@ IN_BUCKET = (
     " resumes from there. `decentral export` writes the model to keep. Load the state of your"
     " optimizer before wrap"
 )
-PAUSE_S = 0.005  # polling interval for the results of the threads
 
 
 class Status(NamedTuple):
@@ -103,8 +103,9 @@ class SiteStrategy(Strategy):
             )
         if self.machine is not None:
             self._threads = Threads(self.machine)
-            weakref.finalize(self, _stop_threads, self.machine, self._threads, os.getpid())
             self._threads.start()
+            self._departure = Departure(self.machine, self._threads, self._weights)
+            weakref.finalize(self, self._departure.begin)
         run = self.machine and self.machine.run
         self.total_steps, self.total_tokens = self._from_first(
             run and (run.total_steps, run.total_tokens)
@@ -179,6 +180,7 @@ class SiteStrategy(Strategy):
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         count = self._check_tokens(tokens)
+        self._weights.is_trained = False
         for parameter in self.model.named.values() if self._averages_gradients else ():
             local = torch.zeros_like(parameter) if parameter.grad is None else parameter.grad
             parameter.grad = self.replica_groups.mean(local.to_dense().contiguous())
@@ -186,6 +188,7 @@ class SiteStrategy(Strategy):
         self._position.end_step(True, False, self.replica_groups.mean)
         first_batch = self._first_batch.take()
         if self.machine is not None:
+            self._departure.loop = threading.current_thread()
             self.machine.first_batch = self.machine.first_batch or first_batch
             loss = loss.detach().double().mean() if isinstance(loss, Tensor) else loss
             lr = float(self.optimizers.param_groups[0].get("lr", 1))
@@ -219,6 +222,7 @@ class SiteStrategy(Strategy):
                 self._threads.wake()
             if self._sum([not is_finite])[0]:
                 self.optimizers.forget_not_finite()
+        self._weights.is_trained = True
 
     def _share_status(self) -> Status:
         """Broadcast the status from the first process. Raises RunError if the site has failed."""
@@ -387,10 +391,12 @@ class SiteStrategy(Strategy):
     def set_model(self, copies: Sequence[Tensor]) -> None:
         """Overwrite the trained parameters with the concatenation of the flat tensors `copies`."""
         start = 0
+        was_trained = self._weights.is_trained
         with self._weights.opened():
             for copy in copies:
                 self._weights.write(slice(start, start + len(copy)), copy)
                 start += len(copy)
+        self._weights.is_trained = was_trained  # `averaged` restores the weights that it replaces
 
     def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
         """Return the sites' common model as flat tensors, or `local` if this site has failed.
@@ -441,20 +447,3 @@ class SiteStrategy(Strategy):
                 "This site keeps the state of your optimizer, but not what a method has stored in"
                 " it: the bucket has the outer model and its momentum"
             )
-
-
-def _stop_threads(machine: Site, threads: Threads, process: int) -> None:
-    """Stop a site's threads when its optimizer is garbage collected or its process exits.
-
-    `process` is the PID that started the threads. In a forked child, this does nothing.
-    """
-    if os.getpid() != process or threads.is_stopped:
-        return
-    if steps := machine.open_steps:
-        warn(
-            "This site ends before it has left the run, so its last %d steps may not be in the"
-            " common model. After a loop over your own batches, call optimizer.close().",
-            steps,
-        )
-    threads.stop()
-    threads.have_ended(2.0)

@@ -10,6 +10,7 @@ import torch
 from torch import Tensor, nn
 from torch.distributed.tensor import DTensor
 
+from decentral.training.model.flat_model import local
 from decentral.wrapper.core.model import UserModel, fingerprint
 
 
@@ -20,6 +21,31 @@ class SiteWeights:
         self._model = model
         self._tensors: list[Tensor] = []
         self._stops: list[int] = []
+        self._trained: list[tuple[int, torch.dtype]] | None = None
+
+    @property
+    def is_trained(self) -> bool:
+        """Whether the weights are the result of a complete step, and were not modified since."""
+        return self._trained == self._versions()
+
+    @is_trained.setter
+    def is_trained(self, is_trained: bool) -> None:
+        self._trained = self._versions() if is_trained else None
+
+    def _versions(self) -> list[tuple[int, torch.dtype]]:
+        return [(p._version, p.dtype) for p in self._model.named.values()]
+
+    def use_copy(self) -> bool:
+        """Let `read` and `write` work on a CPU copy from now on, without the other processes.
+
+        Return False if this process has only a shard of the weights, or `is_trained` is False.
+        """
+        parameters = self._model.named.values()
+        if not self.is_trained or any(local(p).shape != p.shape for p in parameters):
+            return False
+        self._tensors = [local(p).detach().to("cpu", copy=True).reshape(-1) for p in parameters]
+        self._stops = [*accumulate(map(len, self._tensors))]
+        return True
 
     @contextmanager
     def opened(self) -> Iterator[None]:
