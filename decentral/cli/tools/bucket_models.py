@@ -20,6 +20,7 @@ from decentral.records.storage import Damaged, StorageError
 from decentral.utils.messages import say, warn
 from decentral.utils.units import first_few, written
 from decentral.wrapper.bucket import history, joining
+from decentral.wrapper.bucket.buffers import SharedBuffers
 from decentral.wrapper.bucket.files import RUN, FragmentFiles, buffers_file, read
 from decentral.wrapper.bucket.fragment import Fragment
 from decentral.wrapper.bucket.manifests import FORMAT, Buffers, Head
@@ -56,32 +57,34 @@ def export(url: str, out: Path, number: int | None = None) -> None:
     run = models.run
     head = heads[0]
     if models.has_guessed:
-        names = ", ".join(each.name for each in run.parameters if each.is_matrix)
+        matrices = ", ".join(each.name for each in run.parameters if each.is_matrix)
         warn(
             "this bucket of decentral 0.2 does not say which parameters are hidden"
-            f" matrices, so export assumes {names or 'none'}. To be sure, let a site of this"
+            f" matrices, so export assumes {matrices or 'none'}. To be sure, let a site of this"
             " version join once, and export again"
         )
     metadata = {"round": str(head.number), "steps": str(head.steps)}
-    buffers = models.buffers()
-    if buffers:
-        metadata["missing_buffers"] = json.dumps(buffers)
+    buffers = models.buffers(head).common
+    names = models.buffer_names()
+    missing = [name for name in names or () if name not in buffers]
+    if missing:
+        metadata["missing_buffers"] = json.dumps(missing)
     try:
-        write_model(out, run, flat, metadata)
+        write_model(out, run, flat, metadata, buffers)
     except OSError as error:
         raise UserError(f"cannot write {out}: {error.strerror or error}", "--out") from None
     say(f"the model of round {head.number}, with {head.steps:,} steps of all sites, is in {out}")
     say("load it before torch.compile or DistributedDataParallel, which rename the parameters")
-    if buffers is None:
+    if names is None and not buffers:
         say(
             "the file has no buffers, such as the statistics of BatchNorm. This bucket does not"
             " record whether the model has any: see the missing_keys of load_state_dict"
         )
-    elif buffers:
+    elif missing:
         warn(
-            f"the file lacks the buffers {first_few(buffers, MAX_NAMES)}, which"
-            " stay at each site. If training changes them, the model is wrong without them: save"
-            " model.state_dict() at a site after its loop"
+            f"the file lacks the buffers {first_few(missing, MAX_NAMES)}, which the bucket does"
+            " not have for this round; sites of decentral 0.14 and earlier store none. If training"
+            " changes them, the model is wrong without them: save model.state_dict() at a site"
         )
 
 
@@ -112,9 +115,16 @@ def rollback(url: str, number: int) -> None:
             "URL",
         )
     heads = [models.restore(index, number) for index in range(len(models.fragments))]
+    buffers = models.buffers(heads[0])
     try:
         rounds = [
-            history.roll_back(models.files(index), models.fragments[index], head, writer)
+            history.roll_back(
+                models.files(index),
+                models.fragments[index],
+                head,
+                writer,
+                buffers if index == 0 else None,
+            )
             for index, head in enumerate(heads)
         ]
     except StorageError as error:
@@ -158,7 +168,17 @@ class _Models:
         refuse(site_errors(choices, algorithm, {}))
         return algorithm
 
-    def buffers(self) -> list[str] | None:
+    def buffers(self, head: Head) -> SharedBuffers:
+        """Download the buffers of the model at the position `head` of the first fragment."""
+        try:
+            buffers = SharedBuffers(self.files(0), self.run.id)
+            if buffers.initial:
+                buffers.restore(head.number)
+        except StorageError as error:
+            raise UserError(f"{error}; check the URL and the keys", "URL") from None
+        return buffers
+
+    def buffer_names(self) -> list[str] | None:
         """Return the keys of the model's buffers, or None if the bucket does not record them."""
         try:
             manifest = read(self._store, buffers_file(self.run.id), Buffers)

@@ -10,6 +10,7 @@ sites. No site needs a network address, and no site waits for a site that has di
     heartbeats.py  which sites are alive
     claims.py      which samples a site trains on
     fragment.py    the tensors and the update equations; plan.py holds the method's settings
+    buffers.py     stores and averages buffers, such as BatchNorm's statistics
     transfers.py   uploads and downloads, piece by piece
     history.py     rebuilds the outer model of any round, for joining, export and rollback
     files.py       the layout of the bucket; manifests.py defines its JSON files

@@ -2,6 +2,7 @@
 
     run.json                               `Run`; its id names the folder with all other files
     buffers.json                           `Buffers`; absent if only releases before 0.4 joined
+    buffers.safetensors                    the initial buffers; buffers.py has the later ones
     sites/ID.json                          the `Heartbeat` of a process
     data/                                  see claims.py
     part-0/rounds/0/000012/ready           round 12 of fragment 0 has its quorum; 100 per folder

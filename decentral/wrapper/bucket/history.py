@@ -12,6 +12,7 @@ from torch import Tensor
 
 from decentral.records.storage import Damaged, StorageError
 from decentral.utils.messages import say
+from decentral.wrapper.bucket.buffers import SharedBuffers
 from decentral.wrapper.bucket.files import FragmentFiles, create, numbers_in, read
 from decentral.wrapper.bucket.fragment import Fragment, is_short
 from decentral.wrapper.bucket.manifests import Closed, Head, Saved
@@ -65,22 +66,32 @@ def commit_model(files: FragmentFiles, saved: Saved) -> None:
             files.store.remove(files.state(saved.folder))
 
 
-def save(files: FragmentFiles, fragment: Fragment, head: Head, writer: str) -> None:
+def save(
+    files: FragmentFiles,
+    fragment: Fragment,
+    head: Head,
+    writer: str,
+    buffers: SharedBuffers | None = None,
+) -> None:
     """Upload and publish the fragment's outer model as the model before round `head.number`.
 
     `writer` is this site's id. If another site publishes that model first, this upload is deleted.
     """
-    commit_model(files, _upload(files, fragment, head, state_folder(head, writer)))
+    commit_model(files, _upload(files, fragment, head, state_folder(head, writer), buffers))
 
 
-def _upload(files: FragmentFiles, fragment: Fragment, head: Head, folder: str) -> Saved:
-    """Upload the fragment's outer model and optimizer state to `folder`.
+def _upload(
+    files: FragmentFiles, fragment: Fragment, head: Head, folder: str, buffers: SharedBuffers | None
+) -> Saved:
+    """Upload the fragment's outer model and optimizer state, and any `buffers`, to `folder`.
 
     Return a manifest, not yet written, that describes the model as preceding round `head.number`.
     """
     copying = model_upload(files, fragment, folder)
     while not copying.upload(files.store):
         pass
+    if buffers is not None:
+        buffers.save(copying.folder)
     return manifest_of(copying, head)
 
 
@@ -189,13 +200,19 @@ def remove_old(files: FragmentFiles) -> None:
             store.remove(files.work(number))
 
 
-def roll_back(files: FragmentFiles, fragment: Fragment, old: Head, writer: str) -> int:
+def roll_back(
+    files: FragmentFiles,
+    fragment: Fragment,
+    old: Head,
+    writer: str,
+    buffers: SharedBuffers | None = None,
+) -> int:
     """Roll the run back by closing the open round with an earlier outer model.
 
     Sites load that model when they apply the round. `fragment` holds the model, and `old` is its
     head. The round is closed under the id `writer`. Return the number of the next round.
     """
-    saved = _upload(files, fragment, old, f"back-{writer}")
+    saved = _upload(files, fragment, old, f"back-{writer}", buffers)
     number = max(files.open_round() or 0, *files.models(), 0)
     while True:
         head = old.model_copy(update={"number": number + 1, "closer": writer})

@@ -57,7 +57,7 @@ class Run(Manifest):
 
 
 class Buffers(Manifest):
-    """The names of the model's buffers, which the bucket does not store."""
+    """The names of the model's buffers. Sites of 0.14 and earlier store only these names."""
 
     names: list[str]
 

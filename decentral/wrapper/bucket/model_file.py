@@ -18,8 +18,14 @@ def state_dict_key(name: str) -> str:
     return name.replace("_checkpoint_wrapped_module.", "")
 
 
-def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | None = None) -> None:
-    """Write the flattened parameters `flat` to the safetensors file `path`, atomically.
+def write_model(
+    path: Path,
+    run: Run,
+    flat: Tensor,
+    about: Mapping[str, str] | None = None,
+    buffers: Mapping[str, Tensor] | None = None,
+) -> None:
+    """Write the flattened parameters `flat` and `buffers` to a safetensors file, atomically.
 
     `run` provides the parameters' names, shapes and dtypes. `about` is stored as metadata.
 
@@ -35,7 +41,7 @@ def write_model(path: Path, run: Run, flat: Tensor, about: Mapping[str, str] | N
         path.parent.mkdir(parents=True, exist_ok=True)
         with atomic(path) as file:
             mode = os.stat(file.name).st_mode  # safetensors would let only the owner read the file
-            save_file(tensors, file.name, {"format": "pt", **(about or {})})
+            save_file({**(buffers or {}), **tensors}, file.name, {"format": "pt", **(about or {})})
             os.chmod(file.name, mode)
     except SafetensorError as error:
         raise OSError(str(error)) from None

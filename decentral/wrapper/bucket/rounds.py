@@ -19,6 +19,7 @@ from torch import Tensor
 
 from decentral.records.storage import Damaged, StorageError
 from decentral.wrapper.bucket import Bucket, closing, history
+from decentral.wrapper.bucket.buffers import SharedBuffers
 from decentral.wrapper.bucket.files import FragmentFiles, create
 from decentral.wrapper.bucket.fragment import Fragment
 from decentral.wrapper.bucket.heartbeats import Roster, SiteClock
@@ -87,6 +88,7 @@ class Rounds:
     Attributes:
         now: The current round.
         saving: The upload of the outer model for joining sites, while it is in progress.
+        buffers: The common buffers, if this is fragment 0 of a real site whose model has any.
         is_leaving: Whether the site has stopped training until the current round closes.
         may_remove: Whether the site removes old files.
         upload_s: The duration of the last upload.
@@ -113,6 +115,7 @@ class Rounds:
         self._time = clock.now
         self.now = Round(head, clock.now())
         self.saving: Copying | None = None
+        self.buffers: SharedBuffers | None = None
         self.is_leaving = False
         self.may_remove = True
         self.upload_s = self.download_s = 0.0
@@ -215,6 +218,8 @@ class Rounds:
         if not offer.is_done(self.fragment):
             offer.step(files.store, self.fragment)
             return
+        if self.buffers is not None:
+            self.buffers.upload(offer.folder)
         files.submit(number, offer.manifest(self.fragment))
         now.has_written = True
         now.event_s, now.list_s = self._time(), self._time()
@@ -417,6 +422,11 @@ class Rounds:
     def _hand_over(self) -> None:
         """Pass the round's downloaded result to the training loop, by setting `now.arrived`."""
         now = self.now
+        assert now.coming is not None, "set when the phase began"
+        if self.buffers is not None and now.coming.state is not None:
+            self.buffers.restore(now.coming.head.number)
+        elif self.buffers is not None:
+            self.buffers.average(self._closed)
         self.download_s = self._time() - now.closed_s
         now.copying = None
         now.arrived, now.coming = now.coming, None
@@ -424,6 +434,8 @@ class Rounds:
     def save(self) -> None:
         """Upload the next pieces of the outer model. After the last piece, remove old files."""
         assert self.saving is not None, "called only while a model is being saved"
+        if self.buffers is not None and not self.saving.done:
+            self.buffers.save(self.saving.folder)
         if self.saving.upload(self.files.store):
             history.commit_model(self.files, history.manifest_of(self.saving, self.now.head))
             self.saving = None

@@ -16,6 +16,7 @@ from decentral.errors import RunError
 from decentral.records.storage import StorageError
 from decentral.utils.counter_random import hash64
 from decentral.wrapper.bucket import Bucket, history
+from decentral.wrapper.bucket.buffers import LocalBuffers
 from decentral.wrapper.bucket.claims import Claims
 from decentral.wrapper.bucket.files import FragmentFiles, Heartbeats
 from decentral.wrapper.bucket.fragment import Fragment, Weights, is_short
@@ -112,6 +113,7 @@ class Site:
         self.peers = self.bytes_sent = 0
         self.first_batch: int | None = None  # the checksum of the first batch, if known
         self.claims: Claims | None = None
+        self.local_buffers: LocalBuffers | None = None
         self.has_ended = False
         self._beating_s: float | None = None  # when the heartbeat in progress began
         self._carried = [Work() for _ in heads]  # the part of `unsent` that missed earlier rounds
@@ -194,6 +196,9 @@ class Site:
         turn.is_sent = True
         self.bytes_sent += sum(rounds.fragment.message_sizes)
         folder = f"{rounds.files.work(rounds.now.head.number)}/{self.id}"
+        if rounds.buffers is not None and self.local_buffers is not None:
+            rounds.buffers.send(self.local_buffers.read())
+            self.bytes_sent += len(rounds.buffers.sent)
         rounds.now.offer = Sending(contribution, folder, key)
         return True
 
@@ -226,6 +231,10 @@ class Site:
             short = is_short(self.plan, rounds.now.head.number, closed.counted)
             is_finite = fragment.step(arrived.mean, short, self._weights, k)
         fragment.forget_sent()
+        # Buffers that have changed since the upload count as one of the sites. Adding their change
+        # to the mean, as for parameters, could make a variance negative.
+        sites = len(closed.counted) + (contribution is None)
+        self._follow_buffers(number, keep=1 / sites if unsent.steps else 0.0)
 
         if contribution is not None:
             self._counted_lr[number] = offered.lr / offered.steps
@@ -253,6 +262,12 @@ class Site:
         rounds.begin(arrived)
         return is_finite
 
+    def _follow_buffers(self, number: int, keep: float) -> None:
+        """Move the local buffers to the common ones, if fragment `number` carries the buffers."""
+        shared = self.rounds[number].buffers
+        if shared is not None and self.local_buffers is not None:
+            self.local_buffers.follow(shared.common, keep)
+
     def _update_progress_ratio(self, contribution: Contribution, closed: Closed) -> None:
         """Update the estimated ratio of all sites' progress to this site's, and the peer count.
 
@@ -274,6 +289,7 @@ class Site:
         """
         if not keeps_model:
             self.rounds[number].fragment.restart(self._weights)
+            self._follow_buffers(number, keep=0.0)
         self.unsent[number] = self._carried[number] = Work()
 
     def _restart_all(self) -> None:
@@ -478,4 +494,6 @@ class Site:
         if not self._live_peers():
             for rounds in self.rounds:
                 if rounds.now.head.number > max(rounds.files.models(), default=-1):
-                    history.save(rounds.files, rounds.fragment, rounds.now.head, self.id)
+                    history.save(
+                        rounds.files, rounds.fragment, rounds.now.head, self.id, rounds.buffers
+                    )

@@ -21,6 +21,7 @@ from decentral.utils.messages import warn
 from decentral.utils.wall_clock import REAL_TIME
 from decentral.wrapper.bucket.site import Site
 from decentral.wrapper.bucket.threads import Threads
+from decentral.wrapper.site.buffers import SiteBuffers
 from decentral.wrapper.site.weights import SiteWeights
 
 MAX_WAIT_S = 30.0  # for other sites or an unreachable bucket; the site's own transfers do not count
@@ -35,11 +36,12 @@ class Departure:
         loop: The thread that took the last step.
     """
 
-    def __init__(self, machine: Site, threads: Threads, weights: SiteWeights):
+    def __init__(self, machine: Site, threads: Threads, weights: SiteWeights, buffers: SiteBuffers):
         self.loop = threading.current_thread()
         self._machine = machine
         self._threads = threads
         self._weights = weights
+        self._buffers = buffers
         self._process = os.getpid()  # a forked child does not have the threads
         self._running: Future[None] | None = None
         _departures.add(self)
@@ -51,6 +53,7 @@ class Departure:
         if self._machine.open_steps:
             with suppress(RuntimeError):  # Python 3.12 may refuse to start a thread at exit
                 if self._weights.use_copy():
+                    self._buffers.use_copy()
                     self._running = background(self._contribute)
         if self._running is None:
             self._stop()

@@ -37,8 +37,9 @@ from decentral.wrapper.core.position import Position, has_begun
 from decentral.wrapper.core.state import State, by_parameter, exact_numbers, restore_dtypes, split
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.site.buffers import SiteBuffers
 from decentral.wrapper.site.departure import PAUSE_S, Departure
-from decentral.wrapper.site.start import buffer_names, describe, join
+from decentral.wrapper.site.start import bare, describe, join
 from decentral.wrapper.site.weights import FirstBatch, SiteWeights
 
 log = logging.getLogger(__name__)
@@ -81,6 +82,7 @@ class SiteStrategy(Strategy):
         over: Bucket,
         same: Mapping[str, Any],
         seed: int,
+        averages_buffers: bool = False,
     ):
         super().__init__(model, optimizers)
         self._over = over
@@ -96,16 +98,17 @@ class SiteStrategy(Strategy):
         self.machine: Site | None = None
         self._threads: Threads | None = None
         local = describe(model, same, over)
-        buffers = buffer_names(model)
+        self._buffers = SiteBuffers(bare(model), averages_buffers)
         with self._weights.opened():
             self.machine = self._on_first(
-                lambda: join(local, buffers, algorithm, over, self._weights)
+                lambda: join(local, self._buffers, algorithm, over, self._weights)
             )
+        self._broadcast_buffers()
         if self.machine is not None:
             self._threads = Threads(self.machine)
             self._threads.start()
-            self._departure = Departure(self.machine, self._threads, self._weights)
-            weakref.finalize(self, self._departure.begin)
+            self._departure = Departure(self.machine, self._threads, self._weights, self._buffers)
+            weakref.finalize(self, self._departure.begin).atexit = False
         run = self.machine and self.machine.run
         self.total_steps, self.total_tokens = self._from_first(
             run and (run.total_steps, run.total_tokens)
@@ -218,6 +221,7 @@ class SiteStrategy(Strategy):
                 continue
             with self._weights.opened(), host_threads(own_cores()):
                 is_finite = self.machine is None or self.machine.exchange()
+            self._broadcast_buffers()
             if self._threads is not None:
                 self._threads.wake()
             if self._sum([not is_finite])[0]:
@@ -261,7 +265,7 @@ class SiteStrategy(Strategy):
             self._threads.stop()
             path = Path(f"{self.machine.label}-{self.machine.id}.safetensors").absolute()
             try:
-                write_model(path, self.machine.run, local)
+                write_model(path, self.machine.run, local, buffers=self._buffers.read())
                 kept = f", which is also in {path}"
             except OSError as error:
                 kept = f", which could not be written to {path}: {error}"
@@ -354,6 +358,11 @@ class SiteStrategy(Strategy):
             dist.broadcast_object_list(values, src=0, group=self.replica_groups.local_group)
         return values[0]
 
+    def _broadcast_buffers(self) -> None:
+        """Give all processes the averaged buffers of the first one, as DDP does in each step."""
+        if self._buffers.is_averaged and self.replica_groups.local_group is not None:
+            self._buffers.write(self._from_first(self.machine and self._buffers.read()))
+
     def _wait_until(self, is_over: Callable[[], bool], checks: bool = False) -> None:
         """Poll until `is_over()` is True on all processes of the site.
 
@@ -381,21 +390,25 @@ class SiteStrategy(Strategy):
 
     @torch.no_grad()
     def copy_model(self) -> list[Tensor]:
-        """Return a list of one tensor: a flat CPU copy of the trained parameters."""
+        """Return a flat CPU copy of the trained parameters, and copies of any averaged buffers."""
         local = torch.empty_like(self.model.parameters, device="cpu")
         with self._weights.opened():
             self._weights.read(slice(0, len(local)), local)
-        return [local]
+        buffers = self._buffers.read() if self._buffers.is_averaged else {}
+        return [local, *buffers.values()]
 
     @torch.no_grad()
     def set_model(self, copies: Sequence[Tensor]) -> None:
-        """Overwrite the trained parameters with the concatenation of the flat tensors `copies`."""
+        """Write the result of `copy_model` or `mean_model` into the model."""
+        keys = self._buffers.keys() if self._buffers.is_averaged else []
+        count = len(copies) - len(keys)
         start = 0
         was_trained = self._weights.is_trained
         with self._weights.opened():
-            for copy in copies:
+            for copy in copies[:count]:
                 self._weights.write(slice(start, start + len(copy)), copy)
                 start += len(copy)
+        self._buffers.write(dict(zip(keys, copies[count:], strict=True)))
         self._weights.is_trained = was_trained  # `averaged` restores the weights that it replaces
 
     def mean_model(self, local: Sequence[Tensor], with_copies: bool) -> list[Tensor]:
@@ -409,9 +422,15 @@ class SiteStrategy(Strategy):
                 "sites exchange only the parameters that train, so a copy of the model has no mean;"
                 " omit it, so that each site keeps a local copy"
             )
-        if self.machine is None or self._keeps_local_model:
+        if self._keeps_local_model:
             return [*local]
-        return [rounds.fragment.phi for rounds in self.machine.rounds]
+        flat, *buffers = local
+        if buffers:
+            common = self._from_first(self._buffers.common)
+            buffers = [*map(common.get, self._buffers.keys(), buffers)]
+        if self.machine is None:
+            return [flat, *buffers]
+        return [*(rounds.fragment.phi for rounds in self.machine.rounds), *buffers]
 
     def means_of_different(self, tensors: Sequence[Tensor]) -> tuple[list[Tensor], list[Tensor]]:
         """Return empty lists, because a site cannot compare tensors with other sites."""

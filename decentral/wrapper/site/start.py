@@ -16,13 +16,15 @@ from decentral.tasks.compiled import original, plain_name
 from decentral.training.optim.parameter_groups import hidden_matrices
 from decentral.utils.messages import warn
 from decentral.wrapper.bucket import SITE, Bucket, joining
-from decentral.wrapper.bucket.files import buffers_file, create
+from decentral.wrapper.bucket.buffers import SharedBuffers
+from decentral.wrapper.bucket.files import FragmentFiles, buffers_file, create
 from decentral.wrapper.bucket.fragment import Weights
 from decentral.wrapper.bucket.heartbeats import SiteClock
 from decentral.wrapper.bucket.manifests import Buffers, Parameter, Run
 from decentral.wrapper.bucket.site import Site
 from decentral.wrapper.bucket.store import BucketStore, RetryingStore
 from decentral.wrapper.core.model import UserModel, unwrapped
+from decentral.wrapper.site.buffers import SiteBuffers
 
 
 def ensure_process_group() -> None:
@@ -31,7 +33,7 @@ def ensure_process_group() -> None:
         dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
 
 
-def _bare(model: UserModel) -> torch.nn.Module:
+def bare(model: UserModel) -> torch.nn.Module:
     """Return the user's module without DDP, also if the DDP wrapper is compiled."""
     return unwrapped(original(model.module))
 
@@ -45,7 +47,7 @@ def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
     method = {key: value for key, value in same.items() if key.startswith("algorithm")}
     frozen = [p for p in model.module.parameters() if not p.requires_grad]
     method["the checksum of the frozen weights"] = int(model.whole_fingerprints(frozen).sum())
-    module = _bare(model)
+    module = bare(model)
     names, matrices = {p: name for name, p in module.named_parameters()}, hidden_matrices(module)
     parameters = [
         Parameter(
@@ -65,23 +67,13 @@ def describe(model: UserModel, same: Mapping[str, Any], over: Bucket) -> Run:
     )
 
 
-def buffer_names(model: UserModel) -> list[str]:
-    """List the names of the model's persistent buffers, which sites do not exchange."""
-    return [
-        plain_name(name)
-        for prefix, part in _bare(model).named_modules()
-        for name, _ in part.named_buffers(prefix, recurse=False)
-        if name.rpartition(".")[2] not in part._non_persistent_buffers_set
-    ]
-
-
 def join(
-    proposed: Run, buffers: list[str], algorithm: Algorithm, over: Bucket, weights: Weights
+    proposed: Run, buffers: SiteBuffers, algorithm: Algorithm, over: Bucket, weights: Weights
 ) -> Site:
     """Join the run in the bucket `over`, and load its latest outer model into `weights`.
 
-    If the bucket has no run yet, the run `proposed` is created. `buffers` lists the names of the
-    model's buffers, which are recorded in the bucket.
+    If the bucket has no run yet, the run `proposed` is created. The model's `buffers` follow those
+    of the run.
 
     Raises:
         UserError: If the bucket is unreachable or damaged, or holds an incompatible run.
@@ -101,13 +93,17 @@ def join(
     began_s = clock.now()
     try:
         run = joining.begin_or_join(patient, proposed)
-        create(patient, buffers_file(run.id), Buffers(names=buffers))
+        create(patient, buffers_file(run.id), Buffers(names=buffers.names))
         plan = joining.plan_for(run, joining.with_settings_of(run, algorithm))
         fragments = joining.fragments_of(run, plan)
         heads = [
             joining.take_model(patient, run, number, fragment, weights, id)
             for number, fragment in enumerate(fragments)
         ]
+        shared = None
+        if local := buffers.read():
+            shared = SharedBuffers(FragmentFiles(patient, run.id, 0), run.id, local)
+            shared.restore(heads[0].number)
     except Damaged as error:
         raise UserError(
             f"cannot join the run at {over.url}: {error}; put that file back, or go back to an"
@@ -124,4 +120,9 @@ def join(
     site = Site(*parts, id=id, label=label, clock=clock, warn=warn, joined_s=clock.now() - began_s)
     for rounds in site.rounds:
         rounds.may_remove = may_remove
+    if shared is not None:
+        shared.files = site.rounds[0].files  # whose failed requests the site itself repeats
+        site.rounds[0].buffers = shared
+        site.local_buffers = buffers
+        buffers.follow(shared.common)
     return site

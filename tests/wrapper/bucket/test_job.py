@@ -188,7 +188,7 @@ WRAPPERS = {
 
 
 @pytest.mark.parametrize("wrapped", WRAPPERS.values(), ids=WRAPPERS)
-def test_export_has_the_keys_of_the_plain_model_and_names_the_missing_ones(wrapped, capsys):
+def test_export_has_the_keys_of_the_plain_model_or_names_the_missing_ones(wrapped, capsys):
     ensure_process_group()
     plain = nn.Sequential(
         nn.utils.parametrizations.spectral_norm(nn.Linear(2, 2)), nn.BatchNorm1d(2)
@@ -197,6 +197,9 @@ def test_export_has_the_keys_of_the_plain_model_and_names_the_missing_ones(wrapp
     model = wrapped(plain)
     own = torch.optim.SGD(model.parameters())
     decentral.wrap(model, own, "diloco", period=2, over="run", buffers="local").close()
+    assert "lacks" not in call(capsys, "export", "run")
+    plain.load_state_dict(load_file("model.safetensors"), strict=True)
+    next(Path("run").glob("*/buffers.safetensors")).unlink()  # as in a bucket of 0.14
     said = " ".join(call(capsys, "export", "run").split())
     missing, unexpected = plain.load_state_dict(load_file("model.safetensors"), strict=False)
     buffers = [key for key in plain.state_dict() if key not in dict(plain.named_parameters())]

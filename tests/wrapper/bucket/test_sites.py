@@ -195,8 +195,10 @@ def test_a_site_does_not_join_a_run_with_broken_files(tmp_path, name, content, s
 
 @pytest.mark.usefixtures("alone")
 def test_what_sites_cannot_do_is_refused(tmp_path):
-    with pytest.raises(UserError, match="buffers: stay at each site"):
-        joined(tmp_path, nn.BatchNorm1d(2))
+    sparse = nn.Linear(2, 1)
+    sparse.register_buffer("edges", torch.eye(2).to_sparse())
+    with pytest.raises(UserError, match="buffers: sites average only dense"):
+        joined(tmp_path, sparse)
     model = nn.Linear(2, 1)
     optimizer = joined(tmp_path, model)
     with pytest.raises(UserError, match="the bucket has the model"):
