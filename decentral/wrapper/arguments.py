@@ -30,7 +30,7 @@ from decentral.training.model.flat_model import local
 from decentral.utils.version import VERSION
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.ddp import DataParallel
-from decentral.wrapper.core.model import averaged_buffers, trained_parameters
+from decentral.wrapper.core.model import trained_parameters
 from decentral.wrapper.core.position import completed_steps
 from decentral.wrapper.core.replica_groups import (
     ReplicaGroups,
@@ -121,8 +121,6 @@ def check(
     try:
         if buffers not in ("average", "local"):
             raise UserError(f"must be average or local; got {buffers!r}", "buffers")
-        if is_site and buffers == "average" and any(averaged_buffers(model)):
-            raise UserError('stay at each site if sites have a bucket; set "local"', "buffers")
         for optimizer in optimizers:
             _check_optimizer(optimizer)
         inner_optimizers = [innermost(optimizer) for optimizer in optimizers]

@@ -154,7 +154,9 @@ def wrap(
     }
     if over is not None:
         bucket = over if isinstance(over, Bucket) else Bucket(str(over))
-        strategy = SiteStrategy(trained, user_optimizers, chosen, bucket, checked.same, seed)
+        strategy = SiteStrategy(
+            trained, user_optimizers, chosen, bucket, checked.same, seed, buffers == "average"
+        )
     elif Launched.current is not None:
         strategy = ElasticPeers(
             trained,
