@@ -68,7 +68,9 @@ ALLOWED = {
     "wrapper/optimizer.py": "tells Lightning from a GradScaler by the caller's frame",
     "wrapper/core/strategy.py": "unscales gradients",
     "wrapper/site/schedule.py": "resets a scheduler and its parts",
-    "wrapper/site/start.py": "buffers that are not persistent",
+    "wrapper/site/buffers.py": "buffers that are not persistent",
+    "wrapper/site/departure.py": "an exit hook that runs while executors still work",
+    "wrapper/site/weights.py": "the version of a parameter",
     "wrapper/core/user_optimizers.py": "the optimizer of Lightning",
 }
 # The functions that take the name of an attribute as their second argument, or as a keyword.
