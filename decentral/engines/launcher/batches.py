@@ -5,17 +5,16 @@ from its own offset. So no batch is used twice, even if workers fail or join.
 """
 
 from collections.abc import Iterator
-from itertools import count
+from itertools import count, groupby
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
 
-from decentral.engines.launcher.dataset_settings import DatasetSettings
 from decentral.tasks.loaders import Loader, plain_pass
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.utils.counter_random import hash64
-from decentral.wrapper.core.loaders import Data, Source, epoch_order
+from decentral.wrapper.core.loaders import Data, Source, epoch_order, with_samples
 
 CALLER = "worker.steps"
 
@@ -44,29 +43,31 @@ class Batches:
             return self.order.first.batches
         return None if self._data.samples is None else self._data.samples // self._data.batch_size
 
-    def read(self, first: int, stride: int) -> Iterator[Any]:
-        """Return the batches `first`, `first + stride`, and so on, endlessly."""
-        source = self._data.source
-        batches = self._data.batches(self.samples(first, stride))
-        if isinstance(source, DataLoader) and source.num_workers and not source.persistent_workers:
-            return self._following(source.dataset, batches, first, stride)
-        return batches
+    def read(self, drawn: int, stride: int, offset: int = 0) -> Iterator[Any]:
+        """Yield batch `offset` of each step, endlessly.
 
-    def _following(
-        self, dataset: Any, batches: Iterator[Any], first: int, stride: int
-    ) -> Iterator[Any]:
-        """Yield `batches`, but restart the loader's processes whenever the user changes `dataset`.
-
-        These processes have their own copies of it, which `set_epoch` would not reach.
+        The first step begins at batch `drawn`, and each step takes `stride` batches. A step belongs
+        to the epoch of its first batch, so that all processes begin an epoch in the same step.
         """
-        settings = DatasetSettings(dataset)
-        for number in count(first, stride):
-            if settings.have_changed():
-                # The processes are seeded from this generator, and not from the global one.
-                generator = torch.Generator().manual_seed(int(hash64(self._seed, number)) % 2**63)
-                with settings.for_new_processes():
-                    batches = self._data.batches(self.samples(number, stride), generator)
-            yield next(batches)
+        source = self._data.source
+        samples = self.samples(drawn + offset, stride)
+        if not isinstance(source, DataLoader):
+            yield from self._data.batches(samples)
+            return
+        # A draw from the global generator would change the random numbers of a resumed run.
+        generator = torch.Generator().manual_seed(int(hash64(self._seed, drawn, offset)))
+        epoch = _Epoch()
+        loader = with_samples(source, epoch, generator)
+        for _, steps in groupby(count(drawn, stride), self._epoch_of):
+            epoch.samples = (next(samples) for _ in steps)
+            yield from loader
+
+    def _epoch_of(self, number: int) -> int:
+        """Return the epoch of a DataLoader's batch."""
+        if self.order is not None:
+            return int(self.order.epochs_at(torch.tensor([number])))
+        assert self.per_epoch is not None, "only a function has no epochs"
+        return number // self.per_epoch
 
     def samples(self, first: int, stride: int) -> Iterator[list[int]]:
         """Yield the sample indices of the batches of `read`. For a function, yield its argument."""
@@ -85,6 +86,15 @@ class Batches:
                 order = epoch_order(data.samples, self._seed if data.shuffles else None, epoch)
                 order_epoch = epoch
             yield order[position * size : (position + 1) * size].tolist()
+
+
+class _Epoch:
+    """A batch sampler whose indices are replaced for each epoch, so that its loader can stay."""
+
+    samples: Iterator[list[int]]
+
+    def __iter__(self) -> Iterator[list[int]]:
+        return self.samples
 
 
 def _has_own_sampler(loader: DataLoader[Any]) -> bool:

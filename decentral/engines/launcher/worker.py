@@ -166,7 +166,7 @@ class Worker:
         if self.process == 0:
             about = describe(peers) | {"sent": (self._sent_at_record, self._sent)}
             self._launched.channel.send(kind="begin", step=peers.steps, steps=steps, **about)
-        batches = source.read(self._drawn + offset, stride)
+        batches = source.read(self._drawn, stride, offset)
         if self.process == 0 and self.workers > 1 and not is_late:
             send = self._launched.channel.send
             batches = describing(

@@ -89,28 +89,31 @@ class Data(NamedTuple):
             raise UserError(f"the data has {samples} samples, less than a batch")
         return cls(source, samples, source.batch_size, shuffles)
 
-    def batches(
-        self, samples: Iterable[list[int]], generator: torch.Generator | None = None
-    ) -> Iterator[Any]:
-        """Return an iterator with one batch for each list of indices in `samples`.
-
-        `generator` seeds the loader's processes, in place of torch's global generator.
-        """
+    def batches(self, samples: Iterable[list[int]]) -> Iterator[Any]:
+        """Return an iterator with one batch for each list of indices in `samples`."""
         source = self.source
         if not isinstance(source, DataLoader):
             return (source(number) for (number,) in samples)
-        return iter(
-            DataLoader(
-                source.dataset,
-                batch_sampler=samples,  # pyright: ignore
-                num_workers=source.num_workers,
-                collate_fn=source.collate_fn,
-                pin_memory=source.pin_memory,
-                timeout=source.timeout,
-                worker_init_fn=source.worker_init_fn,
-                multiprocessing_context=source.multiprocessing_context,
-                prefetch_factor=source.prefetch_factor,
-                persistent_workers=source.persistent_workers,
-                generator=generator,
-            )
-        )
+        return iter(with_samples(source, samples))
+
+
+def with_samples(
+    loader: DataLoader[Any], samples: Iterable[list[int]], generator: torch.Generator | None = None
+) -> DataLoader[Any]:
+    """Return a copy of `loader` that reads one batch for each list of indices in `samples`.
+
+    `generator` seeds the loader's processes, in place of torch's global generator.
+    """
+    return DataLoader(
+        loader.dataset,
+        batch_sampler=samples,  # pyright: ignore
+        num_workers=loader.num_workers,
+        collate_fn=loader.collate_fn,
+        pin_memory=loader.pin_memory,
+        timeout=loader.timeout,
+        worker_init_fn=loader.worker_init_fn,
+        multiprocessing_context=loader.multiprocessing_context,
+        prefetch_factor=loader.prefetch_factor,
+        persistent_workers=loader.persistent_workers,
+        generator=generator,
+    )

@@ -1,6 +1,5 @@
 """`decentral.launch`: loops of one's own on workers that are lost and replaced."""
 
-import argparse
 import contextlib
 import errno
 import json
@@ -23,7 +22,7 @@ import pytest
 import torch
 from torch import nn
 from torch.distributed.fsdp import fully_shard
-from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, Subset, TensorDataset
+from torch.utils.data import DataLoader, DistributedSampler, IterableDataset, TensorDataset
 
 import decentral
 from decentral.analysis.results import runs
@@ -587,65 +586,51 @@ def test_a_distributed_sampler_only_shuffles():
     assert plain.equal(distributed)
 
 
-class OpensLazily(torch.utils.data.Dataset):
-    file = None
+class Growing(torch.utils.data.Dataset):
+    """Returns the index, the epoch that was set last, the reading process and a random number."""
 
-    def __init__(self, path):
-        self.path, self.options = path, argparse.Namespace(step=0, offset=0)
+    def __init__(self):
+        self.options = {"epoch": torch.zeros((), dtype=torch.int64)}
 
     def __len__(self):
-        return 8
+        return 12
 
     def __getitem__(self, index):
-        if self.file is None:
-            self.file, self.opener = open(self.path), os.getpid()  # noqa: SIM115
-        return self.opener, os.getpid(), self.options.offset
+        return index, int(self.options["epoch"]), os.getpid(), torch.rand(())
 
 
-def test_processes_restart_only_for_a_setting_and_open_their_own_files():
-    data = OpensLazily(__file__)
-    batches = Batches(DataLoader(data, 1, num_workers=1), seed=0).read(0, 1)
-    first = next(batches)
-    data[0]  # as a validation in the user's loop
-    data.options.step = 1
-    assert next(batches) == first
-    data.options.offset = 5
-    opener, process, offset = next(batches)
-    assert opener == process != first[1]
-    assert offset == 5
-    data.file.close()
-
-
-class Growing(torch.utils.data.Dataset):
-    epoch = 0
-
-    def __getitem__(self, index):
-        return index, self.epoch
-
-
-@pytest.mark.slow
-def test_the_processes_of_a_loader_see_a_change_of_its_data_set():
-    inner = Growing()
-    loader = DataLoader(Subset(inner, range(40)), 2, num_workers=1)
-    batches = Batches(loader, seed=0).read(1, 2)
-    states = torch.get_rng_state()
-    for step in range(9):
-        inner.epoch = step // 3
-        indices, epochs = next(batches)
-        assert (indices[0], epochs[0]) == (2 + 4 * step, step // 3)
-    assert torch.get_rng_state().equal(states)
-
-
-@pytest.mark.slow
-def test_a_data_set_may_hold_a_config_whose_missing_attributes_raise_a_key_error():
-    class Settings:
-        def __getattr__(self, name):
-            return {}[name]
-
+@pytest.mark.parametrize("persistent", [False, True])
+@pytest.mark.parametrize("sampler", [None, range(12)])
+def test_a_loader_begins_each_epoch_as_in_torch(sampler, persistent):
     data = Growing()
-    data.settings = Settings()
-    batches = Batches(DataLoader(Subset(data, range(4)), 2, num_workers=1), seed=0).read(0, 1)
-    assert next(batches)[0].tolist() == [0, 1]
+    if persistent:  # only shared memory reaches such processes
+        data.options["epoch"].share_memory_()
+    loader = DataLoader(data, 2, sampler=sampler, num_workers=1, persistent_workers=persistent)
+    batches = Batches(loader, seed=0).read(0, 2, offset=1)
+    state = torch.get_rng_state()
+    processes, noise = [], set()
+    for step in range(9):
+        indices, epochs, readers, numbers = next(batches)
+        assert (indices[0], epochs[0]) == (2 + 4 * (step % 3), step // 3)
+        processes.append(int(readers[0]))
+        noise.add(float(numbers[0]))
+        data.last_step = step  # starts no process
+        if step % 3 == 2:
+            data.options["epoch"] += 1
+    assert len({*processes}) == (1 if persistent else 3)
+    assert len(noise) == 9
+    assert torch.get_rng_state().equal(state)
+
+
+def test_all_processes_begin_an_epoch_in_the_same_step():
+    data = Growing()
+    source = Batches(DataLoader(data, 4, num_workers=1), seed=0)
+    parts = [source.read(0, 2, offset) for offset in range(2)]
+    seen = []
+    for step in range(5):  # an epoch has one and a half steps
+        data.options["epoch"].fill_(step)
+        seen.append([int(next(part)[1][0]) for part in parts])
+    assert seen == [[0, 0], [0, 0], [2, 2], [3, 3], [3, 3]]
 
 
 class Endless(IterableDataset):
