@@ -148,7 +148,8 @@ class RendezvousClient:
             comm: The connection to the current peers, or None before the first rendezvous.
             step: The number of finished steps.
             averages: Whether a global average has failed since the last rendezvous.
-            may_join: Whether new workers may join now.
+            may_join: Whether new workers may join now. A new worker that passes False takes part
+                only in the run's first rendezvous; after that, its assignment has no members.
             has_exchanged: Whether the last rendezvous has led to a successful exchange.
             same: Settings that must be equal on all workers.
         """
@@ -273,6 +274,10 @@ class RendezvousClient:
     def write_note(self, key: str, text: str) -> None:
         """Store a text that the driver can read even after this process has died."""
         self._store.set(key, text)
+
+    def first_note(self, key: str, text: str) -> str:
+        """Store `text` unless `key` has a note already, and return the note that is stored."""
+        return self._store.compare_set(key, "", text).decode()
 
     def report_joined(self) -> None:
         """Notify the driver that this worker has received its state. Only local rank 0 sends."""

@@ -190,7 +190,12 @@ class RendezvousServer(Generic[G]):
             for participant in participants
             if not participant.has_state and participant.is_waiting
         ]
-        if not any(participant.has_state for participant in participants):
+        is_first = not any(participant.has_state for participant in participants)
+        for participant in [*joining]:
+            if not is_first and not participant.requests[0]["may_join"]:
+                self._answer(participant, Assignment(self.step))
+                joining.remove(participant)
+        if is_first:
             if len(joining) < self.expected:
                 return {}
             active, joining = joining[:1], joining[1:]  # all start from the first worker's state
@@ -217,7 +222,7 @@ class RendezvousServer(Generic[G]):
         if behind or not active:
             return {}
         requests = [request for participant in active for request in participant.requests.values()]
-        new = joining if all(request["may_join"] for request in requests) else []
+        new = joining if is_first or all(request["may_join"] for request in requests) else []
         self.request_rendezvous()
         self._attempt = self._attempt + 1 if step == self.step and self._generation else 0
         self._generation += 1
