@@ -73,10 +73,11 @@ class Launched:
         self.worker, self.processes = worker, processes
         self.channel, self.rendezvous = channel, rendezvous
         self.peers: ElasticPeers | None = None  # set by `wrap`
+        self.has_started = False  # whether a loop over `worker.steps` has begun
 
 
 class ElasticPeers(Peers):
-    """The strategy for workers that may fail or join. The worker is unconnected until `start`.
+    """The strategy for workers that may fail or join. `start` connects the worker for training.
 
     Args:
         launched: This process's connection to the `decentral.launch` run.
@@ -110,8 +111,7 @@ class ElasticPeers(Peers):
         self._launched = launched
         self._topology_of = topology_of
         self._rendezvous = launched.rendezvous
-        self._same = dict(same)
-        self._elastic = ElasticGroup(launched.rendezvous, self, self._same)
+        self._elastic = ElasticGroup(launched.rendezvous, self, dict(same))
         self._has_started = False
         self._is_due = False  # whether a rendezvous comes before the next step
         self._others: Mapping[str, Stateful] = {}
@@ -119,16 +119,31 @@ class ElasticPeers(Peers):
         launched.peers = self
         launched.rendezvous.heartbeat.timeout = self._timeout
 
-    def start(self, others: Mapping[str, Stateful], same: Mapping[str, Any]) -> None:
-        """Join the other workers in this worker's first rendezvous.
+    def start(self, others: Mapping[str, Stateful]) -> None:
+        """Join the other workers at the beginning of a loop.
 
         `others` holds objects such as schedulers, whose state new workers copy from an existing
-        worker. `same` holds further values that must be equal on all workers.
+        worker.
         """
-        self._same.update(same)
         self._others = others
-        self._has_started = True
+        self._has_started = self._launched.has_started = True
         self._elastic.rendezvous(may_join=True)
+
+    def _connect(self) -> bool:
+        """Connect for a collective, which may come before `start`. Return whether that succeeded.
+
+        A worker that arrives after the others have met stays alone until `start`, because they are
+        past this collective.
+        """
+        if self._has_started:
+            return True
+        if self._launched.peers is not self:
+            raise UserError(ONE_WRAP)
+        return self._elastic.comm is not None or self._elastic.rendezvous(may_join=False)
+
+    def copy_model(self) -> list[Tensor]:
+        self._connect()  # the first rendezvous replaces the weights
+        return super().copy_model()
 
     @property
     def module(self) -> nn.Module:
@@ -141,7 +156,7 @@ class ElasticPeers(Peers):
 
     def run_step(self, segment: Segment, skips: bool = False) -> None:
         """Run the one step in `segment`. Schedule a rendezvous after a failure or on request."""
-        if not self._rendezvous.number:
+        if not self._launched.has_started:
             raise UserError(
                 "the worker has not joined the others; loop over worker.steps(...), which waits for"
                 " them"
@@ -191,8 +206,8 @@ class ElasticPeers(Peers):
 
         `purpose` is a label that must be equal on all workers.
         """
-        if self._rendezvous.number and not self._has_started:
-            raise UserError(ONE_WRAP)
+        if not self._connect():
+            return exchange()
         result, is_of_all = self._elastic.together(purpose, exchange)
         if not is_of_all:
             warn(
@@ -298,9 +313,8 @@ class ElasticPeers(Peers):
     @torch.no_grad()
     def begin_together(self, assignment: Assignment, root: int) -> None:
         """Start all workers from the weights of the worker of rank `root`."""
-        is_new = self._launched.worker in assignment.new
         module = unwrapped(self.module)
-        self._take_tensors([*module.parameters(), *module.buffers()], root, is_new)
+        self._take_tensors([*module.parameters(), *module.buffers()], root, is_new=True)
         self._adapt_replica(root, new=None)
         self._update_module()
 

@@ -86,7 +86,8 @@ def launch(
             default, a run with `out` saves about every 10 minutes. It always saves at the end.
         record_every: The number of steps between records.
         resume: Whether to continue from the checkpoint in `out`. The number of workers may change.
-        seed: The seed for the data order and for each worker's random numbers.
+        seed: The seed for each worker's random numbers in torch, NumPy and `random`, and for the
+            order of a DataLoader that has no `generator`.
         loggers: Additional loggers, as in a config, such as `"tensorboard"`.
 
     Returns:

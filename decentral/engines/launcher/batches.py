@@ -20,7 +20,7 @@ CALLER = "worker.steps"
 
 
 class Batches:
-    """The endless sequence of the batches of `source`, in a run with this `seed`.
+    """The endless sequence of the batches of `source`, in the order that `seed` gives.
 
     Attributes:
         order: The batches of the loader's sampler, or None if it takes each sample once.
@@ -42,6 +42,21 @@ class Batches:
         if self.order is not None:
             return self.order.first.batches
         return None if self._data.samples is None else self._data.samples // self._data.batch_size
+
+    @property
+    def preferred_seed(self) -> int:
+        """The seed of the generator of the sampler or else of the loader, or `seed` without one."""
+        loader = self._data.source
+        if isinstance(loader, DataLoader):
+            sampler = getattr(loader.batch_sampler, "sampler", loader.batch_sampler)
+            for generator in getattr(sampler, "generator", None), loader.generator:
+                if isinstance(generator, torch.Generator):
+                    return generator.initial_seed()
+        return self._seed
+
+    def with_seed(self, seed: int) -> "Batches":
+        """Return the batches of the same source in the order that `seed` gives."""
+        return self if seed == self._seed else Batches(self._data.source, seed)
 
     def read(self, drawn: int, stride: int, offset: int = 0) -> Iterator[Any]:
         """Yield batch `offset` of each step, endlessly.

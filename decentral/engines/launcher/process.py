@@ -2,12 +2,11 @@
 
 from typing import Any
 
-import torch
-
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.shipping import Shipped
 from decentral.engines.launcher.worker import Worker
 from decentral.utils.counter_random import hash64
+from decentral.utils.generators import seed_generators
 from decentral.wrapper.elastic import Launched
 
 
@@ -18,7 +17,7 @@ def train(process: ProcessActor, shipped: Shipped) -> Any:
     """
     function, request = shipped.unpickle()
     config = request.config
-    torch.manual_seed(int(hash64(config.seed, process.number)))
+    seed_generators(int(hash64(config.seed, process.number)), process.device)
     channel, rendezvous = process.connect()
     processes = config.ray.processes(config.workers)
     launched = Launched.current = Launched(process.number, processes, channel, rendezvous)

@@ -52,6 +52,9 @@ class Worker:
         self._request = request
         self._launched = launched
         self._drawn = 0  # batches assigned to all processes, including absent ones
+        self._loops = 0  # over `steps`, in this process
+        # The seed of each loop's order. None in a stored run that has ignored generators.
+        self._order_seeds: list[int] | None = []
         self._logged: dict[str, float | Tensor] = {}  # since the last record
         self._sent = 0  # bytes, by all processes of this worker
         self._sent_at_record = math.inf  # `_sent` at the last record, if that is known
@@ -109,10 +112,8 @@ class Worker:
             sizes, index = [1] * self.workers, 0
         stride = sum(sizes)
         offset = sum(sizes[: self.number]) + index
-        if steps is None:
-            if source.per_epoch is None:
-                raise UserError("a function has no last batch; pass the number of steps", "steps")
-            steps = source.per_epoch // stride
+        if steps is None and source.per_epoch is None:
+            raise UserError("a function has no last batch; pass the number of steps", "steps")
         return self._announcing_end(
             self._steps(peers, source, steps, stride, offset, frozen, others)
         )
@@ -132,7 +133,7 @@ class Worker:
         self,
         peers: ElasticPeers,
         source: Batches,
-        steps: int,
+        steps: int | None,
         stride: int,
         offset: int,
         frozen: bool,
@@ -155,12 +156,23 @@ class Worker:
             return save_every is not None and peers.steps % save_every == 0
 
         self._check_folder()
-        peers.start(others, {} if source.order is None else {FIRST_EPOCH: source.order.checksum()})
+        loop = self._loops
+        self._loops += 1
+        if self.number == self.process == 0:  # the others read this after the rendezvous
+            self._first_seed(source, loop)
+        was_new = peers.is_new
+        peers.start(others)
         is_late = not peers.is_new
         if is_late:  # this worker has joined a run in progress
             saving = begin_saving() if saves_now() else None
         elif request.resumes:
             load_peers(request.checkpoint, peers.module, peers, others)
+        if was_new and not peers.is_new:
+            self._logged = {}  # these values describe the untrained model
+        source = self._in_common_order(source, loop)
+        if steps is None:
+            assert source.per_epoch is not None, "checked"
+            steps = source.per_epoch // stride
         self._count_bytes(peers)
         self._sent_at_record = min(self._sent_at_record, self._sent)  # a new worker has a peer's
         if self.process == 0:
@@ -209,6 +221,29 @@ class Worker:
             if peers.has_saved(saving[1]):
                 return
             saving = None
+
+    def _first_seed(self, source: Batches, loop: int) -> int:
+        """Propose the seed of `source` for this `loop`, and return the run's first proposal."""
+        return int(self._launched.rendezvous.first_note(f"seed/{loop}", str(source.preferred_seed)))
+
+    def _in_common_order(self, source: Batches, loop: int) -> Batches:
+        """Return `source` in the order that all processes use in this `loop`, also after a resume.
+
+        Raises:
+            UserError: If the sampler of the first loop differs between processes.
+        """
+        if self._order_seeds is not None:
+            if loop == len(self._order_seeds):
+                self._order_seeds = [*self._order_seeds, self._first_seed(source, loop)]
+            source = source.with_seed(self._order_seeds[loop])
+        if loop == 0:
+            checksum = "no sampler" if source.order is None else source.order.checksum()
+            if self._launched.rendezvous.first_note(FIRST_EPOCH, checksum) != checksum:
+                raise UserError(
+                    f"all workers must have the same sampler, but {FIRST_EPOCH} differs between"
+                    " them; build it over all samples, in the same way on each worker"
+                )
+        return source
 
     def _save_automatically(
         self, peers: ElasticPeers, begin_saving: Callable[[], Saving]
@@ -301,11 +336,16 @@ class Worker:
 
     def state_dict(self) -> dict[str, Any]:
         """Return the worker's position in the data and in the records, for checkpoints."""
-        return {"drawn": self._drawn, "sent_at_record": min(self._sent_at_record, self._sent)}
+        return {
+            "drawn": self._drawn,
+            "order_seeds": self._order_seeds,
+            "sent_at_record": min(self._sent_at_record, self._sent),
+        }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """Restore the position from the result of `state_dict`."""
         self._drawn = int(state["drawn"])
+        self._order_seeds = state.get("order_seeds")
         self._sent_at_record = state.get("sent_at_record", math.inf)
 
     def __repr__(self) -> str:

@@ -4,6 +4,7 @@ import contextlib
 import errno
 import json
 import os
+import random
 import re
 import signal
 import subprocess
@@ -872,3 +873,145 @@ def test_a_lone_worker_of_local_sgd_may_wrap_twice(launch):
 def test_a_later_wrap_replaces_an_unused_one_and_averages_two_networks(launch):
     first, second = launch(partial(two_networks, method="gossip_pga", wraps="together"), 2)
     assert first == second
+
+
+def read_samples(worker, seeds, steps=4):
+    """Return the samples of a loop for each of `seeds`. None seeds the generator by the system."""
+    model = nn.Linear(1, 1)
+    inner = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = decentral.wrap(model, inner, "local_sgd", period=2)
+    loops = []
+    for loop, seed in enumerate(seeds, 1):
+        generator = torch.Generator()
+        generator.manual_seed(generator.seed() if seed is None else seed + worker.number)
+        loader = DataLoader(range(32), 4, shuffle=True, generator=generator)
+        loops.append([])
+        for _, batch in worker.steps(loader, loop * steps):
+            loops[-1] += batch.tolist()
+            optimizer.step()
+    return loops
+
+
+def samples_in_order(seed, drawn, offset, steps=4):
+    batches = Batches(DataLoader(range(32), 4, shuffle=True), seed).read(drawn, 2, offset)
+    return [sample for _ in range(steps) for sample in next(batches).tolist()]
+
+
+def test_the_generator_of_the_first_worker_decides_the_order(launch):
+    results = launch(partial(read_samples, seeds=[5, 9]), 2)
+    for offset, loops in enumerate(results):
+        assert loops == [samples_in_order(5, 0, offset), samples_in_order(9, 8, offset)]
+    assert sorted(results[0][0] + results[1][0]) == [*range(32)]
+
+
+def test_the_generator_of_a_sampler_counts_too():
+    generator = torch.Generator().manual_seed(7)
+    sampler = torch.utils.data.WeightedRandomSampler([1.0] * 8, 8, generator=generator)
+    assert Batches(DataLoader(range(8), 2, sampler=sampler), seed=0).preferred_seed == 7
+
+
+@pytest.mark.parametrize("has_seeds", [True, False])
+def test_a_resumed_run_keeps_its_order(has_seeds, launch, tmp_path):
+    def begin(worker):
+        if not has_seeds:  # as in a checkpoint without this key
+            worker._order_seeds = None
+        return read_samples(worker, [None], steps=2)
+
+    before = launch(begin, 2, out=tmp_path / "run")
+    after = launch(partial(read_samples, seeds=[None]), 2, out=tmp_path / "run", resume=True)
+    assert sorted(sample for (loop,) in before + after for sample in loop) == [*range(32)]
+
+
+def test_the_seed_reaches_numpy_and_random(launch):
+    def draw(worker):
+        return torch.rand(()).item(), np.random.rand(), random.random()
+
+    first, second = launch(draw, 2, seed=3)
+    assert launch(draw, 1, seed=3) == [first]
+    assert not {*first} & {*second}
+
+
+def evaluate_first(worker, steps=8, folder=None):
+    """Return the weight in `averaged` before the loop, and the last. Worker 1 dies if `folder`."""
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.constant_(model.weight, 1.0 + worker.number)
+    inner = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = decentral.wrap(model, inner, "local_sgd", period=2)
+    with optimizer.averaged():
+        untrained = model.weight.item()
+    worker.log(untrained=untrained)
+    loop = Loop(folder, deaths=[(1, 0, 3)], wait=6)
+    if folder and loop.has_died(worker):
+        loop.mark(worker, "back").touch()
+    for step, _ in worker.steps(int, steps):
+        if folder:
+            loop.happen(worker, step)
+        model.weight.grad = torch.full((1, 1), 2.0 * worker.number if step == 0 else 1.0)
+        optimizer.step()
+    return untrained, model.weight.item()
+
+
+def test_the_mean_before_the_loop_is_the_first_workers_model(launch, tmp_path):
+    out = tmp_path / "run"
+    assert launch(evaluate_first, 2, out=out) == [(1, -7)] * 2
+    assert launch(partial(evaluate_first, steps=12), 3, out=out, resume=True) == [(1, -11)] * 3
+    rows = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
+    assert [row.get("untrained") for row in rows] == [1, None, None]
+
+
+def test_a_new_worker_evaluates_alone_while_the_others_train(launch, tmp_path):
+    assert launch(partial(evaluate_first, steps=40, folder=tmp_path), 2) == [(1, -39), (2, -39)]
+
+
+@pytest.mark.parametrize("method", ["local_sgd", "gossip_pga"])
+def test_a_worker_may_skip_a_bad_batch(method, launch):
+    def train(worker):
+        model = nn.Linear(1, 1, bias=False)
+        nn.init.zeros_(model.weight)
+        inner = torch.optim.SGD(model.parameters(), lr=1.0)
+        topology = "ring" if method == "gossip_pga" else None
+        optimizer = decentral.wrap(model, inner, method, topology, period=4)
+        numbers = []
+        for _, number in worker.steps(int, 8):
+            if number == 7:  # at a global average
+                continue
+            numbers.append(number)
+            model.weight.grad = torch.full((1, 1), float(number))
+            optimizer.step()
+        return numbers, model.weight.item()
+
+    even, odd = [*range(0, 16, 2)], [1, 3, 5, 9, 11, 13, 15, 17]
+    weight = -(sum(even) + sum(odd)) / 2
+    assert launch(train, 2) == [(even, weight), (odd, weight)]
+
+
+def test_a_mean_before_the_loop_hides_no_mistake(launch):
+    def train(worker, in_loop):
+        model = nn.Linear(1, 1)
+        inner = torch.optim.SGD(model.parameters(), lr=0.1)
+        optimizer = decentral.wrap(model, inner, "local_sgd", period=4)
+        optimizer.average()
+        if in_loop:
+            next(worker.steps(DataLoader(range(8), sampler=range(worker.number, 8)), 4))
+        optimizer.step()
+
+    with pytest.raises(WorkerError, match="the first epoch of the sampler differs"):
+        launch(partial(train, in_loop=True), 2)
+    with pytest.raises(WorkerError, match=r"loop over worker\.steps"):
+        launch(partial(train, in_loop=False), 1)
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("method", ["diloco", "parallel_sgd"])
+def test_a_mean_before_the_loop_does_not_change_sharded_training(method, launch, tmp_path):
+    class Evaluating(Loop):
+        def build(self, worker):
+            optimizer, model, scheduler = super().build(worker)
+            with optimizer.averaged():
+                self.loss(model, 0)
+            assert optimizer.consensus_distance() == 0
+            return optimizer, model, scheduler
+
+    options = {"steps": 8, "method": method, "period": PERIOD if method == "diloco" else None}
+    evaluated = launch(Evaluating(tmp_path, **options), 2, sizes=(1, 2))
+    assert evaluated == launch(Loop(tmp_path, **options), 2, sizes=(1, 2))
