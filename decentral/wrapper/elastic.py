@@ -137,7 +137,7 @@ class ElasticPeers(Peers):
         """
         if self._has_started:
             return True
-        if self._launched.peers is not self:
+        if self._launched.has_started or self._launched.peers is not self:
             raise UserError(ONE_WRAP)
         return self._elastic.comm is not None or self._elastic.rendezvous(may_join=False)
 
