@@ -236,14 +236,6 @@ def _refuse_trained(function: FunctionType, parts: Iterable[Any]) -> None:
             )
 
 
-def names_used_by(functions: Iterable[Any], layers: Iterable[nn.Module]) -> set[str]:
-    """Return the names in the code of `functions`, and in the functions and methods that it names.
-
-    Methods are looked up in the objects of `functions` and in `layers`.
-    """
-    return {name for code in _code_used_by(functions, layers) for name in names_in(code)}
-
-
 def names_only_read_by(functions: Iterable[Any], layers: Iterable[Any]) -> set[str]:
     """Return the attributes and outer variables that the same code reads and never assigns."""
     read, assigned = set(), set()
