@@ -8,6 +8,7 @@ import torch.distributed as dist
 from torch import nn
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.fsdp import fully_shard
+from torch.nn.utils import prune
 
 import decentral
 from tests.helpers.processes import run_on_ranks
@@ -74,3 +75,62 @@ def with_wrong_copies(rank):
 
 def test_all_workers_must_name_a_copy():
     run_on_ranks(2, with_wrong_copies)
+
+
+def with_weight_of_rank(rank):
+    model = nn.Linear(2, 1, bias=False)
+    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 1), "local_sgd", period=9)
+    nn.init.zeros_(model.weight)
+    for factor in 0, -rank:
+        (factor * model.weight.sum()).backward()
+        optimizer.step()
+    return model, optimizer
+
+
+def under_autocast(rank):
+    model, optimizer = with_weight_of_rank(rank)
+    x = torch.ones(2)
+    with torch.no_grad(), torch.autocast("cpu", torch.bfloat16):
+        before = model(x).item()
+        with optimizer.averaged():
+            inside = model(x).item()
+        return before, inside, model(x).item()
+
+
+def test_autocast_uses_the_mean_inside_averaged_and_the_own_weights_after_it():
+    assert run_on_ranks(2, under_autocast) == [(0, 1, 0), (2, 1, 2)]
+
+
+def with_added_buffers(rank):
+    model, optimizer = with_weight_of_rank(rank)
+    for name in ("a", "b") if rank else ("b", "a"):
+        model.register_buffer(name, torch.full((3 if name == "a" else 1,), float(rank)))
+    with optimizer.averaged():
+        assert flat([model.a, model.b]) == [0.5] * 4
+    assert flat([model.a, model.b]) == [rank] * 4
+    optimizer.average()
+    assert flat([model.a, model.b]) == [0.5] * 4
+
+
+def test_buffers_added_after_wrap_are_averaged():
+    run_on_ranks(2, with_added_buffers)
+
+
+def with_different_buffers(rank):
+    for name, size in ("a", rank + 1), ("ab"[rank], 1), ("a", rank):
+        model, optimizer = with_weight_of_rank(rank)
+        model.register_buffer(name, torch.ones(size) if size else None)
+        with pytest.raises(decentral.UserError, match="must have the same buffers"):
+            optimizer.average()
+    model, optimizer = with_weight_of_rank(rank)
+    prune.custom_from_mask(model, "weight", torch.eye(2)[None, rank])
+    with pytest.raises(decentral.UserError, match="weight_mask differs"):
+        optimizer.average()
+    assert flat([model.weight_orig]) == [rank] * 2
+    model.weight_mask.copy_(torch.eye(2)[0])
+    optimizer.average()
+    assert flat([model.weight_orig]) == [0.5] * 2
+
+
+def test_added_buffers_without_a_mean_are_refused():
+    run_on_ranks(2, with_different_buffers)

@@ -1,10 +1,11 @@
 """Temporarily replaces a worker's model by the mean of all workers.
 
 Besides the trained parameters, the mean covers what the loop itself changes: frozen parameters,
-such as those of a momentum teacher, and copies outside the model, such as a moving average of the
-weights.
+such as those of a momentum teacher, buffers that it has added, and copies outside the model, such
+as a moving average of the weights.
 """
 
+import hashlib
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
@@ -14,8 +15,8 @@ from torch import Tensor, nn
 from torch.distributed.fsdp import FSDPModule
 
 from decentral.errors import UserError
+from decentral.tasks.compiled import plain_name
 from decentral.training.model.flat_model import copy_tensors, local
-from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel, fingerprints, float_buffers
 
 Copy = nn.Module | Iterable[Tensor]
@@ -64,15 +65,16 @@ class Mean:
         self.strategy = strategy
         self._copies = copies
         self._reshard()
-        trained = {*map(id, strategy.model.named.values())}
         outside = [tensor for copy in copies for tensor in _tensors_of(copy)]
-        outside += _pruned_weights(strategy.model.module)
-        others = {id(t): t for t in (*strategy.model.frozen, *outside) if id(t) not in trained}
         self._local = strategy.copy_model()
         flat = strategy.mean_model(self._local, with_copies=bool(copies))
+        added = self._added_buffers()
+        trained = {*map(id, strategy.model.named.values())}
+        outside += [*added.values(), *_pruned_weights(strategy.model.module)]
+        others = {id(t): t for t in (*strategy.model.frozen, *outside) if id(t) not in trained}
         self._others, means = strategy.means_of_different([*others.values()])
+        self._check_pruning_masks(added)
         self._local_others = self._copy_others()
-        self._warn_of_added_buffers()
         self._set(flat, means)
         self._fingerprints = self._take_fingerprints()
 
@@ -123,19 +125,39 @@ class Mean:
     def _take_fingerprints(self) -> Tensor:
         return fingerprints(self._tensors(), self.strategy.model.parameters.device)
 
-    def _warn_of_added_buffers(self) -> None:
-        """Warn if a buffer added after `wrap`, such as a pruning mask, differs between workers."""
+    def _added_buffers(self) -> dict[str, Tensor]:
+        """Return the floating-point buffers that were added after `wrap`, sorted by name.
+
+        Raises:
+            UserError: If their names, shapes or dtypes differ between workers.
+        """
         model = self.strategy.model
         known = {*map(id, model.buffer_tensors())}
-        added = {name: b for name, b in float_buffers(model.module).items() if id(b) not in known}
-        different, _ = self.strategy.means_of_different([*added.values()])
+        buffers = sorted(float_buffers(model.module).items())
+        added = {name: buffer for name, buffer in buffers if id(buffer) not in known}
+        listed = ", ".join(f"{plain_name(n)} {[*b.shape]} {b.dtype}" for n, b in added.items())
+        digest = [*hashlib.sha256(listed.encode()).digest()]
+        signature = torch.tensor(digest, dtype=torch.float32, device=model.parameters.device)
+        different, _ = self.strategy.means_of_different([signature])
         if different:
-            warn(
-                "The buffer %s was added during training and differs between workers. It is not"
-                " averaged, so the workers do not share one model. Compute such buffers from the"
-                " mean: inside averaged(), or in a trainer's hook for the end of an epoch.",
-                next(name for name, buffer in added.items() if buffer is different[0]),
+            raise UserError(
+                "all workers must have the same buffers, but they have added different ones after"
+                f" wrap; this worker has added {listed or 'none'}. Add them on all workers, or"
+                " register a worker's own buffer with persistent=False"
             )
+        return added
+
+    def _check_pruning_masks(self, added: dict[str, Tensor]) -> None:
+        """Raise UserError if a mask of `torch.nn.utils.prune` in `added` differs on a worker."""
+        different = {*map(id, self._others)}
+        parameters = dict(self.strategy.model.module.named_parameters(remove_duplicate=False))
+        for name, buffer in added.items():
+            if id(buffer) in different and name.removesuffix("_mask") + "_orig" in parameters:
+                raise UserError(
+                    f"all workers must prune the same weights, but {name} differs between them;"
+                    " prune the mean model: inside averaged(), or in a trainer's hook for the end"
+                    " of an epoch"
+                )
 
     def _copy_others(self) -> list[Tensor]:
         """Clone the local shards of the extra averaged tensors, such as those of an EMA."""
@@ -147,6 +169,7 @@ class Mean:
         self._reshard()
         self.strategy.set_model(flat)
         copy_tensors(others, self._others)
+        torch.clear_autocast_cache()  # it holds casts of the previous weights
 
     def _reshard(self) -> None:
         """Call FSDP's `reshard` on the user's copies of the model, such as an EMA."""
