@@ -278,14 +278,13 @@ def pruned_from_local_weights(folder):
         if self.global_step == 2:
             prune.custom_from_mask(self.head, "weight", torch.eye(6)[None, self.global_rank])
 
-    with mock.patch("decentral.wrapper.core.mean.warn") as warn:
-        module = make_module(on_train_batch_end=on_train_batch_end)
+    module = make_module(on_train_batch_end=on_train_batch_end)
+    with pytest.raises(UserError, match=r"head\.weight_mask differs"):
         fit(folder, DILOCO, module, enable_checkpointing=False)
-    return warn.call_args.args[1]
 
 
-def test_the_user_hears_of_masks_that_differ_between_workers(tmp_path):
-    assert on_two_ranks(pruned_from_local_weights, tmp_path) == ["head.weight_mask"] * 2
+def test_masks_that_differ_between_workers_are_refused(tmp_path):
+    on_two_ranks(pruned_from_local_weights, tmp_path)
 
 
 def with_another_optimizer(folder):
