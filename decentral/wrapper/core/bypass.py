@@ -1,45 +1,49 @@
-"""Warns if a loop steps its original optimizer instead of the one that `wrap` returned.
+"""Refuses a step of the original optimizer instead of the one that `wrap` returned.
 
-The workers would never average, and nothing else would reveal it.
+The workers would not average, and nothing else would reveal it.
 """
 
+import gc
 from collections.abc import Iterable
 from contextlib import suppress
-from itertools import count
+from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
-from decentral.utils.messages import warn
+from decentral.errors import UserError
 
-STEPS = 3  # before the warning: libraries take single steps to create an optimizer's state
 _hooks: WeakKeyDictionary[Any, Any] = WeakKeyDictionary()  # by optimizer, which may be wrapped anew
 
 
-def watch(optimizers: Iterable[Any]) -> None:
-    """Add hooks that warn if the loop steps these optimizers instead of the result of `wrap`."""
+def watch(optimizers: Iterable[Any], while_alive: object | None = None) -> None:
+    """Make the steps of `optimizers` raise, until `stop_watching` or the end of `while_alive`."""
+    owner = None if while_alive is None else ref(while_alive)
     for optimizer in optimizers:
         stop_watching([optimizer])
         with suppress(AttributeError):  # not all call torch's __init__
-            _hooks[optimizer] = optimizer.register_step_pre_hook(_Warning())
+            _hooks[optimizer] = optimizer.register_step_pre_hook(partial(_refuse_step, owner))
 
 
 def stop_watching(optimizers: Iterable[Any]) -> None:
-    """Remove the warning hooks that `watch` added to these optimizers."""
+    """Remove the hooks that `watch` added to these optimizers."""
     for optimizer in optimizers:
         if (hook := _hooks.pop(optimizer, None)) is not None:
             hook.remove()
 
 
-class _Warning:
-    """A step hook that warns if the loop steps its original optimizer, not the wrapped one."""
-
-    def __init__(self) -> None:
-        self._steps = count(1)
-
-    def __call__(self, *_: Any) -> None:
-        """Count a direct step of the unwrapped optimizer, and warn when the count is `STEPS`."""
-        if next(self._steps) == STEPS:
-            warn(
-                "The loop steps the optimizer that it has given to wrap, so the workers do not"
-                " average. Call step on the one that wrap has returned: opt = wrap(model, opt, ...)"
-            )
+def _refuse_step(owner: ref[object] | None, optimizer: Any, args: Any, kwargs: Any) -> None:
+    """Raise UserError if the step would train the model, and `owner` has not been deleted."""
+    groups = optimizer.param_groups
+    if all(float(group.get("lr", 1)) == 0 for group in groups):
+        return  # libraries take such a step to create an optimizer's state
+    has_closure = any(map(callable, [*args[1:], *kwargs.values()]))
+    if not has_closure and all(p.grad is None for group in groups for p in group["params"]):
+        return
+    if owner is not None and owner() is not None:
+        gc.collect()  # only reference cycles may be keeping it
+    if owner is None or owner() is not None:
+        raise UserError(
+            "the loop steps the optimizer that it has given to wrap, so the workers would not"
+            " average; step the one that wrap returns: optimizer = wrap(model, optimizer, ...). To"
+            " continue on each worker alone, first call average() on that one"
+        )
