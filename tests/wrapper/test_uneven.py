@@ -1,6 +1,7 @@
 """Workers that do not do the same get an error, and in `join` they may have unequal data."""
 
 from contextlib import nullcontext
+from itertools import pairwise
 
 import pytest
 import torch
@@ -246,3 +247,112 @@ def refuse(rank):
 
 def test_a_method_that_needs_all_gradients_refuses_unequal_data():
     run_on_ranks(2, refuse)
+
+
+SKIPS = (), (2, 7, 11), (5, 6, 7, 9)  # the bad batches of each worker
+EVALUATIONS = 8, 11, 12  # after so many batches; 8 and 12 are at global averages
+
+
+def skip_bad_batches(rank, method, backwards, folder):
+    """The steps and the mean at each evaluation."""
+    model, optimizer = start(method, **METHODS[method])
+    seen = []
+    for batch in range(12):
+        model.zero_grad()
+        for _ in range(backwards):
+            loss = (model.weight - rank - batch).square().sum() / 2 / backwards
+            loss.backward()
+        if batch not in SKIPS[rank]:
+            optimizer.step(loss=loss)
+        if batch + 1 in EVALUATIONS:
+            if batch == 10:
+                decentral.save(folder, model, optimizer).result()
+            with optimizer.averaged():
+                seen.append((optimizer.steps, model.weight.item()))
+    return seen
+
+
+@pytest.mark.parametrize("backwards", [1, 2])
+@pytest.mark.parametrize("method", ["local_sgd", "gossip_pga"])
+def test_a_worker_that_skips_bad_batches_catches_up(method, backwards, tmp_path):
+    W = torch.eye(3, dtype=torch.float64)
+    if method == "gossip_pga":
+        W = torch.from_numpy(topologies.build(3, "path").matrix(0).toarray())
+    x = torch.ones(3, dtype=torch.float64)
+    expected = []
+    for first, stop in pairwise((0, *EVALUATIONS)):
+        good = [[batch for batch in range(first, stop) if batch not in bad] for bad in SKIPS]
+        for step in range(first, stop):
+            for rank, batches in enumerate(good):
+                if batches:
+                    x[rank] -= LR * (x[rank] - rank - batches.pop(0))
+            x = x.mean().expand(3).clone() if step % 4 == 3 else W @ x
+        expected.append((stop, pytest.approx(float(x.mean()), rel=1e-14)))
+    seen = run_on_ranks(3, skip_bad_batches, method, backwards, str(tmp_path / "saved"))
+    assert seen == [expected] * 3
+
+
+@pytest.mark.parametrize("method", METHODS)
+@pytest.mark.nightly_except("diloco", "streaming_diloco", "post_local_sgd")
+def test_workers_that_skip_bad_batches_have_one_mean(method, tmp_path):
+    seen = run_on_ranks(3, skip_bad_batches, method, 1, str(tmp_path / "saved"))
+    assert seen[0] == seen[1] == seen[2]
+    assert tuple(steps for steps, _ in seen[0]) == EVALUATIONS
+
+
+def pass_without_steps(rank, ranks, method):
+    """The mean after 8 steps, if `ranks` discard every third batch and draw another."""
+    model, optimizer = start(method, **METHODS[method])
+    passes = 0
+    while optimizer.steps < 8:
+        passes += 1
+        if rank in ranks and passes % 3 == 0:
+            optimizer.zero_grad()
+            model.weight.sum().backward()
+            continue
+        train(model, optimizer, rank + optimizer.steps)
+        if optimizer.steps % 3 == 0:
+            optimizer.consensus_distance()
+    optimizer.average()
+    return optimizer.steps, model.weight.item()
+
+
+@pytest.mark.parametrize("method", ["local_sgd", "gossip_pga"])
+def test_retries_and_skips_of_all_workers_add_no_steps(method):
+    expected = run_on_ranks(3, pass_without_steps, (), method)
+    for ranks in (1,), (0, 1, 2):
+        assert run_on_ranks(3, pass_without_steps, ranks, method) == expected
+
+
+def skip_with_scaler(rank):
+    """One worker skips the fourth batch, in which the other has an overflow."""
+    model, optimizer = start("local_sgd", period=4)
+    scaler = torch.amp.GradScaler("cpu")
+    for batch in range(4):
+        optimizer.zero_grad()
+        scaler.scale(model.weight.sum() * (torch.inf if batch == 3 else 1 + rank)).backward()
+        if (rank, batch) != (1, 3):
+            scaler.step(optimizer)
+            scaler.update()
+    optimizer.average()
+    return optimizer.steps, model.weight.item()
+
+
+def test_a_worker_does_not_catch_up_with_a_step_that_a_scaler_cancels():
+    assert run_on_ranks(2, skip_with_scaler) == [(3, pytest.approx(1 - 3 * 1.5 * LR))] * 2
+
+
+def accumulate_and_evaluate_on_the_first(rank, model, optimizer):
+    for batch in range(8):
+        for _ in range(1 + batch % 2):
+            (model.weight - rank).square().sum().backward()
+        optimizer.step()
+        if (rank, batch) == (0, 1):
+            with optimizer.averaged():
+                pass
+
+
+@pytest.mark.parametrize("method", ["local_sgd", "gossip_pga"])
+def test_a_worker_with_spare_passes_cannot_evaluate_alone(method):
+    for told in run_on_ranks(2, make, accumulate_and_evaluate_on_the_first, method):
+        assert "averages the model, by averaged" in told

@@ -12,11 +12,11 @@ from typing import NamedTuple
 
 import torch
 
-from decentral.algorithms import Algorithm
 from decentral.algorithms.segments import next_segment
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
 from decentral.wrapper.peers.peers import Peers
+from decentral.wrapper.peers.skipped_steps import only_averages_models
 
 
 class JoinStatus(NamedTuple):
@@ -47,12 +47,6 @@ def _gather_status(comm: PeerComm, step: int, has_batch: bool, steps: int, lr: f
     return JoinStatus(anyone < 0, everyone > 0, int(-most), -highest)
 
 
-def only_averages_models(algorithm: Algorithm) -> bool:
-    """Return whether the method exchanges only models, so that a worker can skip a local step."""
-    rule = algorithm.rule
-    return not algorithm.schedule.needs_plain_average and (rule.plain_average or rule.has_schedule)
-
-
 @contextmanager
 def join(peers: Peers) -> Iterator[None]:
     """Run a block in which workers may have unequal numbers of batches, like DDP's `join`.
@@ -73,6 +67,7 @@ def join(peers: Peers) -> Iterator[None]:
     with uneven_inputs:
         yield
         _take_part(peers)
+    peers.skipped.reset()
 
 
 def _announce_batch(peers: Peers) -> None:
