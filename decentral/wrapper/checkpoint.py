@@ -120,6 +120,7 @@ def save_peers(
         last, _last_save = _last_save, None
         peers.wait_for(last)
     timeout_s = peers.timeout_s
+    peers.catch_up()
     checkpoint_id = peers.shared(secrets.token_hex(4))
     call = {"the number of steps": peers.steps, "the path": str(path)}
     if (difference := find_disagreement(call, timeout_s)) is not None:

@@ -52,7 +52,6 @@ class AveragingOptimizer(torch.optim.Optimizer):
         self._mean: Mean | None = None  # of the outermost `averaged`
         self._pending: tuple[float | Tensor, int] | None = None  # see `add_batch`
         self._has_warned_of_changes = False
-        self._is_stepped = False  # whether the loop has called `step`
         self._is_initialized = False
         super().__init__(self._optimizers.param_groups, {})
         self._is_initialized = True
@@ -161,9 +160,6 @@ class AveragingOptimizer(torch.optim.Optimizer):
         Raises:
             PeerError: If an exchange fails. The message names the step and the failed worker.
         """
-        if not self._is_stepped:
-            self._is_stepped = True
-            self._optimizers.expect_steps()
         if self.site is None and (isinstance(tokens, Tensor) or tokens):
             raise UserError(
                 "only sites with a bucket count by their tokens; remove tokens= from step"
@@ -194,6 +190,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         if not self._optimizers.accumulates:
             super().zero_grad(set_to_none)
             if self.peers is not None:
+                self.peers.skipped.count_zero_grad()
                 self.peers.reset_gradients()
 
     @contextmanager
@@ -332,9 +329,12 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """
         if self.site is not None:
             self.site.close()
+        if self.peers is not None:
+            self.peers.catch_up()
         with nullcontext() if self.peers is None else self.peers.taking_mean():
             self.eval()
             Mean(self.strategy, copies)
+        self._optimizers.expect_steps()
 
     @contextmanager
     def averaged(self, *copies: Copy) -> Iterator[None]:
@@ -348,6 +348,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
             *copies: Modules or lists of tensors outside the model that are averaged too, such as a
                 moving average of the weights.
         """
+        if self.peers is not None:
+            self.peers.catch_up()
         with self._optimizers.evaluating(), self.no_sync():
             outer, mean = self._mean, Mean(self.strategy, copies)
             self._mean = outer or mean

@@ -59,10 +59,11 @@ class UserOptimizers:
         self._exchanged: dict[Tensor, dict[str, Any]] | None = None  # inside of `exchanging`
         self._trains_later: bool | None = None  # inside of `evaluating`: the mode after that
         self.are_stepped_by_loop = False  # whether they have taken their step before `step_model`
+        self.refuses_steps = True  # False for a trainer, which routes its steps itself
         bypass.watch(self._optimizers)
 
     def expect_steps(self) -> None:
-        """Disable the warning that the loop steps its original optimizer, not the wrapped one."""
+        """Let the loop step its original optimizers, until the next `step_model`."""
         bypass.stop_watching(self._optimizers)
 
     @property
@@ -128,8 +129,12 @@ class UserOptimizers:
 
     def step_model(self) -> None:
         """Step the optimizers on the model's parameters, without touching the flat copy."""
-        for optimizer in () if self.are_stepped_by_loop else self._given:
-            self.collectives.step(optimizer)
+        if not self.are_stepped_by_loop:
+            self.expect_steps()
+            for optimizer in self._given:
+                self.collectives.step(optimizer)
+            if self.refuses_steps:
+                bypass.watch(self._optimizers, while_alive=self)
         if self.after_first_step is not None:
             check, self.after_first_step = self.after_first_step, None
             check(self.state)

@@ -10,7 +10,7 @@ from torch import nn
 
 from decentral.errors import UserError, require_attribute
 from decentral.wrapper.optimizer import AveragingOptimizer
-from decentral.wrapper.peers.uneven_inputs import only_averages_models
+from decentral.wrapper.peers.skipped_steps import only_averages_models
 
 
 def is_a(obj: Any, name: str) -> bool:

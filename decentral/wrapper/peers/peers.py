@@ -43,6 +43,7 @@ from decentral.wrapper.peers.deferred_send import DeferredSend
 from decentral.wrapper.peers.mean_gradient import MeanGradient
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
+from decentral.wrapper.peers.skipped_steps import SkippedSteps, only_averages_models
 
 T = TypeVar("T")
 ACCUMULATING_STEPS = 3  # before the advice to use `no_sync`; one may follow a skipped batch
@@ -77,6 +78,8 @@ class Peers(Strategy):
         self._deferred = DeferredSend(model.module)
         self._has_reported_replacement = False
         self._timer = StepTimer(algorithm.rule.delay)
+        can_idle = only_averages_models(algorithm) and not algorithm.rule.overlaps
+        self.skipped = SkippedSteps(model, can_idle and self.has_one_group and comm.n > 1)
         self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
         # If one of these returns True, `backward` leaves the gradients local.
         self.defers_average: dict[str, Callable[[], bool]] = {}
@@ -235,6 +238,7 @@ class Peers(Strategy):
         """
         self._notice_replaced_weights()
         self._follow_changes()
+        self.skipped.count_step()
         if self._announce_batch is not None:
             self._announce_batch()
 
@@ -310,8 +314,10 @@ class Peers(Strategy):
         In a step without an exchange, only the processes of this worker are considered.
         """
         flag = torch.tensor(float(found_inf), device=self.model.parameters.device)
-        combine = self.replica_groups.sum if self._is_alone_in_step() else self.mean_of_all
-        return bool(combine(flag) > 0)
+        if self._is_alone_in_step():
+            return bool(self.replica_groups.sum(flag) > 0)
+        self.skipped.announce_exchange(self.steps)
+        return bool(self.mean_of_all(flag) > 0)
 
     def _is_alone_in_step(self) -> bool:
         """Return whether other workers exist but the next step has no exchange with them."""
@@ -351,6 +357,9 @@ class Peers(Strategy):
         replica = self.replica
         rule = self.algorithm.rule
         self.comm.start_deferred()
+        exchanges = self.exchanges(segment)
+        if exchanges:
+            self.skipped.announce_exchange(step)
         if segment.global_average and self.algorithm.outer is not None:
             self._restart_outer_if_replaced()
         if skips:
@@ -359,7 +368,7 @@ class Peers(Strategy):
             self._prepare_mean_gradient()
         if type(replica.rule_at(step)).step is Parallel.step and not skips:
             self._step_with_mean_gradient(step)
-        elif not self.exchanges(segment):  # without a copy of the model
+        elif not exchanges:  # without a copy of the model
             with replica.following_recipe(step):
                 if not skips:
                     self.optimizers.step_model()
@@ -453,6 +462,7 @@ class Peers(Strategy):
         if not model.has_changed(self.optimizers.param_groups):
             return
         now = trained_parameters(model.module, self.optimizers.param_groups)
+        self.catch_up()
         if old.overlap is not None and old.overlap.is_busy:
             self.comm.start_deferred()
             old.overlap.send(old.models(), self.steps)  # after a resume
@@ -468,6 +478,7 @@ class Peers(Strategy):
         self.together("parameters", lambda: make_equal(trained, new, self.comm, model, self.steps))
         parts = parts_by_parameter(old, model)
         model.average_only(now)
+        self.skipped.watch(model)
         self.method.renew_replica(self.comm)
         self.method.replaced.accept()
         self._watch_gradients()
@@ -501,6 +512,20 @@ class Peers(Strategy):
         if not (self._uses_scaler and self._any_overflows(False)):
             self.run_step(self.next_segment(), skips=True)
 
+    @torch.no_grad()
+    def catch_up(self) -> None:
+        """Take an idle step for each step that the loop has skipped on this worker only.
+
+        All workers must call this, and then make a collective call.
+        """
+        can_idle = not (self.is_new or self.replica.is_warmup(self.steps) or self._announce_batch)
+        if self.skipped.announce_call(self.steps) and can_idle:
+            self.check_ready()
+            while self.steps < self.skipped.steps_of_others(self.steps, self.timeout_s):
+                self._notice_replaced_weights()
+                self.idle()
+        self.skipped.reset()
+
     @contextmanager
     def uneven_inputs(self, announce_batch: Callable[[], None]) -> Iterator[None]:
         """Allow unequal numbers of batches per worker within a block, for `optimizer.join()`.
@@ -532,6 +557,7 @@ class Peers(Strategy):
     @torch.no_grad()
     def consensus_distance(self) -> float:
         """Return the root mean square distance of the workers' models from their mean."""
+        self.catch_up()
         self.model.gather()
 
         def measure() -> float:

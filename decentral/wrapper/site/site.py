@@ -329,6 +329,7 @@ class SiteStrategy(Strategy):
             return
         self._contribute_all()
         self._is_closed = True
+        self.optimizers.expect_steps()
         threads = self._threads
         deadline = REAL_TIME.now() + self._over.patience_s
         if threads is not None:

@@ -113,6 +113,8 @@ class Training:
                 clear_method_state(optimizer)
             self.optimizer = arguments.wrap(model, optimizers, steps)
         self.strategy = strategy = self.optimizer.strategy
+        strategy.optimizers.refuses_steps = False
+        strategy.optimizers.expect_steps()
         self.site = self.optimizer.site
         self.has_others = len(strategy.replica_groups.workers) > 1
         if folder is not None and has_workers:
