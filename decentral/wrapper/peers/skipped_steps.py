@@ -32,14 +32,16 @@ class Progress(NamedTuple):
     Attributes:
         calls: The number of such calls, including the one that the worker is in.
         exchanges: The number of exchanges, including the one that the worker is in.
-        steps: The number of steps, including the one that the worker is in.
+        steps: The number of completed steps.
         passes: The number of passes of the loop since the previous call.
+        is_exchanging: Whether the worker is about to exchange in its next step.
     """
 
     calls: int
     exchanges: int
     steps: int
     passes: int
+    is_exchanging: bool
 
 
 class SkippedSteps:
@@ -95,7 +97,7 @@ class SkippedSteps:
     def announce_exchange(self, step: int) -> None:
         """Publish that this worker is about to wait for the others in `step`."""
         self._exchanges += 1
-        self._publish(step + 1)
+        self._publish(step, is_exchanging=True)
 
     def announce_call(self, steps: int) -> bool:
         """Publish that this worker makes a call after `steps`. Return whether it may be behind."""
@@ -126,7 +128,7 @@ class SkippedSteps:
                 if worker.calls < self._calls and worker.exchanges <= self._exchanges
             ]
             if not late:
-                return max(worker.steps for worker in workers if worker.passes <= self._passes)
+                return max(self._target(each) for each in workers if each.passes <= self._passes)
             if time.monotonic() > end:
                 reason = (
                     f"worker {late[0]} has not arrived within timeout_s={timeout_s:g}; call"
@@ -136,8 +138,13 @@ class SkippedSteps:
             time.sleep(pause_s)
             pause_s = min(2 * pause_s, 0.05)
 
-    def _publish(self, steps: int) -> None:
+    def _target(self, worker: Progress) -> int:
+        """Return the steps of `worker`, including one in which it waits for this worker."""
+        is_waiting = worker.is_exchanging and worker.exchanges > self._exchanges
+        return worker.steps + is_waiting
+
+    def _publish(self, steps: int, is_exchanging: bool = False) -> None:
         if self._is_enabled:
-            progress = Progress(self._calls, self._exchanges, steps, self._passes)
+            progress = Progress(self._calls, self._exchanges, steps, self._passes, is_exchanging)
             with suppress(RuntimeError):  # if the store's host has ended, the exchange reports it
                 self._store.set(self._keys[self._number], json.dumps(progress))
