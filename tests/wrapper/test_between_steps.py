@@ -5,6 +5,7 @@ import pickle
 import subprocess
 import sys
 import warnings
+from itertools import product
 from unittest import TestCase
 
 import pytest
@@ -99,21 +100,60 @@ def warned(rank):
     model[0].weight.data[:, ::2] = 0
     with TestCase().assertLogs("decentral", "WARNING") as logs:
         train(model, optimizer, 2)
-        model, optimizer = wrapped({"algorithm": "scaffold", "period": 4})
-        train(model, optimizer, 2)
-        WAYS[2](model, network(1))
-        train(model, optimizer, 2)
-    WAYS[0](model, network(2))
-    with pytest.raises(decentral.UserError, match="restart"):
-        train(model, optimizer, 1)
     return logs.output
 
 
-def test_what_cannot_be_right_is_reported():
-    for pruned, exact, replaced in run_on_ranks(3, warned):
+def test_pruning_with_bits_is_reported():
+    for pruned, exact in run_on_ranks(3, warned):
         assert "whole model despite bits" in exact
         assert "0.weight looks pruned" in pruned
-        assert "before step 3" in replaced
+
+
+WITH_STATE = (
+    {"algorithm": "scaffold", "period": 4},
+    {"algorithm": "gradient_tracking", "topology": "ring"},
+    {"algorithm": "streaming_diloco", "period": 4, "fragments": 2, "delay": 1},
+)
+
+
+def refused(rank):
+    for options in WITH_STATE:
+        for way in WAYS:
+            model, optimizer = wrapped(options)
+            train(model, optimizer, 2)
+            way(model, network(1))
+            with pytest.raises(decentral.UserError, match="restart"):
+                train(model, optimizer, 1)
+            optimizer.restart()
+            assert train(model, optimizer, 9).dist(weights(network(1))) < 0.01
+
+
+def test_a_method_with_a_state_needs_a_restart_after_weights_are_replaced():
+    run_on_ranks(3, refused)
+
+
+def constrained(rank):
+    for options, edit in product(WITH_STATE, ("clamp", "sam", "decay")):
+        dtype = torch.bfloat16 if edit == "sam" else torch.float32
+        model, optimizer = wrapped(options, network().to(dtype))
+        for step in range(10):
+            optimizer.param_groups[0]["lr"] = lr = 1e-3 * step
+            optimizer.zero_grad()
+            torch.manual_seed(10 * step + rank)
+            model(torch.randn(8, 32, dtype=dtype)).square().mean().backward()
+            for p in model.parameters() if edit == "sam" else ():
+                p.data.add_(p.grad.sign(), alpha=0.05).sub_(p.grad.sign(), alpha=0.05)
+            optimizer.step()
+            for p in model.parameters():
+                if edit == "clamp":
+                    p.data.clamp_(-0.01, 0.01)
+                if edit == "decay":
+                    p.data.mul_(1 - 0.01 * lr)
+        optimizer.average()
+
+
+def test_clamping_sam_and_decay_need_no_restart_if_the_learning_rate_rises_from_zero():
+    run_on_ranks(3, constrained)
 
 
 def editing(rank):

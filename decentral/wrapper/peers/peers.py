@@ -26,7 +26,7 @@ from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
-from decentral.utils.messages import say, warn
+from decentral.utils.messages import say
 from decentral.wrapper.core.backward import BackwardHooks, unwatch
 from decentral.wrapper.core.checks import (
     check_arguments,
@@ -255,6 +255,8 @@ class Peers(Strategy):
         replaced, loaded = self.method.replaced, self._loaded_weights
         if self.optimizers.are_stepped_by_loop:  # any change may be the loop's step
             replaced.forget()
+        if self.steps == 1 and not self.algorithm.rule.plain_average:
+            replaced.forget()  # a constraint, such as clamping, may move the initial weights far
         if self._depends_on_weights and not self.is_new:
             replaced.before_step()
             if not self.algorithm.rule.plain_average:
@@ -268,13 +270,12 @@ class Peers(Strategy):
             replaced.warn_of_pruning()
         if is_replaced and not self.algorithm.rule.plain_average:
             replaced.found.zero_()
-            warn(
-                "Weights were replaced before step %d, but the state of %s belongs to the old ones."
-                " Call optimizer.restart() on all workers after such a change.",
-                self.steps + 1,
-                self.algorithm.name,
+            raise UserError(
+                f"weights were replaced before step {self.steps + 1}, but the state of"
+                f" {self.algorithm.name} belongs to the old ones; call optimizer.restart() on all"
+                " workers after such a change"
             )
-        elif is_replaced and self.algorithm.bits and not self._has_reported_replacement:
+        if is_replaced and self.algorithm.bits and not self._has_reported_replacement:
             self._has_reported_replacement = True
             say(
                 "Weights were replaced. After each such change, one global average sends the whole"

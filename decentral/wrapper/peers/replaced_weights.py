@@ -33,6 +33,8 @@ class ReplacedWeights:
         self._on_host = torch.zeros((), dtype=torch.bool, pin_memory=self.found.is_cuda)
         self._has_warned = False
         self._step_size = torch.zeros((), device=model.parameters.device)
+        # SAM adds and subtracts a perturbation, which leaves rounding errors in 16-bit weights.
+        self._rounding = max(1e-5, *(4 * torch.finfo(p.dtype).eps for p in model.named.values()))
         self._addresses: list[int] = []
         self._views: list[Tensor] = []
         self._lengths: list[int] = []
@@ -42,10 +44,11 @@ class ReplacedWeights:
     def before_step(self) -> None:
         """Set `found` if the weights have been replaced since `after_step`."""
         last, now = self._sample()
-        is_changed = ~torch.isclose(now, last)
+        is_changed = ~torch.isclose(now, last, rtol=self._rounding)
         counts = torch.zeros_like(self._sizes).index_add_(0, self._owners, is_changed.long())
         change = ((now - last) * (counts > MIN_CHANGED * self._sizes)[self._owners]).norm()
-        self.found |= change > torch.minimum(MAX_STEPS * self._step_size, MAX_SHARE * now.norm())
+        limit = torch.minimum(MAX_STEPS * self._step_size, MAX_SHARE * now.norm())
+        self.found |= change > torch.maximum(limit, self._step_size)  # clamping may undo a step
 
     def after_step(self) -> None:
         """Accept the change since `before_step` as the method's own."""
