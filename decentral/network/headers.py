@@ -22,7 +22,7 @@ Partners = Literal["neighbours", "group", "everyone"]  # who takes part in an ex
 PURPOSES = {
     "wrap": "calls wrap()",
     "step": "takes its next step",
-    "gradients": "calls average_gradients()",
+    "gradients": "averages gradients, in backward() or average_gradients()",
     "averaged": "averages the model, by averaged() or average()",
     "distance": "calls consensus_distance()",
     "evaluation": "evaluates the model",
@@ -76,6 +76,11 @@ class Header(NamedTuple):
             remedy = (
                 "Workers run out of batches at different steps, so call averaged(), save() and the"
                 " like after the block"
+            )
+        elif "gradients" in purposes:
+            remedy += (
+                ". All workers must call backward() equally often, except inside"
+                " `with optimizer.no_sync():`"
             )
         raise UserError(
             "all workers must average at the same step and for the same purpose, but"
