@@ -324,6 +324,24 @@ def test_retries_and_skips_of_all_workers_add_no_steps(method):
         assert run_on_ranks(3, pass_without_steps, ranks, method) == expected
 
 
+def unfreeze_after_a_skip(rank):
+    model, optimizer = start("gossip_pga", **METHODS["gossip_pga"])
+    for batch in range(8):
+        if batch == 4:
+            model.scale = torch.nn.Parameter(torch.ones(1, dtype=torch.float64))
+            optimizer.add_param_group({"params": [model.scale]})
+        optimizer.zero_grad()
+        (model.weight - rank).square().sum().backward()
+        if (rank, batch) not in ((1, 2), (0, 6)):
+            optimizer.step()
+    optimizer.average()
+    return optimizer.steps
+
+
+def test_a_worker_catches_up_before_the_trained_parameters_change():
+    assert run_on_ranks(2, unfreeze_after_a_skip) == [8, 8]
+
+
 def skip_with_scaler(rank):
     """One worker skips the fourth batch, in which the other has an overflow."""
     model, optimizer = start("local_sgd", period=4)
