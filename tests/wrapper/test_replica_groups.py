@@ -194,7 +194,8 @@ def test_unequal_workers_exchange_the_parts_of_the_smallest():
 def differ(rank):
     """What is said on each process if the first worker averages while the second takes a step."""
     loop = Loop(rank, "unequal", "local_sgd", {"period": 2}).train(0, 3)
-    loop.backward(3)
+    if loop.worker:
+        loop.backward(3)
     with pytest.raises(decentral.UserError) as error:
         (loop.optimizer.step if loop.worker else loop.optimizer.average)()
     return str(error.value)
@@ -205,6 +206,20 @@ def test_an_error_in_an_exchange_is_raised_on_all_processes():
     assert "worker 1 takes its next step" in first
     assert "worker 0 averages the model" in second
     assert "another process of this worker has failed" in idle
+
+
+def skip_last_batch(rank, worker):
+    loop = Loop(rank, "unequal", "local_sgd", {"period": 2}).train(0, 3)
+    loop.backward(3)
+    if loop.worker != worker:
+        loop.optimizer.step()
+    loop.optimizer.average()
+    return loop.optimizer.steps
+
+
+@pytest.mark.parametrize("worker", [0, 1])
+def test_all_processes_of_a_worker_catch_up_on_a_skipped_step(worker):
+    assert run_on_ranks(3, skip_last_batch, worker) == [4] * 3
 
 
 def shared_by_columns(rank):
