@@ -83,8 +83,9 @@ def export(url: str, out: Path, number: int | None = None) -> None:
     elif missing:
         warn(
             f"the file lacks the buffers {first_few(missing, MAX_NAMES)}, which the bucket does"
-            " not have for this round; sites of decentral 0.14 and earlier store none. If training"
-            " changes them, the model is wrong without them: save model.state_dict() at a site"
+            ' not have for this round, as with buffers="local" or sites of decentral 0.14. If'
+            " training changes them, the model is wrong without them: save model.state_dict() at"
+            " a site"
         )
 
 

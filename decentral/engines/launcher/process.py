@@ -2,6 +2,8 @@
 
 from typing import Any
 
+import torch
+
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.shipping import Shipped
 from decentral.engines.launcher.worker import Worker
@@ -17,7 +19,9 @@ def train(process: ProcessActor, shipped: Shipped) -> Any:
     """
     function, request = shipped.unpickle()
     config = request.config
-    seed_generators(int(hash64(config.seed, process.number)), process.device)
+    seed_generators(int(hash64(config.seed, process.number, process.place.process)))
+    # The processes of a worker share torch's seed, so that they build the same model.
+    torch.manual_seed(int(hash64(config.seed, process.number)))
     channel, rendezvous = process.connect()
     processes = config.ray.processes(config.workers)
     launched = Launched.current = Launched(process.number, processes, channel, rendezvous)

@@ -98,7 +98,7 @@ class SharedBuffers:
         self.changed = {name: self._mean(name, sent) for name in names} if sent else None
 
     def restore(self, number: int) -> None:
-        """Download the newest buffers from before round `number`, or note that there are none."""
+        """Download the buffers from before round `number`, or note that they are unknown."""
         files = self.files
         self.changed = {} if number == 0 else None
         models = files.models()
@@ -112,7 +112,7 @@ class SharedBuffers:
                 if closed is None or closed.back_to is not None:
                     return
                 self.average(closed)
-                if self.changed is not None:
+                if closed.counted:  # earlier buffers would not fit the parameters
                     return
 
     def _mean(self, name: str, sent: list[tuple[float, Tensors]]) -> Tensor:

@@ -50,7 +50,11 @@ class Reducer:
         self._local: LocalExchanges | None = None
         self._earlier_means: EarlierMeans | None = None
         self._bases: dict[Tensor, Tensor] = {}  # by parameter, during a backward pass
-        self._parameters: list[Tensor] = [p for p in ddp.parameters() if p.requires_grad]
+        self._parameters: list[Tensor] = [
+            parameter
+            for name, parameter in ddp.module.named_parameters()
+            if parameter.requires_grad and name not in ddp.parameters_to_ignore
+        ]
         self._pruned: set[Tensor] | None = None  # found in the first backward pass
         self._weight = 1.0  # of this machine, relative to the average machine
         self._machines = 1

@@ -55,7 +55,7 @@ class BackwardHooks:
             # DDP and FSDP within a worker complete their gradients in callbacks too, which they
             # may queue after this one. A callback that is queued by a callback runs after those.
             queue = Variable._execution_engine.queue_callback
-            queue(partial(queue, self._end))
+            queue(partial(queue, torch.compiler.disable(self._end)))
 
     def count(self) -> None:
         """End a pass at its last gradient, since compiled autograd runs no queued callbacks."""
@@ -63,7 +63,6 @@ class BackwardHooks:
         if self._arrived == sum(parameter.requires_grad for parameter in self._parameters):
             self._end()
 
-    @torch.compiler.disable
     def _end(self) -> None:
         """Call `on_end`, unless the pass is part of another, as with reentrant checkpointing."""
         outer = torch._C._current_autograd_node()

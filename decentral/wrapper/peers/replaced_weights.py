@@ -58,6 +58,12 @@ class ReplacedWeights:
         """Accept the current weights."""
         self._sample()
 
+    def are_unchanged(self) -> bool:
+        """Return whether the sampled weights are exactly those that were last accepted."""
+        last, now = self._sample()
+        self._last = last
+        return torch.equal(last, now)
+
     def peek(self) -> bool:
         """Return `found`. On a GPU it is that of an earlier call, so the host need not wait."""
         return bool(self._on_host.copy_(self.found, non_blocking=True))

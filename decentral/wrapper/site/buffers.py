@@ -14,9 +14,11 @@ from decentral.wrapper.bucket.model_file import state_dict_key
 class SiteBuffers:
     """The persistent buffers of `module`, by their keys in its state_dict.
 
+    If `averages` is False, no buffer leaves the site.
+
     Attributes:
         names: The keys of all persistent buffers.
-        is_averaged: Whether the model takes the common values. Otherwise they are only exported.
+        is_averaged: Whether the model takes the common values. Integers are only exported.
         common: The buffers of the common model, as of the last round that the site has applied.
 
     Raises:
@@ -35,7 +37,8 @@ class SiteBuffers:
         self._copy: Tensors | None = None
         buffers = self._tensors()
         self.is_averaged = averages and any(t.is_floating_point() for t in buffers.values())
-        if not all(map(_can_store, buffers.values())) or size_of(buffers) > MAX_BYTES:
+        fits = all(map(_can_store, buffers.values())) and size_of(buffers) <= MAX_BYTES
+        if not (averages and fits):
             self._places = {}
             if self.is_averaged:
                 raise UserError(

@@ -5,7 +5,7 @@ does this alone, on a copy of the weights, because the process group may be dest
 """
 
 import atexit
-import concurrent.futures.thread  # noqa: F401  (its exit hook must be registered first, to run last)
+import importlib
 import os
 import sys
 import threading
@@ -125,5 +125,7 @@ def _at_exit(is_last_call: bool) -> None:
 
 # Storage clients need threads and executors, which work in the first hook but not in `atexit`.
 # However, only `atexit` runs after a loop in another thread has ended.
-threading._register_atexit(_at_exit, False)  # pyright: ignore[reportAttributeAccessIssue]
+with suppress(RuntimeError):  # the main thread has ended already
+    importlib.import_module("concurrent.futures.thread")  # its hook must come first, to run last
+    threading._register_atexit(_at_exit, False)  # pyright: ignore[reportAttributeAccessIssue]
 atexit.register(_at_exit, True)

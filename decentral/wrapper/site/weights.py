@@ -12,6 +12,7 @@ from torch.distributed.tensor import DTensor
 
 from decentral.training.model.flat_model import local
 from decentral.wrapper.core.model import UserModel, fingerprint
+from decentral.wrapper.peers.replaced_weights import ReplacedWeights
 
 
 class SiteWeights:
@@ -22,15 +23,18 @@ class SiteWeights:
         self._tensors: list[Tensor] = []
         self._stops: list[int] = []
         self._trained: list[tuple[int, torch.dtype]] | None = None
+        self._sample = ReplacedWeights(model)  # shows writes through `.data`, unlike versions
 
     @property
     def is_trained(self) -> bool:
         """Whether the weights are the result of a complete step, and were not modified since."""
-        return self._trained == self._versions()
+        return self._trained == self._versions() and self._sample.are_unchanged()
 
     @is_trained.setter
     def is_trained(self, is_trained: bool) -> None:
         self._trained = self._versions() if is_trained else None
+        if is_trained:
+            self._sample.accept()
 
     def _versions(self) -> list[tuple[int, torch.dtype]]:
         return [(p._version, p.dtype) for p in self._model.named.values()]

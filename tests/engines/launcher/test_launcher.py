@@ -931,6 +931,16 @@ def test_the_seed_reaches_numpy_and_random(launch):
     assert not {*first} & {*second}
 
 
+def test_the_processes_of_a_worker_draw_different_numbers_with_numpy(launch):
+    def draws(worker):
+        found = [None, None]
+        torch.distributed.all_gather_object(found, (np.random.rand(), random.random()))
+        return found
+
+    ((first, second),) = launch(draws, 1, processes_per_worker=2)
+    assert not {*first} & {*second}
+
+
 def evaluate_first(worker, steps=8, folder=None):
     """Return the weight in `averaged` before the loop, and the last. Worker 1 dies if `folder`."""
     model = nn.Linear(1, 1, bias=False)

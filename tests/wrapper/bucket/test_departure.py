@@ -58,7 +58,7 @@ def test_a_normal_exit_contributes_the_last_steps(processes, end, steps, tmp_pat
     assert exported_weight(tmp_path) == steps
 
 
-@pytest.mark.parametrize("after", ["evaluates", "overwrites", "lacks its quorum"])
+@pytest.mark.parametrize("after", ["evaluates", "overwrites", "edits .data", "lacks its quorum"])
 def test_a_dropped_site_contributes_only_what_it_has_trained(after, tmp_path, caplog):
     model = nn.Linear(1, 1, bias=False)
     nn.init.zeros_(model.weight)
@@ -74,6 +74,8 @@ def test_a_dropped_site_contributes_only_what_it_has_trained(after, tmp_path, ca
         assert model.weight.item() == 0
     if after == "overwrites":
         nn.init.constant_(model.weight, 7)
+    if after == "edits .data":
+        model.weight.data.fill_(7)
     departure = optimizer.site._departure
     del optimizer, own
     gc.collect()

@@ -64,12 +64,19 @@ def two_sites(buffers):
     return first, second
 
 
-@pytest.mark.parametrize(("buffers", "at_sites"), [("average", [7, 7, 7]), ("local", [8, 4, 0])])
-def test_export_has_the_weighted_mean_of_the_buffers(buffers, at_sites, caplog):
-    first, second = two_sites(buffers)
-    late = Site(buffers, period=3)
+def test_local_buffers_stay_at_their_sites(caplog):
+    first, second = two_sites("local")
+    assert [first.mean, second.mean] == [8, 4]
+    assert not [*Path("run").rglob("buffers.safetensors")]
+    assert "running_mean" not in exported()
+    assert "lacks the buffers running_mean" in caplog.text
+
+
+def test_export_has_the_weighted_mean_of_the_buffers(caplog):
+    first, second = two_sites("average")
+    late = Site(period=3)
     late.optimizer.close()
-    assert [first.mean, second.mean, late.mean] == pytest.approx(at_sites)
+    assert [first.mean, second.mean, late.mean] == pytest.approx([7, 7, 7])
     late.model.load_state_dict(exported(), strict=True)
     assert (late.mean, late.model.num_batches_tracked) == (pytest.approx(7), 3)
     assert late.model.mask.tolist() == [0, -torch.inf]
@@ -87,7 +94,7 @@ def test_export_has_the_weighted_mean_of_the_buffers(buffers, at_sites, caplog):
     ids=["damaged", "shape", "dtype", "not finite"],
 )
 def test_invalid_buffers_of_a_site_are_left_out(content):
-    _, second = two_sites("local")
+    _, second = two_sites("average")
     for file in Path("run").glob("*/part-0/states/*/buffers.safetensors"):
         file.unlink()
     [file] = Path("run").glob(f"*/*/work/*/{second.optimizer.site.machine.id}/buffers.safetensors")
@@ -113,6 +120,12 @@ def test_export_names_buffers_that_only_older_sites_have_trained(caplog):
     Site().optimizer.close()
     assert "running_mean" not in exported()
     assert "lacks the buffers running_mean" in caplog.text
+
+
+def test_export_has_no_buffers_from_before_the_last_steps():
+    Site(period=1).train(1, 2).optimizer.close()
+    Site("local", period=1).train(3).optimizer.close()
+    assert "running_mean" not in exported()
 
 
 def means_in_a_site(rank, url):
