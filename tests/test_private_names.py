@@ -60,6 +60,7 @@ ALLOWED = {
     "wrapper/accelerated.py": "what an Accelerator saves",
     "wrapper/saving/state.py": "pytree",
     "wrapper/core/backward.py": "runs code at the end of a backward pass, as DDP and FSDP do",
+    "wrapper/peers/mean_gradient.py": "the version of a gradient",
     "wrapper/core/collectives.py": "counts the collectives of each group",
     "wrapper/core/ddp.py": "turns DDP off",
     "wrapper/core/replica_groups.py": "the names of process groups",

@@ -216,8 +216,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
     def average_gradients(self) -> None:
         """Replace each gradient by its mean over all workers, if the method averages gradients.
 
-        `backward()` already does so. Call this on all workers before you clip or read gradients
-        that you have assigned yourself, or have computed inside `no_sync`.
+        `backward()` already does so. Call this on all workers if you have assigned or changed the
+        gradients yourself, or have computed them inside `no_sync`, before you clip or read them.
         """
         if self.peers is not None:
             self.peers.average_gradients()
@@ -335,6 +335,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
             self.eval()
             Mean(self.strategy, copies)
         self._optimizers.expect_steps()
+        if self.peers is not None:
+            self.peers.ignore_backward()
 
     @contextmanager
     def averaged(self, *copies: Copy) -> Iterator[None]:

@@ -198,22 +198,36 @@ def test_accumulating_without_no_sync_adds_no_error_with_bits():
     assert max(errors.values()) < 1.3 * errors["no_sync"]
 
 
-def step_on_a_bad_batch(rank, passes):
+def step_on_a_bad_batch(rank, then):
     model, optimizer = wrapped()
     before = flat(model.parameters())
-    with mock.patch("decentral.training.recovery.warn") as warn:
-        for part in range(passes):
-            (loss_of(model, rank, part) * (torch.nan if (rank, part) == (1, 0) else 1)).backward()
+    with (
+        mock.patch("decentral.training.recovery.warn") as excluded,
+        mock.patch("decentral.wrapper.peers.mean_gradient.warn") as skipped,
+    ):
+        (loss_of(model, rank, 0) * (torch.nan if rank == 1 else 1)).backward()
+        if then == "accumulates":
+            loss_of(model, rank, 1).backward()
+        if then == "averages and clips":
+            optimizer.average_gradients()
+        if then.endswith("clips"):
+            nn.utils.clip_grad_norm_(model.parameters(), 1e9)
         optimizer.step()
-    return (before - flat(model.parameters())) / 0.1, warn.call_count
+    return (before - flat(model.parameters())) / 0.1, (excluded.call_count, skipped.call_count)
 
 
-@pytest.mark.parametrize("passes", [1, 2])
-def test_a_loop_that_steps_on_a_bad_batch_takes_the_mean_of_the_other_workers(passes):
-    results = run_on_ranks(3, step_on_a_bad_batch, passes)
-    for change, _ in results:
-        torch.testing.assert_close(change, mean_gradient([0], ranks=(0, 2)))
-    assert [warnings for _, warnings in results] == [0, 1, 0]
+@pytest.mark.parametrize("then", ["steps", "averages and clips"])
+def test_a_loop_that_steps_on_a_bad_batch_takes_the_mean_of_the_other_workers(then):
+    changes, warnings = zip(*run_on_ranks(3, step_on_a_bad_batch, then), strict=True)
+    torch.testing.assert_close(changes, (mean_gradient([0], ranks=(0, 2)),) * 3)
+    assert warnings == ((0, 0), (1, 0), (0, 0))
+
+
+@pytest.mark.parametrize("then", ["clips", "accumulates"])
+def test_a_loop_that_has_used_a_bad_gradient_skips_its_update(then):
+    changes, warnings = zip(*run_on_ranks(3, step_on_a_bad_batch, then), strict=True)
+    assert not flat(changes).any()
+    assert warnings == ((0, 1), (0, 0), (0, 0))
 
 
 def sparse_steps(rank, wraps):
@@ -247,14 +261,51 @@ def other_passes(rank):
     with optimizer.averaged():
         if rank == 0:
             loss_of(model, rank, 1).backward()
+    optimizer.average()
     if rank == 0:
-        loss_of(model.eval(), rank, 1).backward()
+        loss_of(model, rank, 1).backward()
     dist.barrier()
     return (before - flat(model.parameters())) / 0.1
 
 
 def test_assigned_gradients_are_averaged_and_an_evaluation_may_call_backward_alone():
     for change in run_on_ranks(2, other_passes):
+        torch.testing.assert_close(change, mean_gradient([0]))
+
+
+def changed_after_backward(rank, assigns):
+    model, optimizer = wrapped()
+    optimizer.average()
+    optimizer.zero_grad()
+    loss_of(model, rank, 0).backward()
+    first = flat(p.grad for p in model.parameters())
+    added = torch.autograd.grad(loss_of(model, rank, 1), [*model.parameters()])
+    for parameter, gradient in zip(model.parameters(), added, strict=True):
+        parameter.grad = parameter.grad + gradient if assigns else parameter.grad.add_(gradient)
+    if not assigns:
+        optimizer.average_gradients()
+    before = flat(model.parameters())
+    optimizer.step()
+    return first, (before - flat(model.parameters())) / 0.1
+
+
+@pytest.mark.parametrize("assigns", [False, True])
+def test_gradients_that_the_loop_adds_after_backward_are_averaged(assigns):
+    for found in run_on_ranks(2, changed_after_backward, assigns):
+        torch.testing.assert_close(found, (mean_gradient([0]), mean_gradient([0, 1])))
+
+
+def wrapped_twice(rank):
+    model, first = wrapped()
+    _, _second = wrapped(model)
+    before = flat(model.parameters())
+    loss_of(model, rank, 0).backward()
+    first.step()
+    return (before - flat(model.parameters())) / 0.1
+
+
+def test_two_wraps_may_share_parameters():
+    for change in run_on_ranks(2, wrapped_twice):
         torch.testing.assert_close(change, mean_gradient([0]))
 
 

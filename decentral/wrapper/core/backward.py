@@ -3,6 +3,7 @@
 import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -39,8 +40,13 @@ class BackwardHooks:
             if parameter.is_floating_point() or parameter.is_complex():
                 is_trained = parameter.requires_grad
                 parameter.requires_grad_(True)
-                _handles[parameter] = parameter.register_post_accumulate_grad_hook(self._hook)
+                handle = parameter.register_post_accumulate_grad_hook(self._hook)
+                _handles[parameter] = handle, self._hook
                 parameter.requires_grad_(is_trained)
+
+    def is_replaced_on(self, parameters: Iterable[Tensor]) -> bool:
+        """Return whether the hooks of another `wrap` watch one of `parameters`."""
+        return any(p in _handles and _handles[p][1] is not self._hook for p in parameters)
 
     def notice(self) -> None:
         """Report that the current pass changes gradients, and await its end."""
@@ -54,7 +60,7 @@ class BackwardHooks:
             self._arrived = 0
             # DDP and FSDP within a worker complete their gradients in callbacks too, which they
             # may queue after this one. A callback that is queued by a callback runs after those.
-            queue = Variable._execution_engine.queue_callback
+            queue: Any = Variable._execution_engine.queue_callback
             queue(partial(queue, torch.compiler.disable(self._end)))
 
     def count(self) -> None:
@@ -81,7 +87,8 @@ class BackwardHooks:
 def unwatch(parameters: Iterable[Tensor]) -> None:
     """Remove the hooks that any `BackwardHooks` has on `parameters`."""
     for parameter in parameters:
-        if (handle := _handles.pop(parameter, None)) is not None:
+        if parameter in _handles:
+            handle, _ = _handles.pop(parameter)
             handle.remove()
 
 

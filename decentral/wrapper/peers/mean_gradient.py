@@ -13,6 +13,7 @@ from decentral.training.measurements import sketch
 from decentral.training.model.flat_model import copy_tensors
 from decentral.training.synchronous import SynchronousReplica
 from decentral.training.unused_by_all import UnusedByAll
+from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 
@@ -33,10 +34,12 @@ class MeanGradient:
         self._is_quantized = is_quantized
         self._unused_by_all = UnusedByAll(model)
         self._is_sharded = any(isinstance(p, DTensor) for p in model.named.values())
+        self._written: dict[int, tuple[Tensor, int]] = {}  # each mean and its version, by its id
         self._last_mean: Tensor | None = None  # to which a further backward pass may add
         # The mean of the finite workers, while the model's gradients show that one is not finite.
         self._finite_mean: list[Tensor] | None = None
         self._not_finite: Any = None  # which worker that was, from `take_not_finite`
+        self._has_overflowed = False  # in this or an earlier backward pass of the step
 
     def average(self, replica: SynchronousReplica, in_place: bool) -> None:
         """Set each gradient to its mean. A gradient that is None on all workers stays None.
@@ -63,6 +66,25 @@ class MeanGradient:
         copy_tensors(shards, gradients)
         replica.has_mean_gradient = True
         self.averages += 1
+        self._note_gradients()
+
+    def _note_gradients(self) -> None:
+        self._written = {id(g): (g, g._version) for g in self._gradients()}
+
+    def _gradients(self) -> list[Tensor]:
+        return [p.grad for p in self._model.named.values() if p.grad is not None]
+
+    def release(self) -> None:
+        """Drop the references to the averaged gradients, which a backward pass now changes."""
+        self._written = {}
+
+    def are_replaced(self) -> bool:
+        """Return whether the loop has assigned another tensor to a `.grad` since the average."""
+        return any(id(g) not in self._written for g in self._gradients())
+
+    def are_changed(self) -> bool:
+        """Return whether the loop has replaced or modified a gradient since the average."""
+        return self.are_replaced() or any(g._version != v for g, v in self._written.values())
 
     def _flat_mean(self, replica: SynchronousReplica) -> Tensor:
         """Return the mean of the workers' flat gradients, [D]."""
@@ -120,29 +142,45 @@ class MeanGradient:
         if self._model.replica_groups.local_ranks[1:]:
             flag = torch.tensor(float(found), device=replica.x.device)
             found = bool(self._model.replica_groups.sum(flag) > 0)
+        self._finite_mean = None
         if found:
+            self._has_overflowed = True
             self._not_finite = replica.comm.take_not_finite()
             self._finite_mean = [values.clone() for values in self._values()]
             for values in self._values():
                 values.fill_(torch.nan)
-        elif self._finite_mean is not None and self._are_finite():  # the loop has reset them
-            self._finite_mean = None
+            self._note_gradients()
+
+    def hide_overflow(self, replica: SynchronousReplica) -> None:
+        """Undo `show_overflow`, unless the loop has changed the gradients since then."""
+        if self._finite_mean is not None and not self.are_changed():
+            copy_tensors(self._finite_mean, self._values())
+            self._note_gradients()
+            comm = replica.comm
+            comm.left_out, comm.masked, comm.not_finite = self._not_finite  # for `Repair`
+            self._has_overflowed = False
+        self._finite_mean = None
 
     def before_step(self, replica: SynchronousReplica) -> None:
-        """Continue with the mean of the finite workers, if the loop steps despite the NaN.
-
-        That mean lacks any later backward pass of the step.
-        """
-        finite, comm = self._finite_mean, replica.comm
-        if finite is None or self._are_finite():
+        """Keep the NaN of `show_overflow` from reaching the model, if the loop steps anyway."""
+        self.hide_overflow(replica)
+        if not self._has_overflowed or all(map(all_finite, self._values())):
             return
-        if [t.shape for t in finite] == [t.shape for t in self._values()]:
-            copy_tensors(finite, self._values())
-            comm.left_out, comm.masked, comm.not_finite = self._not_finite  # for `Repair`
+        # The mean of the finite workers would lack the loop's clipping, or its later passes.
+        for parameter in self._model.named.values():
+            parameter.grad = None
+        if self._model.replica_groups.is_first_process:
+            warn(
+                "A worker's gradient is not finite in step %d, so all workers skip this update."
+                " Check the data, the GPUs and the learning rate.",
+                replica.step + 1,
+            )
 
     def forget(self) -> None:
         """Forget the earlier means, because the loop has stepped or has reset the gradients."""
         self._last_mean = self._finite_mean = None
+        self._has_overflowed = False
+        self.release()
 
     def check_equal(self, replica: SynchronousReplica) -> None:
         """Raise UserError if the loop has made the averaged gradients differ between workers."""
@@ -165,6 +203,3 @@ class MeanGradient:
     def _values(self) -> list[Tensor]:
         """Return the numbers of each gradient, for changes in place."""
         return [g.values() if g.is_sparse else g for g in self._model.gradients()]
-
-    def _are_finite(self) -> bool:
-        return all(map(all_finite, self._values()))

@@ -34,7 +34,7 @@ from decentral.wrapper.core.checks import (
     find_different,
     have_same_gradients,
 )
-from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters, unwrapped
+from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
 from decentral.wrapper.core.state import State
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
@@ -86,7 +86,7 @@ class Peers(Strategy):
         self._backward = BackwardHooks(self._notice_backward, self._end_backward)
         # Whether the workers' gradients have differed. `launch` compares their batches instead.
         self._has_own_gradients = not self.has_one_group
-        self._trains_in_eval_mode = True  # until a step shows otherwise
+        self._is_watching = False
         self._accumulating_steps = 0  # consecutive steps with more than one average
         self._watch_gradients()
 
@@ -123,11 +123,18 @@ class Peers(Strategy):
         self.ignore_backward()
         is_quantized = self.algorithm.quantized_bits is not None
         self._mean_gradient = MeanGradient(self.model, self.optimizers, is_quantized)
-        if self.averages_gradients:
+        self.watch_again()
+
+    def watch_again(self) -> None:
+        """Undo `ignore_backward`, if the next step averages gradients."""
+        if self.averages_gradients and not self._is_watching:
             self._backward.watch(self._optimized())
+            self._is_watching = True
 
     def ignore_backward(self) -> None:
-        """Leave the gradients of all backward passes local, until the next `restart`."""
+        """Leave the gradients of all backward passes local, until `watch_again` or `restart`."""
+        self._is_watching = False
+        self.replica.has_mean_gradient = False
         unwatch(self._optimized())
 
     def _optimized(self) -> list[Tensor]:
@@ -136,20 +143,19 @@ class Peers(Strategy):
     def _notice_backward(self) -> None:
         # Averaging an accumulated sum again is correct: the mean of a mean is that mean.
         self.replica.has_mean_gradient = False
+        self._mean_gradient.release()
 
     def _end_backward(self) -> None:
-        """Average the gradients, unless the loop accumulates them or only evaluates the model."""
-        evaluates = not (unwrapped(self.model.module).training or self._trains_in_eval_mode)
-        if evaluates or any(defers() for defers in self.defers_average.values()):
-            return
-        if dist.is_initialized():
-            self.average_gradients(in_place=True)
+        """Average the gradients, unless the loop accumulates them."""
+        is_deferred = any(defers() for defers in self.defers_average.values())
+        if dist.is_initialized() and not (is_deferred or self.replica.has_mean_gradient):
+            self.average_gradients(in_backward=True)
 
     @torch.no_grad()
-    def average_gradients(self, in_place: bool = False) -> None:
+    def average_gradients(self, in_backward: bool = False) -> None:
         """Replace each gradient by its mean over all workers, if the method averages gradients.
 
-        `in_place` says that the tensors in `.grad` are those of `backward`.
+        `in_backward` says that this ends a backward pass, and is no call by the loop.
         """
         if not self.averages_gradients or self.optimizers.accumulates or self.comm.n == 1:
             return
@@ -158,7 +164,8 @@ class Peers(Strategy):
         averaged = {*self.model.named.values()}
         if any(p.grad is not None and p not in averaged for p in self._optimized()):
             self._follow_changes()
-        if self.replica.has_mean_gradient:
+        if self.replica.has_mean_gradient and not self._mean_gradient.are_changed():
+            self._mean_gradient.hide_overflow(self.replica)
             return
         if self._announce_batch is not None:
             self._announce_batch()
@@ -166,13 +173,17 @@ class Peers(Strategy):
         with self.comm.doing("gradients"):
             if self.is_new and not self._has_own_gradients:
                 self._has_own_gradients = not have_same_gradients(self.model, self.comm)
-            self._mean_gradient.average(self.replica, in_place)
-        self._mean_gradient.show_overflow(self.replica)
+            self._mean_gradient.average(self.replica, in_place=in_backward)
+        if in_backward:
+            self._mean_gradient.show_overflow(self.replica)
 
     def reset_gradients(self) -> None:
         """Record that the loop has reset the gradients."""
         self.replica.has_mean_gradient = False
         self._mean_gradient.forget()
+        if self.averages_gradients:
+            self.comm.take_not_finite()  # of the discarded gradient
+        self.watch_again()
 
     def _prepare_mean_gradient(self) -> None:
         """Ensure that the model has the mean gradient, for the step that follows."""
@@ -180,14 +191,13 @@ class Peers(Strategy):
         replica.step = self.steps
         if self.comm.n == 1:
             replica.has_mean_gradient = True
-        elif not replica.has_mean_gradient:
+        elif not replica.has_mean_gradient or mean.are_replaced():
             mean.average(replica, in_place=False)
         elif self.steps == 0 or (self.has_one_group and not self._has_stepped):
             mean.check_equal(replica)
         mean.before_step(replica)
         mean.forget()
         self.model.begin_step()
-        self._trains_in_eval_mode = not unwrapped(self.model.module).training
         if self._accumulating_steps < ACCUMULATING_STEPS:
             self._accumulating_steps = self._accumulating_steps + 1 if mean.averages > 1 else 0
             is_due = self._accumulating_steps == ACCUMULATING_STEPS
@@ -228,6 +238,7 @@ class Peers(Strategy):
             )
         check_arguments(self.algorithm, loss, self.optimizers.param_groups)
         self._deferred.after_gradient(self.comm)
+        self.watch_again()
         self._prepare_step()
         self.model.begin_step()
 
@@ -328,7 +339,8 @@ class Peers(Strategy):
 
     def _begin_run(self) -> None:
         """Compare the workers' first weights and gradients, and reset the method's state."""
-        check_first_step(self.model, self.comm, self._has_own_gradients)
+        is_shared = self._backward.is_replaced_on(self._optimized())  # that wrap has averaged
+        check_first_step(self.model, self.comm, self._has_own_gradients or is_shared)
         self._reset_method()
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:

@@ -270,7 +270,7 @@ class Training:
                 self.site.set_model(present)
         # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
         self._mean = None
-        if self.optimizer.peers is not None:
+        if self.optimizer.peers is not None:  # also if `average` was not needed
             self.optimizer.peers.ignore_backward()
 
 
