@@ -52,7 +52,9 @@ def follow_accelerators(optimizer: AveragingOptimizer, given: list[Any]) -> None
                 accelerator.decentral_workers = Workers(accelerator)
             if accelerator.decentral_workers is not None:
                 state = accelerator.gradient_state  # all Accelerators of a process share it
-                peers.defers_average["accelerate"] = lambda state=state: not state.sync_gradients
+                peers.gradients.deferrals["accelerate"] = lambda state=state: (
+                    not state.sync_gradients
+                )
                 accelerator.decentral_workers.follow(optimizer)
 
 

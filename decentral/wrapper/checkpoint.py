@@ -360,7 +360,7 @@ def load_source(source: Source, model: nn.Module, peers: Peers) -> dict[str, Any
         peers.comm.continue_from(0)  # discard the byte count loaded from another worker
     if not is_new and process < processes:
         set_random_state(rest["random"])
-    for name, state in sorted(rest["others"].items()) if peers.averages_gradients else ():
+    for name, state in sorted(rest["others"].items()) if peers.gradients.is_due else ():
         # Scaled gradients are averaged, so all workers need the same state of a GradScaler.
         if isinstance(state, Mapping) and "growth_interval" in state:
             rest["others"][name] = peers.comm.share(state, 0, peers.steps)

@@ -307,7 +307,7 @@ class ElasticPeers(Peers):
         self.comm = comm
         self.model.replica_groups = self._replica_groups_of(assignment)
         self._is_due = False
-        self.watch_again()  # as a new worker does
+        self.gradients.watch()  # as a new worker does
         if self.method.pace is not None:
             self.method.pace = MeasuredPace(comm, self.replica_groups, self.replica.x.device)
 

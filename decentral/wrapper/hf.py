@@ -127,7 +127,7 @@ class Average(TrainerCallback):
         step that averages gradients keeps the trainer's setting, and so equals a step under DDP.
         """
         peers = self._training.optimizer.peers
-        if peers is not None and peers.averages_gradients:
+        if peers is not None and peers.gradients.is_due:
             return call(*more, **named)
         args = self._trainer.args
         before = args.average_tokens_across_devices

@@ -101,13 +101,13 @@ class AveragingOptimizer(torch.optim.Optimizer):
         All workers must call this.
         """
         ddp = DataParallel(self.strategy.model.module, self.strategy.replica_groups)
-        ddp.confine(self.peers is not None and self.peers.averages_gradients)
+        ddp.confine(self.peers is not None and self.peers.gradients.is_due)
         self._follow_ddp(ddp)
 
     def _follow_ddp(self, ddp: DataParallel) -> None:
         self._ddp = ddp
         if self.peers is not None:
-            self.peers.defers_average["ddp"] = ddp.is_in_no_sync
+            self.peers.gradients.deferrals["ddp"] = ddp.is_in_no_sync
 
     def follow_loop(self) -> None:
         """Declare that the training loop steps the user's original optimizers itself from now on.
@@ -191,7 +191,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
             super().zero_grad(set_to_none)
             if self.peers is not None:
                 self.peers.skipped.count_zero_grad()
-                self.peers.reset_gradients()
+                self.peers.gradients.reset()
 
     @contextmanager
     def no_sync(self) -> Iterator[None]:
@@ -205,7 +205,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         If no backward pass follows the block, `step` averages the gradients. In steps that average
         models, this has no effect.
         """
-        reasons = {} if self.peers is None else self.peers.defers_average
+        reasons = {} if self.peers is None else self.peers.gradients.deferrals
         before = reasons.get("no_sync", lambda: False)
         reasons["no_sync"] = lambda: True
         try:
@@ -220,7 +220,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
         gradients yourself, or have computed them inside `no_sync`, before you clip or read them.
         """
         if self.peers is not None:
-            self.peers.average_gradients()
+            self.peers.gradients.average()
 
     def rests(self) -> bool:
         """Return whether this worker skips the next step because it is slower than the others.
@@ -336,7 +336,7 @@ class AveragingOptimizer(torch.optim.Optimizer):
             Mean(self.strategy, copies)
         self._optimizers.expect_steps()
         if self.peers is not None:
-            self.peers.ignore_backward()
+            self.peers.gradients.unwatch()
 
     @contextmanager
     def averaged(self, *copies: Copy) -> Iterator[None]:

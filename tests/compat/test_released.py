@@ -282,7 +282,7 @@ def test_a_method_given_as_an_object_keeps_the_name_that_its_runs_have_stored():
 
 
 @pytest.mark.slow
-def test_a_sweep_keeps_runs_for_which_an_earlier_release_derived_other_values(
+def test_a_sweep_repeats_and_keeps_runs_for_which_an_earlier_release_derived_other_values(
     runner, tmp_path, monkeypatch, caplog
 ):
     sweep = QUICK | {"compare": {"grid": {"gradient.accumulate": [1, 2]}}}
@@ -295,7 +295,8 @@ def test_a_sweep_keeps_runs_for_which_an_earlier_release_derived_other_values(
             len(decentral.compare(sweep, out=tmp_path, **{"compare.seeds": seeds}).table)
             == 2 * seeds
         )
-        assert before.items() <= contents(tmp_path / "points").items()
+        kept = contents(tmp_path / "points") | contents(tmp_path / ".outdated")
+        assert {*before.values()} <= {*kept.values()}
     assert "network.compute_ms is 1.0 there and 2.0 now" in caplog.text
     with pytest.raises(decentral.UserError, match="not part of this sweep"):
         decentral.compare(sweep, out=tmp_path, **{"network.compute_ms": 3})

@@ -24,7 +24,7 @@ def loss(model, batch):
 
 
 def task(workers, seed):
-    """The column `note` is left out of the batches, and worker 1 has an infinite sample."""
+    """The column `note` cannot be stacked, and worker 1 has an infinite sample."""
     rows = [
         {"x": torch.ones(1), "weight": 1.0, "note": {"audio": torch.ones(i + 1)}} for i in range(6)
     ]
@@ -35,16 +35,16 @@ def task(workers, seed):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("engine", ["sim", "ray"])
-def test_the_summary_has_the_warnings_of_the_data_and_of_workers(request, small, engine):
+def test_a_message_about_the_data_and_a_warning_of_a_worker_appear_once(request, small, engine):
     if engine == "ray":
         request.getfixturevalue("cluster")
     small |= {"workers": 3, "steps": 4, "engine": engine, "checkpoint": {}, "record": {"every": 4}}
     small["task"] = {"name": f"{__name__}:task", "batch_size": 2}
     for _ in range(2 if engine == "sim" else 1):  # a further run in this process warns again
         warnings = decentral.run(small, watcher=(diary := Diary())).summary["warnings"]
-        for part in "lack the column 'note'", "Worker 1 is not finite":
-            [warning] = [each for each in warnings if part in each]
-            assert diary.said.count(f"warning: {warning}") == 1
+        [warning] = [each for each in warnings if "Worker 1 is not finite" in each]
+        assert diary.said.count(f"warning: {warning}") == 1
+        assert sum("the column 'note' cannot be stacked" in each for each in diary.said) == 1
 
 
 def test_concurrent_receivers_get_the_messages_of_their_own_threads():

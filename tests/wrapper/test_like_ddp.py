@@ -156,7 +156,7 @@ def test_gradients_are_sent_once_for_each_pass_outside_no_sync():
 
 def advice(rank, passes):
     model, optimizer = wrapped()
-    with mock.patch("decentral.wrapper.peers.peers.say") as say:
+    with mock.patch("decentral.wrapper.peers.gradient_sync.say") as say:
         for step in range(STEPS):
             optimizer.zero_grad()
             for part in range(passes):

@@ -36,14 +36,14 @@ def have_same_gradients(model: UserModel, comm: PeerComm) -> bool:
     return bool(same_on_all(model.whole_fingerprints(gradients), comm).all())
 
 
-def check_first_step(model: UserModel, comm: PeerComm, have_differed: bool) -> None:
+def check_first_step(model: UserModel, comm: PeerComm, may_be_equal: bool) -> None:
     """Check that the workers start from equal weights and compute different gradients.
 
-    All workers must call this function, with the gradients of their first step. `have_differed`
-    says that these were different before they were averaged.
+    All workers must call this function, with the gradients of their first step. `may_be_equal`
+    says that equal gradients are no mistake, for example because `wrap` has averaged them.
     """
     check_not_replaced(model)
-    same_gradients = not have_differed and have_same_gradients(model, comm)
+    same_gradients = not may_be_equal and have_same_gradients(model, comm)
     same_weights = same_on_all(model.whole_fingerprints([*model.named.values()]), comm).all()
     if comm.failure is not None:  # the comparison did not complete
         return

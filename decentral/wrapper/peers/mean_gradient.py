@@ -24,7 +24,7 @@ class MeanGradient:
     `is_quantized` says whether the method sends gradients with `bits`.
 
     Attributes:
-        averages: The number of averages since the last step.
+        averages: The number of averages since `forget`.
     """
 
     def __init__(self, model: UserModel, optimizers: UserOptimizers, is_quantized: bool):
@@ -180,6 +180,7 @@ class MeanGradient:
         """Forget the earlier means, because the loop has stepped or has reset the gradients."""
         self._last_mean = self._finite_mean = None
         self._has_overflowed = False
+        self.averages = 0
         self.release()
 
     def check_equal(self, replica: SynchronousReplica) -> None:

@@ -10,7 +10,6 @@ from typing import Any, ClassVar, TypeVar
 
 import numpy as np
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
 from decentral.algorithms import Algorithm
@@ -27,12 +26,10 @@ from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import say
-from decentral.wrapper.core.backward import BackwardHooks, unwatch
 from decentral.wrapper.core.checks import (
     check_arguments,
     check_first_step,
     find_different,
-    have_same_gradients,
 )
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
 from decentral.wrapper.core.state import State
@@ -40,13 +37,12 @@ from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
 from decentral.wrapper.peers.deferred_send import DeferredSend
-from decentral.wrapper.peers.mean_gradient import MeanGradient
+from decentral.wrapper.peers.gradient_sync import GradientSync
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
 from decentral.wrapper.peers.skipped_steps import SkippedSteps, only_averages_models
 
 T = TypeVar("T")
-ACCUMULATING_STEPS = 3  # before the advice to use `no_sync`; one may follow a skipped batch
 
 
 class Peers(Strategy):
@@ -81,14 +77,7 @@ class Peers(Strategy):
         can_idle = only_averages_models(algorithm) and not algorithm.rule.overlaps
         self.skipped = SkippedSteps(model, can_idle and self.has_one_group and comm.n > 1)
         self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
-        # If one of these returns True, `backward` leaves the gradients local.
-        self.defers_average: dict[str, Callable[[], bool]] = {}
-        self._backward = BackwardHooks(self._notice_backward, self._end_backward)
-        # Whether the workers' gradients have differed. `launch` compares their batches instead.
-        self._has_own_gradients = not self.has_one_group
-        self._is_watching = False
-        self._accumulating_steps = 0  # consecutive steps with more than one average
-        self._watch_gradients()
+        self.gradients = GradientSync(self)
 
     @property
     def replica(self) -> SynchronousReplica:
@@ -111,123 +100,21 @@ class Peers(Strategy):
         """The time in seconds that this worker waits for the others in an exchange."""
         return self.comm.transport.timeout.seconds
 
-    @property
-    def averages_gradients(self) -> bool:
-        """Whether the next step takes the mean of the workers' gradients."""
-        return self.replica.rule_at(self.steps).averages_gradients
-
-    # The backward pass.
-
-    def _watch_gradients(self) -> None:
-        """Watch the backward passes if the next step averages gradients, and otherwise stop."""
-        self.ignore_backward()
-        is_quantized = self.algorithm.quantized_bits is not None
-        self._mean_gradient = MeanGradient(self.model, self.optimizers, is_quantized)
-        self.watch_again()
-
-    def watch_again(self) -> None:
-        """Undo `ignore_backward`, if the next step averages gradients."""
-        if self.averages_gradients and not self._is_watching:
-            self._backward.watch(self._optimized())
-            self._is_watching = True
-
-    def ignore_backward(self) -> None:
-        """Leave the gradients of all backward passes local, until `watch_again` or `restart`."""
-        self._is_watching = False
-        self.replica.has_mean_gradient = False
-        unwatch(self._optimized())
-
-    def _optimized(self) -> list[Tensor]:
-        return [p for group in self.optimizers.param_groups for p in group["params"]]
-
-    def _notice_backward(self) -> None:
-        # Averaging an accumulated sum again is correct: the mean of a mean is that mean.
-        self.replica.has_mean_gradient = False
-        self._mean_gradient.release()
-
-    def _end_backward(self) -> None:
-        """Average the gradients, unless the loop accumulates them."""
-        is_deferred = any(defers() for defers in self.defers_average.values())
-        if dist.is_initialized() and not (is_deferred or self.replica.has_mean_gradient):
-            self.average_gradients(in_backward=True)
-
-    @torch.no_grad()
-    def average_gradients(self, in_backward: bool = False) -> None:
-        """Replace each gradient by its mean over all workers, if the method averages gradients.
-
-        `in_backward` says that this ends a backward pass, and is no call by the loop.
-        """
-        if not self.averages_gradients or self.optimizers.accumulates or self.comm.n == 1:
-            return
-        self.check_ready()
-        # A loop may freeze layers for a single pass, as GANs do, so only `step` reacts to that.
-        averaged = {*self.model.named.values()}
-        if any(p.grad is not None and p not in averaged for p in self._optimized()):
-            self._follow_changes()
-        if self.replica.has_mean_gradient and not self._mean_gradient.are_changed():
-            self._mean_gradient.hide_overflow(self.replica)
-            return
-        if self._announce_batch is not None:
-            self._announce_batch()
-        self.replica.step = self.steps
-        with self.comm.doing("gradients"):
-            if self.is_new and not self._has_own_gradients:
-                self._has_own_gradients = not have_same_gradients(self.model, self.comm)
-            self._mean_gradient.average(self.replica, in_place=in_backward)
-        if in_backward:
-            self._mean_gradient.show_overflow(self.replica)
-
-    def reset_gradients(self) -> None:
-        """Record that the loop has reset the gradients."""
-        self.replica.has_mean_gradient = False
-        self._mean_gradient.forget()
-        if self.averages_gradients:
-            self.comm.take_not_finite()  # of the discarded gradient
-        self.watch_again()
-
-    def _prepare_mean_gradient(self) -> None:
-        """Ensure that the model has the mean gradient, for the step that follows."""
-        replica, mean = self.replica, self._mean_gradient
-        replica.step = self.steps
-        if self.comm.n == 1:
-            replica.has_mean_gradient = True
-        elif not replica.has_mean_gradient or mean.are_replaced():
-            mean.average(replica, in_place=False)
-        elif self.steps == 0 or (self.has_one_group and not self._has_stepped):
-            mean.check_equal(replica)
-        mean.before_step(replica)
-        mean.forget()
-        self.model.begin_step()
-        if self._accumulating_steps < ACCUMULATING_STEPS:
-            self._accumulating_steps = self._accumulating_steps + 1 if mean.averages > 1 else 0
-            is_due = self._accumulating_steps == ACCUMULATING_STEPS
-            if is_due and self.replica_groups.is_first_process:
-                say(
-                    "Each backward pass sends the gradients, and a step has several. To send them"
-                    " once, put all passes but the last into `with optimizer.no_sync():`."
-                )
-        mean.averages = 0
-
-    def _step_with_mean_gradient(self, step: int) -> None:
-        """Take the step of `Parallel` on the model itself, which needs no flat copy of it."""
-        replica = self.replica
-        replica.has_mean_gradient = False
-        self.model.gather(parameters=False)
-        with replica.averaging_buffers(Averaging.EVERYONE):
-            self.optimizers.step_model()
-        needs_copy = replica.ends_warmup(step) or self.model.reshards
-        needs_copy |= self.comm.left_out is not None
-        if needs_copy:
-            self.model.gather(buffers=False)
-            replica.repair_and_anchor(step, has_averaged=False)
-        self.model.scatter(parameters=needs_copy)
-
     # A step.
 
     def check_ready(self) -> None:
         """Raise the PeerError of an earlier exchange, if one has failed."""
         if self.comm.failure is not None:
             raise self.comm.failure
+
+    def prepare_gradient_average(self) -> None:
+        """Adapt to unfrozen parameters, before gradients are averaged ahead of `step`."""
+        self.check_ready()
+        # A loop may freeze layers for a single pass, as GANs do, so only `step` reacts to that.
+        if self.gradients.has_new_parameters():
+            self._follow_changes()
+        if self._announce_batch is not None:
+            self._announce_batch()
 
     def _begin_step(self, loss: float | Tensor | None) -> None:
         if not self._trains_next():
@@ -238,7 +125,7 @@ class Peers(Strategy):
             )
         check_arguments(self.algorithm, loss, self.optimizers.param_groups)
         self._deferred.after_gradient(self.comm)
-        self.watch_again()
+        self.gradients.watch()
         self._prepare_step()
         self.model.begin_step()
 
@@ -314,8 +201,7 @@ class Peers(Strategy):
         """
         if not self._any_overflows(found_inf):
             return False
-        self.reset_gradients()
-        self._mean_gradient.averages = 0
+        self.gradients.reset()
         if self._is_alone_in_step():  # the other workers continue, so the step counts
             self.run_step(self.next_segment(), skips=True)
         return True
@@ -339,8 +225,9 @@ class Peers(Strategy):
 
     def _begin_run(self) -> None:
         """Compare the workers' first weights and gradients, and reset the method's state."""
-        is_shared = self._backward.is_replaced_on(self._optimized())  # that wrap has averaged
-        check_first_step(self.model, self.comm, self._has_own_gradients or is_shared)
+        # `launch` deals out the batches, and compares those instead of the gradients.
+        may_be_equal = self.gradients.may_be_equal or not self.has_one_group
+        check_first_step(self.model, self.comm, may_be_equal)
         self._reset_method()
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
@@ -377,8 +264,10 @@ class Peers(Strategy):
             self._restart_outer_if_replaced()
         if skips:
             segment = replace(segment, pace=(0.0,))
-        if self.averages_gradients and not skips:
-            self._prepare_mean_gradient()
+        if self.gradients.is_due and not skips:
+            # Under `launch`, a worker that has just joined is alone in taking its first step.
+            is_first = step == 0 or (self.has_one_group and not self._has_stepped)
+            self.gradients.before_step(compares=is_first)
         if type(replica.rule_at(step)).step is Parallel.step and not skips:
             self._step_with_mean_gradient(step)
         elif not exchanges:  # without a copy of the model
@@ -398,7 +287,7 @@ class Peers(Strategy):
             self.optimizers.average_remembered(replica.mix_)
         if replica.ends_warmup(step):
             self.model.free_gradient()
-            self.ignore_backward()
+            self.gradients.unwatch()
         self.comm.take_events()  # only the simulated clock reads them
         if self.method.pace is not None or rule.delay:  # reading the stopwatch syncs a GPU
             step_s = self._timer.end_step(stopwatch.take())
@@ -413,6 +302,20 @@ class Peers(Strategy):
         if replica.overlap is not None and replica.overlap.is_busy:
             send = partial(replica.overlap.send, replica.models(), self.steps)
             self._deferred.defer(self.comm, send)
+
+    def _step_with_mean_gradient(self, step: int) -> None:
+        """Take the step of `Parallel` on the model itself, which needs no flat copy of it."""
+        replica = self.replica
+        replica.has_mean_gradient = False
+        self.model.gather(parameters=False)
+        with replica.averaging_buffers(Averaging.EVERYONE):
+            self.optimizers.step_model()
+        needs_copy = replica.ends_warmup(step) or self.model.reshards
+        needs_copy |= self.comm.left_out is not None
+        if needs_copy:
+            self.model.gather(buffers=False)
+            replica.repair_and_anchor(step, has_averaged=False)
+        self.model.scatter(parameters=needs_copy)
 
     def exchanges(self, segment: Segment) -> bool:
         """Return whether workers communicate in the one step that `segment` describes."""
@@ -494,7 +397,7 @@ class Peers(Strategy):
         self.skipped.watch(model)
         self.method.renew_replica(self.comm)
         self.method.replaced.accept()
-        self._watch_gradients()
+        self.gradients.renew()
         if not starts_anew:
             carry_over(parts, old, self.replica, model)
 
@@ -557,7 +460,7 @@ class Peers(Strategy):
 
     def restart(self) -> None:
         self._reset_method()
-        self._watch_gradients()
+        self.gradients.renew()
 
     @torch.no_grad()
     def _reset_method(self) -> None:
@@ -652,7 +555,7 @@ class Peers(Strategy):
         self._loaded_weights.forget()
         self.method.replaced.forget()
         self.is_new = not self.method.load(state_dict, self.comm)
-        self._watch_gradients()
+        self.gradients.renew()
         if not self.is_new:
             self._loaded_weights.expect()  # the script may load the model second
             self._mark_started()

@@ -271,7 +271,7 @@ class Training:
         # Otherwise the model stays the mean, or the best one, which the trainer has loaded.
         self._mean = None
         if self.optimizer.peers is not None:  # also if `average` was not needed
-            self.optimizer.peers.ignore_backward()
+            self.optimizer.peers.gradients.unwatch()
 
 
 def has_user_hook(owners: Iterable[Any], name: str) -> bool:

@@ -196,7 +196,7 @@ def test_export_has_the_keys_of_the_plain_model_or_names_the_missing_ones(wrappe
     plain[1].register_buffer("constant", torch.ones(1), persistent=False)
     model = wrapped(plain)
     own = torch.optim.SGD(model.parameters())
-    decentral.wrap(model, own, "diloco", period=2, over="run", buffers="local").close()
+    decentral.wrap(model, own, "diloco", period=2, over="run").close()
     assert "lacks" not in call(capsys, "export", "run")
     plain.load_state_dict(load_file("model.safetensors"), strict=True)
     next(Path("run").glob("*/buffers.safetensors")).unlink()  # as in a bucket of 0.14
