@@ -36,14 +36,10 @@ def preview(
     assert config.lr_schedule is not None
     needs_all_steps = not resumes and config.record.early_stopping_patience is None
     if (end := early_end(config)) is not None:
-        ending = f"ends after step {end:,} of {config.steps:,}"
-        if needs_all_steps:
-            raise UserError(
-                f"must cover the run, but {ending}; remove the schedule's length, or set"
-                f" steps={end}",
-                "lr_schedule",
-            )
-        say(f"lr_schedule {ending}; any later steps keep its last rate")
+        say(  # a callback may stop the run before
+            f"lr_schedule ends after step {end:,} of {config.steps:,}; any later steps keep its"
+            " last rate"
+        )
     try:
         rates = np.array(check_schedule(make, make_optimizer, config.steps, MAX_STEPS))
     except UserError as error:

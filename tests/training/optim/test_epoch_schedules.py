@@ -122,25 +122,16 @@ def test_an_optimizer_with_little_noise_runs_with_a_warning(small):
 
 
 @pytest.mark.parametrize("length", [{"total_steps": 12}, {"epochs": 3, "steps_per_epoch": 4}])
-def test_a_run_may_be_longer_than_one_cycle_if_it_stops_in_time(
-    small, tmp_path, monkeypatch, length
-):
+def test_a_run_that_outlasts_a_long_cycle_keeps_its_last_rate(small, tmp_path, monkeypatch, length):
     monkeypatch.setattr(lr_schedules, "MAX_CHECKED_STEPS", 10)
     config = small | {"lr_schedule": {"name": "one_cycle", "max_lr": 0.1, "warmup": 2, **length}}
-    with pytest.raises(UserError, match=r"ends after step 14 of 20; .*steps=14"):
-        decentral.run(config, out=tmp_path)
-    assert not [*tmp_path.iterdir()]
-
-    keys = {"record.every": 1, "record.early_stopping_patience": 100, "task.validation": 0.2}
-    keys |= {"record.evaluate_every": 5, "record.metric_for_best_model": "validation_loss"}
+    keys = {"record.every": 1}
     rates = [*decentral.run(config, **keys).metrics.lr]
     assert rates[:14] == [*decentral.run(config, steps=14, **keys).metrics.lr]
     assert rates[15:] == [rates[13]] * 5
 
     stop = [lambda progress: progress.stop() if progress.step == 6 else None]
-    with monkeypatch.context() as earlier:
-        earlier.setattr("decentral.engines.loop.advice.preview", lambda *_: None)
-        decentral.run(config, out=tmp_path, callbacks=stop)
+    decentral.run(config, out=tmp_path, callbacks=stop)
     assert decentral.resume(tmp_path).summary["status"] == "done"
 
 
