@@ -379,3 +379,16 @@ def with_compiled_autograd(rank):
 def test_compiled_autograd_averages_too():
     for gradient in run_on_ranks(2, with_compiled_autograd):
         torch.testing.assert_close(gradient, mean_gradient([0]))
+
+
+def after_local_steps(rank):
+    ddp = DistributedDataParallel(Branches())
+    decentral.wrap(ddp, torch.optim.SGD(ddp.parameters(), 0.1), "local_sgd", period=4)
+    model, _optimizer = wrapped(ddp)
+    loss_of(model, rank, 0).backward()
+    return flat(p.grad for p in model.parameters())
+
+
+def test_a_ddp_model_that_an_earlier_wrap_has_turned_off_is_not_taken_to_be_in_no_sync():
+    for gradient in run_on_ranks(2, after_local_steps):
+        torch.testing.assert_close(gradient, mean_gradient([0]))

@@ -52,7 +52,10 @@ class DataParallel:
     def confine(self, averages_gradients: bool) -> None:
         """Stop all DDP modules from averaging across workers. All processes must call this.
 
-        If the method `averages_gradients` in some steps, it needs `is_in_no_sync`.
+        Args:
+            averages_gradients: Whether the method averages gradients in some steps. If so, DDP's
+                flag stays on, so that `no_sync` can be detected. Otherwise it is turned off, which
+                saves work in each forward pass.
         """
         for module in self._model.modules():
             if isinstance(module, Replicated):
@@ -68,8 +71,7 @@ class DataParallel:
                 or len(self._replica_groups.local_ranks) == 1
             ):
                 turn_off(ddp)
-                if not averages_gradients:  # saves some work in each forward pass
-                    set_existing(ddp, require_backward_grad_sync=False)
+                set_existing(ddp, require_backward_grad_sync=averages_gradients)
             else:
                 ddp._update_process_group(self._replica_groups.local_group)
 
