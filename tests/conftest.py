@@ -345,3 +345,12 @@ def group_of_one():
     dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)
     yield
     dist.destroy_process_group()
+
+
+@pytest.fixture
+def site_folder(tmp_path, monkeypatch):
+    """Work in an empty folder, and destroy the process group that `wrap` opens for a site."""
+    monkeypatch.chdir(tmp_path)
+    yield
+    if dist.is_initialized():
+        dist.destroy_process_group()

@@ -216,8 +216,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
     def average_gradients(self) -> None:
         """Replace each gradient by its mean over all workers, if the method averages gradients.
 
-        `backward()` already does so. Call this on all workers if you have assigned or changed the
-        gradients yourself, or have computed them inside `no_sync`, before you clip or read them.
+        `backward()` already does this. You need this method only for gradients that you have
+        assigned or modified, or computed inside `no_sync`. Call it on all workers before clipping.
         """
         if self.peers is not None:
             self.peers.gradients.average()

@@ -16,7 +16,7 @@ _handles = WeakTensorKeyDictionary()  # by parameter: a later `wrap` replaces an
 
 
 class BackwardHooks:
-    """Tells its owner about backward passes. The hooks hold only a weak reference to this object.
+    """Notifies its owner of backward passes. The hooks hold only a weak reference to this object.
 
     Args:
         on_change: A method of the owner, which is called when a pass begins to change gradients.

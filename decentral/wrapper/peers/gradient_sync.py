@@ -62,7 +62,7 @@ class GradientSync:
 
     @property
     def may_be_equal(self) -> bool:
-        """Whether this or another `wrap` has averaged gradients that may have been different."""
+        """Whether equal gradients may be the result of an average by this or another `wrap`."""
         return self._have_differed or self._hooks.is_replaced_on(self._parameters())
 
     def renew(self) -> None:
@@ -94,7 +94,7 @@ class GradientSync:
     def average(self, in_backward: bool = False) -> None:
         """Replace each gradient by its mean over all workers, if the next step needs that.
 
-        `in_backward` says that this ends a backward pass, and is no call by the loop.
+        `in_backward` is True at the end of a backward pass, and False for a call by the user.
         """
         worker = self._worker
         if not self.is_due or worker.optimizers.accumulates or worker.comm.n == 1:
@@ -120,7 +120,10 @@ class GradientSync:
         self.watch()
 
     def before_step(self, compares: bool) -> None:
-        """Ensure that the model has the mean gradient. If it `compares`, verify that all do."""
+        """Average the gradients if they are still local.
+
+        If `compares` is True, verify that averaged gradients are still equal on all workers.
+        """
         worker, mean = self._worker, self._mean
         replica = worker.replica
         replica.step = worker.steps
@@ -136,7 +139,7 @@ class GradientSync:
         worker.model.begin_step()
 
     def _advise_no_sync(self, accumulates: bool) -> None:
-        """Tell a loop once that it sends more than it needs to."""
+        """Recommend `no_sync` once, if consecutive steps average more than once each."""
         if self._accumulating_steps == ACCUMULATING_STEPS:
             return
         self._accumulating_steps = self._accumulating_steps + 1 if accumulates else 0

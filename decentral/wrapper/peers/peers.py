@@ -26,11 +26,7 @@ from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import say
-from decentral.wrapper.core.checks import (
-    check_arguments,
-    check_first_step,
-    find_different,
-)
+from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
 from decentral.wrapper.core.state import State
 from decentral.wrapper.core.strategy import Strategy

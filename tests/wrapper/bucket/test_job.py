@@ -12,7 +12,6 @@ from unittest import mock
 
 import pytest
 import torch
-import torch.distributed as dist
 from safetensors.torch import load_file
 from torch import nn
 from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
@@ -28,16 +27,7 @@ from decentral.wrapper.site.start import ensure_process_group
 from tests.helpers.command_line import call
 from tests.helpers.processes import run_on_ranks
 
-pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def alone(tmp_path, monkeypatch):
-    """Lets `wrap` open a process group in this process."""
-    monkeypatch.chdir(tmp_path)
-    yield
-    if dist.is_initialized():
-        dist.destroy_process_group()
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("site_folder")]
 
 
 class Script:

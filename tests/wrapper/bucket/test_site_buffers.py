@@ -4,7 +4,6 @@ from pathlib import Path
 
 import pytest
 import torch
-import torch.distributed as dist
 from safetensors.torch import load_file, save
 from torch import nn
 from torch.distributed.fsdp import fully_shard
@@ -13,15 +12,7 @@ import decentral
 from decentral.cli.tools.bucket_models import export, rollback
 from tests.helpers.processes import run_on_ranks
 
-pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(autouse=True)
-def alone(tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    yield
-    if dist.is_initialized():
-        dist.destroy_process_group()
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("site_folder")]
 
 
 class Site:
