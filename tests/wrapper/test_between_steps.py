@@ -6,7 +6,6 @@ import subprocess
 import sys
 import warnings
 from itertools import product
-from unittest import TestCase
 
 import pytest
 import torch
@@ -94,19 +93,50 @@ def test_a_resume_is_exact_if_the_optimizer_is_loaded_first_and_after_a_replacem
     run_on_ranks(3, resuming)
 
 
-def warned(rank):
-    model, optimizer = wrapped(BOTH)
-    train(model, optimizer, 2)
-    model[0].weight.data[:, ::2] = 0
-    with TestCase().assertLogs("decentral", "WARNING") as logs:
-        train(model, optimizer, 2)
-    return logs.output
+PRUNING = (
+    *METHODS[:2],
+    {"algorithm": "local_sgd", "period": 2, "bits": 4},
+    {"algorithm": "parallel_sgd", "bits": 4},
+    PGA | {"bits": 2, "ddp_recipe": True, "ddp_warmup": 3},
+)
 
 
-def test_pruning_with_bits_is_reported():
-    for pruned, exact in run_on_ranks(3, warned):
-        assert "whole model despite bits" in exact
-        assert "0.weight looks pruned" in pruned
+def prune(weight, masks_gradient):
+    mask = torch.ones_like(weight)
+    mask[:, ::2] = 0
+    weight.data.mul_(mask)
+    if masks_gradient:
+        weight.register_hook(lambda gradient: gradient * mask)
+
+
+def pruning(rank):
+    for options, start in product(PRUNING, (0, 5)):
+        model, optimizer = wrapped(options, lr=0.01)
+        train(model, optimizer, start)
+        prune(model[0].weight, masks_gradient=True)
+        prune(model[1].weight, masks_gradient=False)
+        before = model[0].weight.detach().clone()
+        train(model, optimizer, 9)
+        for finish in lambda: None, optimizer.average:
+            finish()
+            assert (model[0].weight == 0).equal(before == 0), (options, start)
+            assert model[1].weight.all()
+
+
+def test_masked_gradients_keep_pruned_weights_at_zero_with_bits():
+    run_on_ranks(3, pruning)
+
+
+def masking_on_one_worker(rank):
+    model, optimizer = wrapped({"algorithm": "parallel_sgd", "bits": 4}, lr=0.01)
+    prune(model[0].weight, masks_gradient=rank == 0)
+    return train(model, optimizer, 2)
+
+
+def test_weights_that_any_worker_trains_leave_zero_on_all():
+    first, second = run_on_ranks(2, masking_on_one_worker)
+    assert first.all()
+    assert first.equal(second)
 
 
 WITH_STATE = (

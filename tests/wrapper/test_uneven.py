@@ -249,7 +249,7 @@ def test_a_method_that_needs_all_gradients_refuses_unequal_data():
     run_on_ranks(2, refuse)
 
 
-SKIPS = (), (2, 7, 11), (5, 6, 7, 9)  # the bad batches of each worker
+SKIPS = (), (0, 2, 7, 11), (5, 6, 7, 9)  # the bad batches of each worker
 EVALUATIONS = 8, 11, 12  # after so many batches; 8 and 12 are at global averages
 
 

@@ -1,5 +1,7 @@
 """Replaces the gradients in the user's model by their mean over all workers, as DDP does."""
 
+from functools import partial
+from itertools import compress
 from typing import Any
 
 import numpy as np
@@ -10,12 +12,14 @@ from torch.distributed.tensor import DTensor
 from decentral.errors import UserError
 from decentral.network.comm import all_finite
 from decentral.training.measurements import sketch
-from decentral.training.model.flat_model import copy_tensors
+from decentral.training.model.flat_model import copy_tensors, local
 from decentral.training.synchronous import SynchronousReplica
 from decentral.training.unused_by_all import UnusedByAll
 from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel
 from decentral.wrapper.core.user_optimizers import UserOptimizers
+from decentral.wrapper.peers.pruned_weights import masked_on_all
+from decentral.wrapper.peers.replaced_weights import ReplacedWeights
 
 
 class MeanGradient:
@@ -33,6 +37,7 @@ class MeanGradient:
         self._optimizers = optimizers
         self._is_quantized = is_quantized
         self._unused_by_all = UnusedByAll(model)
+        self._sample = ReplacedWeights(model)
         self._is_sharded = any(isinstance(p, DTensor) for p in model.named.values())
         self._written: dict[int, tuple[Tensor, int]] = {}  # each mean and its version, by its id
         self._last_mean: Tensor | None = None  # to which a further backward pass may add
@@ -48,6 +53,7 @@ class MeanGradient:
             replica: Its rule averages the gradient.
             in_place: Whether to overwrite the tensors in `.grad`, which autograd has allocated.
         """
+        masked = self._masked_zeros(replica) if self._is_quantized else {}
         mean = self._flat_mean(replica)
         unused = self._find_unused(mean, replica)
         sparse = self._optimizers.sparse_parameters()
@@ -64,9 +70,22 @@ class MeanGradient:
             shards.append(shard)
             gradients.append(p.grad)
         copy_tensors(shards, gradients)
+        for parameter, zeros in masked.items():
+            if parameter.grad is not None and not parameter.grad.is_sparse:
+                local(parameter.grad).masked_fill_(zeros, 0)
         replica.has_mean_gradient = True
         self.averages += 1
         self._note_gradients()
+
+    def _masked_zeros(self, replica: SynchronousReplica) -> dict[Tensor, Tensor]:
+        """Return the pruned weights whose gradients all workers mask, by parameter."""
+        groups = self._model.replica_groups
+        mean = partial(replica.comm.mean, step=replica.step, counted=False)
+        is_pruned = self._sample.pruned()  # equal on all workers that have the same shards
+        if not groups.have_same_shards:
+            mean = partial(groups.mean_of_all, mean_over_workers=mean)
+            is_pruned = mean(torch.tensor(is_pruned, device=replica.x.device).float()).tolist()
+        return masked_on_all([*compress(self._model.named.values(), is_pruned)], mean)
 
     def _note_gradients(self) -> None:
         self._written = {id(g): (g, g._version) for g in self._gradients()}

@@ -16,7 +16,6 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.parallel import Parallel
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.errors import UserError
-from decentral.network.codecs.quantization import BFLOAT16_BITS
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
 from decentral.training.measurements import squared_distance
@@ -36,6 +35,7 @@ from decentral.wrapper.peers.deferred_send import DeferredSend
 from decentral.wrapper.peers.gradient_sync import GradientSync
 from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
+from decentral.wrapper.peers.pruned_weights import PrunedWeights
 from decentral.wrapper.peers.skipped_steps import SkippedSteps, only_averages_models
 
 T = TypeVar("T")
@@ -69,6 +69,7 @@ class Peers(Strategy):
         self._has_lost_average = False  # whether a loaded state had an average in flight
         self._deferred = DeferredSend(model.module)
         self._has_reported_replacement = False
+        self._pruned = PrunedWeights(model)
         self._timer = StepTimer(algorithm.rule.delay)
         can_idle = only_averages_models(algorithm) and not algorithm.rule.overlaps
         self.skipped = SkippedSteps(model, can_idle and self.has_one_group and comm.n > 1)
@@ -159,9 +160,8 @@ class Peers(Strategy):
                 replaced.found.fill_(True)
         loaded.forget()
         is_replaced = self._depends_on_weights and replaced.peek()
-        fills_zeros = self.algorithm.quantized_bits not in (None, BFLOAT16_BITS)
-        if fills_zeros and (is_replaced or not self._has_stepped):
-            replaced.warn_of_pruning()
+        if self.algorithm.quantized_bits and (is_replaced or not self._has_stepped):
+            self._pruned.find()
         if is_replaced and not self.algorithm.rule.plain_average:
             replaced.found.zero_()
             raise UserError(
@@ -273,13 +273,8 @@ class Peers(Strategy):
         else:
             # The local step gathers the parameters itself, unless this worker skips it.
             self.model.gather(parameters=skips or not rule.plain_average)
-            if segment.informs_schedule:
-                report = replica.run(segment)
-                if report.moved is not None:
-                    self._update_schedule(step, report.moved, report.gradient_square)
-            else:
-                replica.run_step(segment, step)
-            self.model.scatter()
+            with self._pruned.kept():
+                self._exchange(segment)
             self.optimizers.average_remembered(replica.mix_)
         if replica.ends_warmup(step):
             self.model.free_gradient()
@@ -298,6 +293,16 @@ class Peers(Strategy):
         if replica.overlap is not None and replica.overlap.is_busy:
             send = partial(replica.overlap.send, replica.models(), self.steps)
             self._deferred.defer(self.comm, send)
+
+    def _exchange(self, segment: Segment) -> None:
+        """Take a step with an exchange on the flat copy, and write the result into the model."""
+        if segment.informs_schedule:
+            report = self.replica.run(segment)
+            if report.moved is not None:
+                self._update_schedule(segment.start, report.moved, report.gradient_square)
+        else:
+            self.replica.run_step(segment, segment.start)
+        self.model.scatter()
 
     def _step_with_mean_gradient(self, step: int) -> None:
         """Take the step of `Parallel` on the model itself, which needs no flat copy of it."""
@@ -457,6 +462,8 @@ class Peers(Strategy):
     def restart(self) -> None:
         self._reset_method()
         self.gradients.renew()
+        if self.algorithm.quantized_bits:
+            self._pruned.find()
 
     @torch.no_grad()
     def _reset_method(self) -> None:

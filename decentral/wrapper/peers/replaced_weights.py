@@ -10,7 +10,6 @@ from torch import Tensor
 
 from decentral.network.codecs.chunks import looks_pruned
 from decentral.training.model.flat_model import local
-from decentral.utils.messages import warn
 from decentral.wrapper.core.model import UserModel
 
 SAMPLES = 256  # of each parameter
@@ -31,7 +30,6 @@ class ReplacedWeights:
         self._model = model
         self.found = torch.zeros((), dtype=torch.bool, device=model.parameters.device)
         self._on_host = torch.zeros((), dtype=torch.bool, pin_memory=self.found.is_cuda)
-        self._has_warned = False
         self._step_size = torch.zeros((), device=model.parameters.device)
         # SAM adds and subtracts a perturbation, which leaves rounding errors in 16-bit weights.
         self._rounding = max(1e-5, *(4 * torch.finfo(p.dtype).eps for p in model.named.values()))
@@ -68,16 +66,12 @@ class ReplacedWeights:
         """Return `found`. On a GPU it is that of an earlier call, so the host need not wait."""
         return bool(self._on_host.copy_(self.found, non_blocking=True))
 
-    def warn_of_pruning(self) -> None:
-        """Warn once if a matrix looks pruned."""
-        pruned = (name for name, p in self._model.named.items() if looks_pruned(local(p)))
-        if not self._has_warned and (name := next(pruned, None)):
-            self._has_warned = True
-            warn(
-                "%s looks pruned, but averages with bits keep only whole rows at zero. Mask the"
-                " weights after each step and after average(), or use torch.nn.utils.prune.",
-                name,
-            )
+    def pruned(self) -> list[bool]:
+        """Return whether each parameter looks pruned. Only those with sampled zeros are read."""
+        is_zero = self._read() == 0
+        zeros = torch.zeros_like(self._sizes).index_add_(0, self._owners, is_zero.long())
+        pairs = zip(zeros.tolist(), self._model.named.values(), strict=True)
+        return [count > 0 and looks_pruned(local(p)) for count, p in pairs]
 
     def forget(self) -> None:
         """Accept any weights at the next step."""
@@ -85,15 +79,19 @@ class ReplacedWeights:
 
     def _sample(self) -> tuple[Tensor, Tensor]:
         """Take a new sample of the weights. Return the previous sample and the new one."""
+        now = self._read()
+        last, self._last = now if self._last is None else self._last, now
+        return last, now
+
+    def _read(self) -> Tensor:
+        """Return a sample of the current weights."""
         shards = [*map(local, self._model.named.values())]
         if (addresses := [shard.data_ptr() for shard in shards]) != self._addresses:
             self._addresses, self._views = addresses, [*map(_evenly_spaced, shards)]
             if (lengths := [*map(len, self._views)]) != self._lengths:
                 self._lengths, self._sizes = lengths, torch.tensor(lengths, device=shards[0].device)
                 self._owners = torch.repeat_interleave(self._sizes)
-        now = torch.cat(self._views).float().nan_to_num_(0.0).clamp_(-1e15, 1e15)
-        last, self._last = now if self._last is None else self._last, now
-        return last, now
+        return torch.cat(self._views).float().nan_to_num_(0.0).clamp_(-1e15, 1e15)
 
 
 def _evenly_spaced(tensor: Tensor) -> Tensor:

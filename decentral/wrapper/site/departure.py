@@ -1,7 +1,7 @@
 """Contributes the last steps of a site whose script has not called `close`.
 
 The site departs when its optimizer is garbage collected or its process exits. Its first process
-does this alone, on a copy of the weights, because the process group may be destroyed by then.
+does this on a copy of the weights, because the process group may be destroyed by then.
 """
 
 import atexit
@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
 from weakref import WeakSet
@@ -26,7 +27,7 @@ from decentral.wrapper.site.weights import SiteWeights
 
 MAX_WAIT_S = 30.0  # for other sites or an unreachable bucket; the site's own transfers do not count
 PAUSE_S = 0.005  # polling interval for the results of the threads
-_departures: "WeakSet[Departure]" = WeakSet()
+_departures: "WeakSet[Departure | ShardDeparture]" = WeakSet()
 
 
 class Departure:
@@ -50,11 +51,10 @@ class Departure:
         """Start contributing in another thread, because garbage collection must not block."""
         if self._has_ended() or self._running is not None:
             return
-        if self._machine.open_steps:
-            with suppress(RuntimeError):  # Python 3.12 may refuse to start a thread at exit
-                if self._weights.use_copy():
-                    self._buffers.use_copy()
-                    self._running = background(self._contribute)
+        with suppress(RuntimeError):  # Python 3.12 may refuse to start a thread at exit
+            use_copy = self._weights.start_copy(is_needed=self._machine.open_steps > 0)
+            self._buffers.use_copy()
+            self._running = background(lambda: self._contribute() if use_copy() else self._stop())
         if self._running is None:
             self._stop()
 
@@ -104,6 +104,37 @@ class Departure:
             self._threads.stop()
             if steps := self._machine.open_steps:
                 _warn_of_lost(steps)
+
+
+class ShardDeparture:
+    """Hands the shard of one of a site's other processes to the first, if there is one."""
+
+    def __init__(self, weights: SiteWeights):
+        self.loop = threading.current_thread()
+        self._weights = weights
+        self._process = os.getpid()
+        self._running: Future[None] | None = None
+        _departures.add(self)
+
+    def begin(self) -> None:
+        """Start sending in another thread."""
+        is_due = self._weights.is_sharded and not self._weights.are_final
+        if is_due and self._process == os.getpid() and self._running is None:
+            send = self._weights.start_copy()
+            with suppress(RuntimeError):
+                self._running = background(lambda: self._send(send))
+
+    def _send(self, send: Callable[[], bool]) -> None:
+        """Call `send`. As a method, this keeps the object in `_departures` until it is done."""
+        send()
+
+    def finish(self, contributes: bool) -> None:
+        """If `contributes`, wait until the shard is sent."""
+        _departures.discard(self)
+        if contributes and self._process == os.getpid():
+            self.begin()
+            if self._running is not None:
+                self._running.result()
 
 
 def _warn_of_lost(steps: int) -> None:

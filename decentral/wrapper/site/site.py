@@ -38,7 +38,7 @@ from decentral.wrapper.core.state import State, by_parameter, exact_numbers, res
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.site.buffers import SiteBuffers
-from decentral.wrapper.site.departure import PAUSE_S, Departure
+from decentral.wrapper.site.departure import PAUSE_S, Departure, ShardDeparture
 from decentral.wrapper.site.start import bare, describe, join
 from decentral.wrapper.site.weights import FirstBatch, SiteWeights
 
@@ -108,7 +108,9 @@ class SiteStrategy(Strategy):
             self._threads = Threads(self.machine)
             self._threads.start()
             self._departure = Departure(self.machine, self._threads, self._weights, self._buffers)
-            weakref.finalize(self, self._departure.begin).atexit = False
+        else:
+            self._departure = ShardDeparture(self._weights)
+        weakref.finalize(self, self._departure.begin).atexit = False
         run = self.machine and self.machine.run
         self.total_steps, self.total_tokens = self._from_first(
             run and (run.total_steps, run.total_tokens)
@@ -190,8 +192,8 @@ class SiteStrategy(Strategy):
         self.optimizers.step_model()
         self._position.end_step(True, False, self.replica_groups.mean)
         first_batch = self._first_batch.take()
+        self._departure.loop = threading.current_thread()
         if self.machine is not None:
-            self._departure.loop = threading.current_thread()
             self.machine.first_batch = self.machine.first_batch or first_batch
             loss = loss.detach().double().mean() if isinstance(loss, Tensor) else loss
             lr = float(self.optimizers.param_groups[0].get("lr", 1))
@@ -258,7 +260,7 @@ class SiteStrategy(Strategy):
 
     def _fail(self, why: str) -> NoReturn:
         """Leave the run, save this site's local model to a file, and raise RunError."""
-        self._is_closed = self._keeps_local_model = True
+        self._is_closed = self._keeps_local_model = self._weights.are_final = True
         local = self.copy_model()[0]
         kept = ""
         if self.machine is not None and self._threads is not None:
@@ -328,7 +330,7 @@ class SiteStrategy(Strategy):
         if self._is_closed:
             return
         self._contribute_all()
-        self._is_closed = True
+        self._is_closed = self._weights.are_final = True
         self.optimizers.expect_steps()
         threads = self._threads
         deadline = REAL_TIME.now() + self._over.patience_s

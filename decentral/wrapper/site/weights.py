@@ -1,7 +1,7 @@
 """Lets a site read and write the user's model in slices, without a copy where possible."""
 
 import bisect
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any
@@ -13,17 +13,26 @@ from torch.distributed.tensor import DTensor
 from decentral.training.model.flat_model import local
 from decentral.wrapper.core.model import UserModel, fingerprint
 from decentral.wrapper.peers.replaced_weights import ReplacedWeights
+from decentral.wrapper.site.last_shards import LastShards
 
 
 class SiteWeights:
-    """The trained parameters, addressed as one flat tensor. Use it inside `opened`."""
+    """The trained parameters, addressed as one flat tensor. Use it inside `opened`.
+
+    Attributes:
+        are_final: Whether the site has left the run, so that it has no steps to contribute.
+    """
 
     def __init__(self, model: UserModel):
+        self.are_final = False
         self._model = model
         self._tensors: list[Tensor] = []
         self._stops: list[int] = []
         self._trained: list[tuple[int, torch.dtype]] | None = None
         self._sample = ReplacedWeights(model)  # shows writes through `.data`, unlike versions
+        parameters = [*model.named.values()]
+        self.is_sharded = model.reshards and any(isinstance(p, DTensor) for p in parameters)
+        self._last_shards = LastShards(parameters) if self.is_sharded else None
 
     @property
     def is_trained(self) -> bool:
@@ -39,17 +48,25 @@ class SiteWeights:
     def _versions(self) -> list[tuple[int, torch.dtype]]:
         return [(p._version, p.dtype) for p in self._model.named.values()]
 
-    def use_copy(self) -> bool:
-        """Let `read` and `write` work on a CPU copy from now on, without the other processes.
+    def start_copy(self, is_needed: bool = True) -> Callable[[], bool]:
+        """Copy this process's weights to the CPU, if `is_needed` and `is_trained`.
 
-        Return False if this process has only a shard of the weights, or `is_trained` is False.
+        Returns:
+            A function that lets `read` and `write` work on the copy from then on, and returns
+            whether there is one. If the model `is_sharded`, all processes must call it.
         """
-        parameters = self._model.named.values()
-        if not self.is_trained or any(local(p).shape != p.shape for p in parameters):
-            return False
-        self._tensors = [local(p).detach().to("cpu", copy=True).reshape(-1) for p in parameters]
-        self._stops = [*accumulate(map(len, self._tensors))]
-        return True
+        own = None
+        if is_needed and self.is_trained:
+            own = [local(p).detach().to("cpu", copy=True) for p in self._model.named.values()]
+
+        def finish() -> bool:
+            whole = own if self._last_shards is None else self._last_shards.join(own)
+            if whole is not None:
+                self._tensors = [tensor.reshape(-1) for tensor in whole]
+                self._stops = [*accumulate(map(len, self._tensors))]
+            return whole is not None
+
+        return finish
 
     @contextmanager
     def opened(self) -> Iterator[None]:

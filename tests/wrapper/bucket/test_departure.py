@@ -58,6 +58,45 @@ def test_a_normal_exit_contributes_the_last_steps(processes, end, steps, tmp_pat
     assert exported_weight(tmp_path) == steps
 
 
+SHARDED = """
+import torch, decentral
+import torch.distributed as dist
+from torch.distributed.fsdp import fully_shard
+
+def train(closes=False):
+    dist.init_process_group("gloo")
+    model = torch.nn.Sequential(torch.nn.Linear(1, 1, bias=False), torch.nn.Linear(1, 3))
+    torch.manual_seed(0)
+    for parameter in model.parameters():
+        torch.nn.init.normal_(parameter)
+    fully_shard(model)
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    over = decentral.Bucket("closed" if closes else "run", delay=0)
+    optimizer = decentral.wrap(model, optimizer, "local_sgd", period=20, over=over)
+    for _ in range(35):
+        optimizer.zero_grad()
+        model(torch.ones(1)).square().sum().backward()
+        optimizer.step()
+    if closes:
+        optimizer.close()
+    return optimizer
+"""
+
+
+def test_a_sharded_site_contributes_at_exit_what_it_does_with_close(tmp_path):
+    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1"]
+    command = [sys.executable, *torchrun, "--nproc-per-node=2", "train.py"]
+    models = []
+    for place, end in ("closed", "train(True)"), ("run", "optimizer = train()"):
+        (tmp_path / "train.py").write_text(f"{SHARDED}{end}; dist.destroy_process_group()")
+        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=200)
+        assert done.returncode == 0, done.stderr
+        assert LOST not in done.stderr
+        export(str(tmp_path / place), tmp_path / f"{place}.safetensors")
+        models.append(load_file(tmp_path / f"{place}.safetensors"))
+    torch.testing.assert_close(*models, rtol=0, atol=0)
+
+
 @pytest.mark.parametrize("after", ["evaluates", "overwrites", "edits .data", "lacks its quorum"])
 def test_a_dropped_site_contributes_only_what_it_has_trained(after, tmp_path, caplog):
     model = nn.Linear(1, 1, bias=False)
