@@ -7,7 +7,7 @@ that omits one was therefore written by an earlier release, and has that release
 from collections.abc import Mapping
 from typing import Any
 
-from decentral.compat.data import earlier_method_defaults, earlier_schedule_defaults
+from decentral.compat.runs import earlier_method_defaults, earlier_schedule_defaults
 from decentral.config.schema import Config
 
 
@@ -24,6 +24,9 @@ def with_earlier_defaults(config: Config) -> Config:
         return config
     for section, options in _omitted(config).items():
         config = with_options(config, section, options)
+    if (partition := config.task.partition) and partition.kind == "dirichlet_5bfc166":
+        partition = partition.model_copy(update={"kind": "dirichlet"})
+        config = with_options(config, "task", {"partition": partition})
     return config.model_copy(update={"dtype": config.dtype})
 
 

@@ -113,8 +113,6 @@ class Experiment:
         initial_workers: The number of workers with which the run begins, or has begun if it is
             resumed. An elastic run is planned like a fixed run of this size.
         trial: The result of trying the task, or None before that.
-        keeps_shards: Whether the run was begun by a release in which workers always kept their
-            shards. Such a run has no `DataOrder`.
         is_resumed: Whether the run continues from a checkpoint.
         stored_directions: The directions of the metrics with which a resumed run has begun.
         restored_tensors: The frozen tensors that a resume has replaced in `task`, by name.
@@ -138,7 +136,6 @@ class Experiment:
     fingerprints: Callable[[], dict[str, Fingerprint]]
     initial_workers: int
     trial: Trial | None = None
-    keeps_shards: bool = False
     is_resumed: bool = False
     stored_directions: Mapping[str, bool] = field(default_factory=dict)
     restored_tensors: Mapping[str, Tensor] = field(default_factory=dict)
@@ -167,7 +164,7 @@ class Experiment:
     @cached_property
     def data(self) -> TrainingData:
         """The workers' shards and samplers."""
-        has_fixed_shards = self.keeps_shards or self.algorithm.rule.asynchronous
+        has_fixed_shards = self.algorithm.rule.asynchronous
         return TrainingData(
             self.config, self.task, self.split, self.initial_workers, has_fixed_shards
         )

@@ -307,7 +307,6 @@ def _execute(
     announce(experiment, resumes=resumed is not None)
     resumes_at = None if resumed is None else resumed.checkpoint.step
     output = Output(experiment, out, resumes_at, auto_resume)
-    output.best.is_comparable = resumed is not None and resumed.keeps_evaluation
     with (
         _advising_resume(config, out, output),
         closing(output),
@@ -387,6 +386,8 @@ def _advising_resume(config: Config, out: Path | None, output: Output) -> Iterat
 def _begin_resumed(resumed: Resumed, coordinator: Coordinator, output: Output) -> None:
     """Announce the step of the loaded checkpoint, and record and apply changed settings."""
     say(f"resuming from step {coordinator.step}")
+    if resumed.notice is not None:
+        say(resumed.notice)
     if coordinator.is_last_step and resumed.repeats_evaluation():
         output.drop_record(coordinator.step)
     for key, (old, new) in resumed.changes.items():

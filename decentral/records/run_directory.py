@@ -37,7 +37,7 @@ from typing import IO, TYPE_CHECKING, Any
 import numpy as np
 import psutil
 
-from decentral.compat import data
+from decentral.compat.runs import is_launched, launched_config
 from decentral.config import own_code
 from decentral.config.paths import expand_home
 from decentral.config.reading import dump, load
@@ -179,7 +179,7 @@ def has_finished(path: Path) -> bool:
 
 def is_run(path: Path) -> bool:
     """Return whether `path` is a run directory."""
-    return os.path.isfile(path / "config.yaml") or data.is_launched(path)
+    return os.path.isfile(path / "config.yaml") or is_launched(path)
 
 
 def is_bucket(place: str) -> bool:
@@ -189,8 +189,8 @@ def is_bucket(place: str) -> bool:
 
 def read_config(path: Path) -> Config:
     """Read the config of the run in `path`. Raise UserError if it is missing or damaged."""
-    if data.is_launched(path):
-        return load(data.launched_config(as_name(path.name), read(path / "metrics.jsonl")))
+    if is_launched(path):
+        return load(launched_config(as_name(path.name), read(path / "metrics.jsonl")))
     return load_stored(path / "config.yaml")
 
 

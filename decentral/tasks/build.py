@@ -12,7 +12,6 @@ from torch import Tensor
 from torch.jit import ScriptModule
 from torch.nn.parameter import is_lazy
 
-from decentral.compat import data
 from decentral.config.objects import ObjectName
 from decentral.config.options import bind, choose
 from decentral.config.schema import TaskConfig
@@ -192,9 +191,7 @@ def split_data(
         held_out, shards = hold_out_of_each(task.shards, fraction, seed, "task.validation")
         return shards, held_out
     kind = partition.kind if partition is not None else "iid"
-    split = data.PARTITIONS.get(kind) or choose(
-        PARTITIONS, kind, "task.partition.kind", "partition"
-    )
+    split = choose(PARTITIONS, kind, "task.partition.kind", "partition")
     given = ("labels", "workers", "seed")
     options = partition.options if partition is not None else {}
     bound = bind(split, options, "task.partition", given, kind, ("kind",), PARTITIONS)

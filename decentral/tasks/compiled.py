@@ -16,16 +16,6 @@ def plain_name(name: str) -> str:
     return name.replace(f"{WRAPPED}.", "")
 
 
-def with_plain_names(state: Any) -> Any:
-    """Apply `plain_name` to the keys of nested dicts. Until 0.7, runs stored compiled names."""
-    if type(state) is not dict:
-        return state
-    return {
-        plain_name(key) if isinstance(key, str) else key: with_plain_names(value)
-        for key, value in state.items()
-    }
-
-
 def original(model: Any) -> Any:
     """Return the module that `torch.compile` has wrapped, or else `model` itself."""
     return getattr(model, WRAPPED, model)

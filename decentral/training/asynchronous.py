@@ -14,7 +14,6 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from decentral.compat import data
 from decentral.network.averaging.buffers import BufferAverages, with_change
 from decentral.network.comm import Comm
 from decentral.network.matchings import Matchings
@@ -400,7 +399,7 @@ class StackedReplicas(AsynchronousReplica):
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
-        under_way = data.under_way(state, self)
+        under_way = state["under_way"]
         self._waiting = list(under_way["waiting"])
         unused = under_way.get("unused")
         self._gradient.reduction.unused = None if unused is None else unused.numpy().copy()

@@ -35,9 +35,7 @@ from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.utils.messages import say_once
 
 # A key of each parameter group, so that it is saved and copied with the optimizer's state. Its
-# value is the pair (n, k) of the last step, or (0, 0) during the warm-up. A run that release 0.13
-# began has only the number n or 0 there, and keeps k = n. A second key would not do, because
-# torch.distributed.checkpoint refuses a file that lacks one.
+# value is the pair (n, k) of the last step, or (0, 0) during the warm-up.
 CONVERTED_FOR = "decentral_converted_for"
 COEFFICIENT = "clip_coefficient"  # the key of c in the replica's state, [..., 1]
 MAX_BETA2 = 0.999  # to which the conversion raises a lower beta2
@@ -98,12 +96,7 @@ class DdpRecipe:
     @property
     def has_switched(self) -> bool:
         """Whether a step after the warm-up has begun. A longer run does not return to it."""
-        return _converted_for(self._optimizer.param_groups[0]) > 0
-
-    @property
-    def _counts_all_workers(self) -> bool:
-        """Whether release 0.13 began the run, so that k is n."""
-        return isinstance(self._optimizer.param_groups[0].get(CONVERTED_FOR), int)
+        return self._optimizer.param_groups[0].get(CONVERTED_FOR, (0, 0))[0] > 0
 
     def is_warmup(self, step: int) -> bool:
         """Return whether the current or a later `step` averages gradients."""
@@ -112,7 +105,7 @@ class DdpRecipe:
     def mixing_workers(self, comm: Comm) -> float:
         """Return k for the workers that `comm` connects, and print a new k below n."""
         workers = comm.n
-        if self._counts_all_workers or workers == 1:
+        if workers == 1:
             return workers
         mixing = None if self._pattern.gossip_period is None else comm.mixing
         if self._last_count is None or self._last_count[:2] != (workers, mixing):
@@ -148,10 +141,9 @@ class DdpRecipe:
             separate: Has the step counts instead, if they differ between parameters.
         """
         originals = []
-        converted_for = workers if self._counts_all_workers else (workers, k)
         for index, group in enumerate(self._optimizer.param_groups):
-            before = _converted_for(group) or 1
-            group[CONVERTED_FOR] = converted_for
+            before = group.get(CONVERTED_FOR, (0, 0))[0] or 1
+            group[CONVERTED_FOR] = workers, k
             if not is_adam(group):
                 continue
             if before != workers:
@@ -176,12 +168,6 @@ class DdpRecipe:
         parameters = self._optimizer.param_groups[index]["params"]
         states = [each.state for each in (self._optimizer, *self._nested)]
         return [state[p] for state in states for p in parameters if p in state]
-
-
-def _converted_for(group: Mapping[str, Any]) -> int:
-    """Return the n for which the state of a parameter group has been converted, or 0."""
-    stored = group.get(CONVERTED_FOR, 0)
-    return stored if isinstance(stored, int) else stored[0]
 
 
 def is_adam(group: Mapping[str, Any]) -> bool:

@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.compat import data
 from decentral.errors import UserError
 from decentral.network.comm import Comm, accumulation_dtype, is_finite
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP
@@ -419,8 +418,7 @@ class SynchronousReplica(Replica):
             self.overlap.load_state_dict(state["overlap"], self.x)
         self.step = state.get("step", self.step)
         device = self.x.device
-        method_state = data.method_state(state["state"], state["x"], self)
-        self.state = {name: t.to(device, copy=True) for name, t in method_state.items()}
+        self.state = {name: t.to(device, copy=True) for name, t in state["state"].items()}
         load_optimizer(self.optimizer, state["optimizer"])
         self.parameter_steps.load_state_dict(state.get("parameter_steps", {}))
         if self.scaling is not None:

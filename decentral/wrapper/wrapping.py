@@ -14,7 +14,7 @@ from torch.distributed.device_mesh import DeviceMesh
 
 from decentral.algorithms import Algorithm
 from decentral.algorithms.selection import choose_algorithm, outer_defaults
-from decentral.compat.data import earlier_method_defaults
+from decentral.compat.runs import earlier_method_defaults
 from decentral.config.choices import Choices
 from decentral.errors import UserError
 from decentral.network.agreement import without_timeout

@@ -1,4 +1,4 @@
-"""A run with `ddp_recipe` that release 0.13 began goes on counting all n workers."""
+"""A run with `ddp_recipe` that release 0.13 began continues from its state, with today's k."""
 
 import json
 import tarfile
@@ -30,20 +30,23 @@ def expected(tmp_path):
 
 
 @pytest.mark.parametrize("stop", SAVED)
-def test_a_stored_run_keeps_n_through_two_resumes_a_death_and_a_join(tmp_path, expected, stop):
+def test_a_stored_run_continues_with_k_and_says_so_once(tmp_path, expected, stop):
     config, out, watcher = CONFIG | {"steps": STEPS}, tmp_path / f"run-{stop}", Diary()
     decentral.run(config, steps=stop + 2, out=out, auto_resume=True, watcher=watcher)
-    resumed = decentral.run(config, out=out, auto_resume=True)
-    assert not any("k = " in line for line in watcher.said)
-    assert [*resumed.metrics.workers[-5:]] == [3, 2, 2, 3, 3]
-    assert [*resumed.metrics.loss] == pytest.approx(expected["run"], rel=ROUND_OFF)
-    assert [*decentral.run(config).metrics.loss] != pytest.approx(expected["run"], rel=1e-3)
+    losses = [*decentral.run(config, out=out, auto_resume=True, watcher=watcher).metrics.loss]
+    assert sum("counts only the workers that mix" in line for line in watcher.said) == 1
+    assert losses[: stop + 1] == pytest.approx(expected["run"][: stop + 1], rel=ROUND_OFF)
+    assert losses != pytest.approx(expected["run"], rel=1e-3)
+    if stop == SAVED[0]:  # k plays no part in the warm-up
+        assert losses == pytest.approx([*decentral.run(config).metrics.loss], rel=ROUND_OFF)
 
 
 @pytest.mark.nightly
-def test_a_real_worker_that_joins_a_stored_run_takes_n_too(cluster, tmp_path, expected):
+def test_real_workers_continue_a_stored_run_as_simulated_ones_do(cluster, tmp_path, expected):
     resumed = decentral.run(ON_RAY, out=tmp_path / "ray", auto_resume=True)
-    assert [*resumed.metrics.loss] == pytest.approx(expected["run"], rel=ROUND_OFF)
+    out = tmp_path / f"run-{SAVED[0]}"
+    simulated = decentral.run(CONFIG, steps=STEPS, out=out, auto_resume=True)
+    assert [*resumed.metrics.loss] == pytest.approx([*simulated.metrics.loss], rel=ROUND_OFF)
 
 
 def continued(rank, folder, stop):
@@ -59,9 +62,10 @@ def continued(rank, folder, stop):
 
 
 @pytest.mark.parametrize("stop", SAVED)
-def test_a_stored_loop_keeps_n(tmp_path, expected, stop):
+def test_a_stored_loop_continues_with_k(tmp_path, expected, stop):
     found = run_on_ranks(WORKERS, continued, tmp_path, stop)
     for (from_state, from_folder, new), losses in zip(found, expected["wrapped"], strict=True):
-        assert from_state == pytest.approx(losses[stop:], rel=ROUND_OFF)
-        assert from_folder == pytest.approx(losses[stop:], rel=ROUND_OFF)
-        assert new != pytest.approx(losses, rel=1e-3)
+        assert from_state == from_folder != pytest.approx(losses[stop:], rel=1e-3)
+        assert from_state[0] == pytest.approx(losses[stop], rel=ROUND_OFF)
+        if stop == SAVED[0]:
+            assert from_state == pytest.approx(new[stop:], rel=ROUND_OFF)

@@ -23,8 +23,8 @@ from decentral.config.given import EitherKeys, as_given
 from decentral.config.options import bind
 from decentral.config.reading import dump, load
 from decentral.config.user_code import call_named
-from decentral.engines.checkpoints import checkpoint_writer
 from decentral.records import run_directory
+from tests.helpers.layered import as_format
 from tests.helpers.runs import small_config
 
 
@@ -220,19 +220,6 @@ def test_a_float_default_makes_only_an_integer_a_float(given, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("stored_format", "expected"), [(12, "2.0"), (13, "2"), (14, "2.0")])
-def test_a_resumed_run_gets_a_whole_number_as_it_began(
-    stored_format, expected, tmp_path, monkeypatch
-):
-    config = small_config() | {"task": {"name": f"{__name__}:tempered", "temperature": 2}}
-    with monkeypatch.context() as patch:
-        patch.setattr(checkpoint_writer, "FORMAT", stored_format)
-        decentral.run(config, steps=2, checkpoint={"every": 2}, out=tmp_path)
-    for steps in 4, 6:
-        assert decentral.resume(tmp_path, steps=steps).summary["data"] == expected
-
-
-@pytest.mark.slow
 @pytest.mark.parametrize(("version", "expected"), [("0.12.0", "2"), ("0.13.0", "2.0")])
 def test_a_continued_sweep_gets_a_whole_number_as_it_began(
     version, expected, runner, tmp_path, monkeypatch
@@ -257,17 +244,13 @@ def test_null_warns_unless_the_default_is_none(tmp_path):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("stored_format", "expected"),
-    [(13, "32 dict {1: 9.0, 'a': None}"), (12, "32.0 dict {'1': 9.0}")],
-)
-def test_a_run_resumes_with_the_options_of_its_start(
-    stored_format, expected, tmp_path, monkeypatch
-):
+@pytest.mark.parametrize("stored_format", [None, 12])
+def test_a_run_resumes_with_its_options_as_they_are_given(stored_format, tmp_path):
     config = config_with(hidden=32, extra={1: 9.0, "a": None})
-    with monkeypatch.context() as patch:
-        patch.setattr(checkpoint_writer, "FORMAT", stored_format)
-        decentral.run(config, out=tmp_path, auto_resume=True)
+    decentral.run(config, out=tmp_path, auto_resume=True)
+    if stored_format:
+        as_format(tmp_path, stored_format)
+    expected = "32 dict {1: 9.0, 'a': None}"
     for steps in 3, 5:
         again = decentral.run(config, out=tmp_path, auto_resume=True, steps=steps).summary
         resumed = decentral.resume(tmp_path, steps=steps + 1).summary

@@ -34,8 +34,11 @@ def as_format(run, number):
     """Rewrite the checkpoints of a run in an earlier format, except for their version."""
     for file in run.glob("checkpoints/*/coordinator.json"):
         state = json.loads(file.read_text()) | {"format": number}
-        del state["before_average"]
-        if number < 8:
-            del state["sends_early"]
+        state |= {"serial_exchanges": False, "sends_early": True}
+        state["order"]["has_sorted_queue"] = False
+        added = {8: "sends_early", 9: "before_average", 10: "order", 11: "progress"}
+        for first, key in added.items():
+            if number < first:
+                del state[key]
         file.write_text(json.dumps(state))
         sign(file.parent)

@@ -8,8 +8,8 @@ import decentral
 from decentral.training import measurements
 from decentral.training.measurements import SIGN_ROWS, SKETCH_SIZE, sketch
 from decentral.utils.counter_random import hash64, signs
-from tests.helpers.layered import LAYERED, as_format
-from tests.helpers.runs import assert_same_records, rows_of
+from tests.helpers.layered import LAYERED
+from tests.helpers.runs import assert_same_records
 
 pytestmark = pytest.mark.slow
 EXACT = {"record.exact_consensus": True}
@@ -49,18 +49,6 @@ def test_small_models_have_the_exact_value_by_default():
     exact = distances(small, **EXACT)
     assert [*distances(small)] == [*exact]
     assert [*distances(small, **{"record.exact_consensus": False})] != [*exact]
-
-
-@pytest.mark.parametrize(("method", "is_old"), [("local_sgd", 0), ("local_sgd", 1), ("bits", 1)])
-def test_a_resumed_run_records_as_it_began(method, is_old, tmp_path):
-    config = LAYERED | METHODS[method] | {"checkpoint": {"every": 2}}
-    decentral.run(config, out=tmp_path, steps=2)
-    if is_old:
-        as_format(tmp_path, 7)
-    for steps in (4, 6):  # the second resume reads a checkpoint of the current format
-        decentral.run(config, out=tmp_path, steps=steps, auto_resume=True)
-    expected = distances(config, **(EXACT if is_old and method != "bits" else {}))
-    assert [row["consensus_distance"] for row in rows_of(tmp_path)[-4:]] == [*expected[-4:]]
 
 
 @pytest.mark.parametrize("rows", [30, 2 * SIGN_ROWS + 30])

@@ -682,7 +682,7 @@ def test_a_checkpoint_with_other_keys_has_another_format(small, tmp_path):
     state = torch.load(tmp_path / "checkpoints/step-00000020/workers.pt", weights_only=True)
     coordinator = "averaged away batches before_average bytes_sent clock config drawn format"
     coordinator += " links loss_parts members monitors option_forms order pace progress queue"
-    rest = "recorded rounds schedule seconds sends_early serial_exchanges step unwritten"
+    rest = "recorded rounds schedule seconds step unwritten"
     rest += " values version"
     workers = "anchor buffers bytes_sent counters history members optimizer scheduler state x"
     keys = " ".join(sorted(coordinator_of(tmp_path, 20))), " ".join(sorted(state))

@@ -72,16 +72,13 @@ class BestModel:
     Attributes:
         module: The model, or None.
         info: Its `metric`, `greater_is_better`, `step`, `value` and the evaluation's `batch_size`,
-            or None. Releases up to 0.7.0 stored no `batch_size`.
-        is_comparable: Whether a stored value without a `batch_size` is known to be measured as
-            this run measures.
+            or None. A stored one may lack the `batch_size`.
         is_saved: Whether `module` has been written, or there is none.
     """
 
     def __init__(self, directory: Path | None):
         self.module: nn.Module | None = None
         self.info: dict[str, Any] | None = None
-        self.is_comparable = False
         self._batch_size = 0
         self._directory = directory
         self._criterion: Criterion | None = None
@@ -118,8 +115,7 @@ class BestModel:
             return
         if info.get("batch_size") == size:
             return
-        if "batch_size" in info or not self.is_comparable:
-            info["value"] = self._evaluate(experiment, self.module, info, directory)
+        info["value"] = self._evaluate(experiment, self.module, info, directory)
         info["batch_size"] = size
         with suppress(OSError):  # the next resume repeats this
             run_directory.write_atomically(directory / INFO, json.dumps(info).encode())
@@ -147,7 +143,7 @@ class BestModel:
             if before is not None:
                 message = f"must stay {before}, because {problem}; {remedy}"
                 raise UserError(message, "record.batch_size") from error
-            warn(f"{problem}, so it keeps an earlier release's value; {remedy}")
+            warn(f"{problem}, so it keeps its stored value; {remedy}")
             return info["value"]
         if math.isclose(value, info["value"], rel_tol=ROUNDING):
             return info["value"]

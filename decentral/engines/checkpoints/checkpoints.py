@@ -26,7 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from decentral.compat import data
+from decentral.compat.checkpoints import Origin, convert
 from decentral.config.schema import CheckpointConfig
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
@@ -41,7 +41,7 @@ AUTOMATIC = "automatic"
 CHECKSUMS = "checksums.json"
 COORDINATOR = "coordinator.json"
 # Increase this when the content changes, for example when a key is renamed, and let
-# compat/data.py convert the checkpoints of releases.
+# compat/checkpoints.py convert the checkpoints of releases.
 FORMAT = 15
 FOLDER = re.compile(r"step-(\d{8,})")
 FILE = re.compile(r"\w[\w.-]*")
@@ -61,7 +61,7 @@ class Checkpoint(NamedTuple):
         config: The config of the run that wrote it. Empty for old checkpoints, whose config is only
             in the run directory.
         state: The coordinator's state.
-        format: The format number with which it was written; 0 if it has none.
+        origin: The release that has written it.
         run: The name of the run directory and its best model, if the checkpoint has run.zip.
     """
 
@@ -69,7 +69,7 @@ class Checkpoint(NamedTuple):
     files: dict[str, Written]
     config: dict[str, Any]
     state: dict[str, Any]
-    format: int
+    origin: Origin
     run: dict[str, Any]
 
     @property
@@ -216,8 +216,7 @@ class Checkpoints:
         content = _json(self.storage.read(f"{folder}/{COORDINATOR}", files[COORDINATOR]))
         if not isinstance(content, dict):
             raise StorageError(NO_STATE)
-        stored_format = content.get("format", 0)
-        content = data.coordinator_state(content, FORMAT)
+        content, origin = convert(content, FORMAT)
         if content.get("format") != FORMAT:
             writer = "an older version of decentral"
             if "version" in content:
@@ -235,7 +234,7 @@ class Checkpoints:
         if not is_valid or "version" not in content or not _has_valid_forms(content):
             raise StorageError(NO_STATE)
         state = {key: content[key] for key in content.keys() - {"format", "version", "config"}}
-        return Checkpoint(folder, files, content["config"], state, stored_format, run)
+        return Checkpoint(folder, files, content["config"], state, origin, run)
 
 
 def folder_of(step: int) -> str:
@@ -285,7 +284,7 @@ def _is_valid_state(state: dict[str, Any], coordinator: Coordinator) -> bool:
         "option_forms": [],
         "values": [],
         "loss_parts": [],
-        "order": template["order"] and template["order"] | {"members": []},
+        "order": template["order"] | {"members": []},
         "progress": template["progress"] | {"evaluations": []},
         "pace": template["pace"] and [],
         "before_average": {"consensus": [], "metrics": [], "has_metrics": True},
@@ -313,15 +312,13 @@ def _has_valid_progress(state: dict[str, Any]) -> bool:
     """Return whether the parts of `state` that decide the length of a resumed run are valid."""
     progress = state.get("progress", {})
     template = {"epoch": {"data_size": 0, "steps": 0, "samples": 0}, "evaluations": []}
-    template |= {"evaluates_epochs": True, "saves_epochs": True}
     if not _same_structure(progress, template) or type(state.get("drawn")) is not int:
         return False
     epoch = progress["epoch"]
-    order = state.get("order", {})
     return (
         all(type(n) is int and n >= 0 for n in (*epoch.values(), *progress["evaluations"]))
         and (epoch["steps"] > 0 or epoch["samples"] == 0)
-        and (order is None or _is_valid_order(order, state["drawn"]))
+        and _is_valid_order(state.get("order"), state["drawn"])
     )
 
 

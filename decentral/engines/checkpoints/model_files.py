@@ -13,9 +13,9 @@ from typing import Any
 
 from torch import Tensor, nn
 
+from decentral.compat.workers import with_plain_names
 from decentral.engines.experiment import Experiment
 from decentral.records.run_directory import open_file
-from decentral.tasks.compiled import with_plain_names
 from decentral.tasks.task import WithLoss, model_and_loss
 from decentral.training.model.changed_tensors import attribute_tensors, changed_attributes
 from decentral.utils.messages import warn, warn_once

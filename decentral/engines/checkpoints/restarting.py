@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from decentral.compat.checkpoints import Origin
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config
 from decentral.engines.checkpoints import earlier_runs, task_file
@@ -66,7 +67,7 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
     has_same_path = masked(before.checkpoint.path) == masked(config.checkpoint.path)
     could_not_save = "checkpoint_error" in summary
     if could_not_save and summary.get("status") == "done":
-        missing = Checkpoint("step-0", {}, {}, {}, FORMAT, {})
+        missing = Checkpoint("step-0", {}, {}, {}, Origin(FORMAT), {})
         completed = with_stored_keys(before, config, before.workers)
         resumed = Resumed(directory, missing, before, completed)
         if resumed.finished_summary() is not None:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 from decentral.algorithms.selection import choose_algorithm
 from decentral.compat import data
+from decentral.compat.runs import is_same_object_name
 from decentral.config.changes import (
     adjustable_values,
     changed_values,
@@ -25,22 +26,19 @@ from decentral.config.epochs import (
     steps_for_samples,
     with_samples,
 )
-from decentral.config.given import FUNCTION_SECTIONS, PassedAsFloat, as_plain, form_of
 from decentral.config.keys import changed_keys
-from decentral.config.options import untyped_parameters
 from decentral.config.reading import dump, load
 from decentral.config.scaling import has_scaled_lr, lr_factor, scale_learning_rate
 from decentral.config.schema import Config, ScaleConfig
 from decentral.config.storing import ObjectChanged, options_of, to_json, with_forms, with_objects
-from decentral.config.user_code import kept_integers, user_function
 from decentral.engines.checkpoints import run_archive, task_file
-from decentral.engines.checkpoints.checkpoints import Checkpoint, Checkpoints, NotResumable
+from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
 from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
-from decentral.engines.experiment import Experiment, build, split_task
+from decentral.engines.experiment import Experiment, split_task
 from decentral.errors import UserError
 from decentral.records import clipping_rule, data_files, run_directory
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.tasks.task import WithLoss, order_of
+from decentral.tasks.task import order_of
 from decentral.topology import read
 from decentral.training.optim.elastic_schedule import shortened_options
 from decentral.training.optim.lr_schedules import check_schedule, length_option, warmup_length
@@ -79,33 +77,20 @@ class Resumed(NamedTuple):
         return _initial_workers(self.checkpoint, config)
 
     def adopt(self, experiment: Experiment) -> Experiment:
-        """Verify the rebuilt `experiment`, and return it with the rules that the run began with."""
-        if isinstance(experiment.task.model, WithLoss) and data.is_before_0_6(
-            self.checkpoint.format
-        ):
-            config = load(self.config, {"optimizer.train_loss_module": False})
-            experiment = build(config, resumes=True, count_workers=self.count_workers)
+        """Verify the rebuilt `experiment`, and return it with what the run has stored."""
         self._check_workers(experiment)
         self._check_remaining_steps()
         with _as_not_resumable():
             experiment = task_file.restore(self.directory, experiment, self.before.task.batch_size)
-        kept = data.kept_extras(experiment, self.checkpoint.format)
-        kept |= data.kept_fragments(experiment, self.checkpoint.format)
-        if kept := kept | data.kept_consensus(experiment, self.checkpoint.format):
-            experiment = replace(experiment, config=load(experiment.config, kept))
         self._check_added_steps(experiment)
         self._check_added_epochs(experiment)
         directions = run_directory.read_directions(self.directory)
-        experiment = replace(experiment, is_resumed=True, stored_directions=directions)
-        return replace(experiment, keeps_shards=self.checkpoint.state.get("order") is None)
+        return replace(experiment, is_resumed=True, stored_directions=directions)
 
     @property
-    def keeps_evaluation(self) -> bool:
-        """Whether the run evaluates as it did before the checkpoint. 0.7.0 changed the rules."""
-        is_same = self.before.record.batch_size == self.config.record.batch_size
-        if self.config.record.batch_size is None:
-            is_same &= self.before.task.batch_size == self.config.task.batch_size
-        return is_same and not data.is_before_0_7(self.checkpoint.format)
+    def notice(self) -> str | None:
+        """What differs from now on, if an earlier release has written the checkpoint."""
+        return self.checkpoint.origin.notice(self.config, FORMAT)
 
     @property
     def changes(self) -> dict[str, tuple[Any, Any]]:
@@ -131,7 +116,7 @@ class Resumed(NamedTuple):
             is_over = final.get("step") == config.steps
         is_over |= "stopped_early" in summary and stays_stopped
         # A user who deletes the last checkpoint wants to repeat the steps after the previous one.
-        had_no_last = "checkpoint_error" in summary or data.is_before_0_6(self.checkpoint.format)
+        had_no_last = "checkpoint_error" in summary or not self.checkpoint.origin.saved_last_step
         if any(map(is_learning_rate, self.changes)) and self.checkpoint.state:
             had_no_last = False  # a diverged run repeats the steps after its last finite checkpoint
         is_whole = had_no_last or self.checkpoint.step == final.get("step")
@@ -289,20 +274,19 @@ def _resumed_from(
     before = clipping_rule.load_stored(_without_scale(stored) or directory / "config.yaml")
     scale = _stored_scale(stored)
     before = _with_given_objects(directory, before, config)
-    config = with_forms(config, _stored_forms(newest, config))
+    config = with_forms(config, dict(newest.state["option_forms"]))
     if not config.task.has_batch_size and (size := task_file.loader_batch_size(directory)):
         config = load(config, {"task.batch_size": size})
     is_scaled_again = scale is None and has_scaled_lr(config)
     config = _with_stored_optimizer(before, config, scale, _initial_workers(newest, before))
     config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
     config = with_stored_keys(before, config, _initial_workers(newest, before))
-    changes = data.kept_rounds(stored) if stored else data.kept_split(config.task.partition)
-    changes = {**changes, **data.kept_reading(config.task, newest.format)}
+    changes = newest.origin.added_keys(config, lambda: bool(earlier_links(config)))
+    changes |= data.kept_rounds(stored)
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
     changes |= _kept_ddp_warmup(before, config)
-    changes |= earlier_links(config) if newest.format < 15 else {}
     if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:
-        changes["optimizer.train_loss_module"] = True  # this only confirms the default
+        changes.setdefault("optimizer.train_loss_module", True)  # this only confirms the default
     if changes:
         config = load(config, changes)
     if is_explicit and is_scaled_again and "optimizer.lr" in changed_values(before, config):
@@ -365,29 +349,6 @@ def is_of_last_step(checkpoint: Checkpoint) -> bool:
         return False
 
 
-def _stored_forms(checkpoint: Checkpoint, config: Config) -> dict[str, str]:
-    """Return the forms in which the user's functions have got their options, by key.
-
-    Up to 0.11, these were plain data, and floats for unannotated parameters with numeric defaults.
-    Release 0.12 passed integers unchanged.
-    """
-    stored = dict(checkpoint.state["option_forms"])
-    if not data.is_before_0_13(checkpoint.format):
-        return stored
-    if not data.is_before_0_12(checkpoint.format):
-        integers = kept_integers(config).items()
-        return stored | {key: form_of(value) for key, value in integers if not stored.get(key)}
-    forms = {}
-    for key in FUNCTION_SECTIONS:
-        if (function := user_function(config, key)) is None:
-            continue
-        defaults = untyped_parameters(function)
-        for name, value in getattr(config, key).options.items():
-            was_float = type(value) is int and isinstance(defaults.get(name), int | float)
-            forms[f"{key}.{name}"] = form_of(PassedAsFloat(value) if was_float else as_plain(value))
-    return forms
-
-
 def _with_given_objects(directory: Path, before: Config, config: Config) -> Config:
     """Return `before` with the Python objects of `config`. Raise UserError if they have changed.
 
@@ -416,7 +377,7 @@ def _stored_progress(checkpoint: Checkpoint, config: Config) -> RunProgress:
     state = checkpoint.state
     if all(type(state.get(key)) is int for key in ("step", "drawn")):  # else loading refuses it
         state = in_batches_of(config, state)
-    order = None if state["order"] is None else DataOrder.from_state(state["order"])
+    order = DataOrder.from_state(state["order"])
     progress = RunProgress(config, state["progress"]["epoch"]["data_size"], lambda: order)
     progress.restore(state["progress"], checkpoint.step)
     return progress
@@ -532,8 +493,6 @@ def with_stored_keys(before: Config, config: Config, initial_workers: int) -> Co
     stored |= clipping_rule.inherited(config, before.gradient.clip_before_average)
     if config.optimizer.train_loss_module is None:
         stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
-    if config.record.exact_consensus is None:
-        stored["record.exact_consensus"] = before.record.exact_consensus
     if config.ray.fragments_per_shard is None:
         stored["ray.fragments_per_shard"] = before.ray.fragments_per_shard
     if config.task.name == "table" and "reading" not in config.task.options:
@@ -624,7 +583,7 @@ def _check_same_keys(before: Config, now: Config, same_files: Mapping[str, str])
         for config in (before, now)
     )
     for key, (kept, given) in changed_keys(old, new).items():
-        if key in ("task.name", "algorithm.name") and data.is_same_object_name(kept, given):
+        if key in ("task.name", "algorithm.name") and is_same_object_name(kept, given):
             continue
         rule = f"a resumed run keeps its {key}, which is {kept!r:.80}; got {given!r:.80}"
         if key in changed_values(before, now):

@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils._pytree import tree_leaves, tree_map_only
 
+from decentral.compat import workers
 from decentral.errors import first_line, is_device_fault
 from decentral.records.storage import (
     MAX_COPY_BYTES,
@@ -22,7 +23,6 @@ from decentral.records.storage import (
     background,
     copy_file,
 )
-from decentral.tasks.compiled import with_plain_names
 from decentral.utils.states import copy_to_host, save_state
 
 CHANGED = "changed_tensors"  # the key in a saved state; see model/changed_tensors.py
@@ -128,12 +128,17 @@ def _cause_of(error: Exception) -> str:
 def apply_state(name: str, state: Any, apply: Callable[[Any], object]) -> None:
     """Pass the `state` in the file `name` to `apply`, and raise StorageError if that fails."""
     try:
-        apply(with_plain_names(state))
+        apply(state)
     except Exception as error:  # a state can be wrong in many ways
         if is_device_fault(error):
             raise
         cause = _cause_of(error)
         raise StorageError(f"this run cannot use the state in {name} ({cause})") from error
+
+
+def current_state(state: dict[str, Any], replica: Any, model: Any) -> dict[str, Any]:
+    """Return a `state` from a file in the form that `replica` and its flat `model` load."""
+    return workers.convert(state, replica, model)
 
 
 def _save_without_copy(state: Any, file: IO[bytes]) -> None:

@@ -4,14 +4,13 @@ A built-in task follows from its config and its files, which a resumed run compa
 """
 
 import json
-import re
 from collections.abc import Collection
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 from torch.utils.data import Subset
 
+from decentral.compat import task_files
 from decentral.engines.checkpoints import frozen_file
 from decentral.engines.data.batch_size import default_batch_size
 from decentral.engines.experiment import Experiment
@@ -30,15 +29,11 @@ from decentral.tasks.checks.fingerprint import (
     differences,
     gaps,
 )
-from decentral.tasks.compiled import with_plain_names
 from decentral.tasks.task import Task, loaders_of
 from decentral.utils.messages import warn
 
 NAME = "task.json"
 LOADER_BATCH_SIZE = "loader_batch_size"
-# Marks a fingerprint whose samples were read as version 0.15 reads them: as often as a held-out
-# loader's sampler yields them, and with seeded generators. Earlier files lack this key.
-READS_AS_0_15 = "reads_as_0_15"
 
 
 def content(experiment: Experiment) -> bytes | None:
@@ -49,9 +44,8 @@ def content(experiment: Experiment) -> bytes | None:
     model, data = experiment.fingerprints()["model"], experiment.fingerprints()["data"]
     # A checkpoint replaces the trained parameters.
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
-    known = {"workers": config.workers, "model": model, "data": data, "plain_names": True}
+    known = {"workers": config.workers, "model": model, "data": data, **task_files.MARKS}
     known["batch_size"] = config.task.batch_size
-    known[READS_AS_0_15] = True
     if (size := default_batch_size(config, experiment.task)) is not None:
         known[LOADER_BATCH_SIZE] = size
     return json.dumps(known).encode()
@@ -85,20 +79,14 @@ def restore(directory: Path, experiment: Experiment, batch_size: int) -> Experim
     return frozen_file.restore(experiment, differing)
 
 
-def _comparable_with_0_14(data: dict[str, Any], task: Task) -> dict[str, Any]:
-    """Return the fingerprint `data` of version 0.14, without the samples that it read otherwise.
-
-    That version ignored a held-out sampler's repeats, and did not seed a data set's generators.
-    """
-    for name, loader in loaders_of(task).items():
-        indices = loader.data.indices if isinstance(loader.data, Subset) else ()
-        if name != "train" and len({*map(int, indices)}) < len(indices):
-            data = {key: value for key, value in data.items() if f" {name}" not in key}
-    for name, samples in {"train": task.train, **task.held_out}.items():
-        if generators_of(samples):
-            of_samples = re.compile(rf"(input \d+|the targets) of {name}")
-            data = {key: value for key, value in data.items() if not of_samples.match(key)}
-    return data
+def _with_repeats(task: Task) -> list[str]:
+    """List the held-out sets whose sampler yields a sample more than once."""
+    sets = {name: loader.data for name, loader in loaders_of(task).items() if name != "train"}
+    return [
+        name
+        for name, data in sets.items()
+        if isinstance(data, Subset) and len({*map(int, data.indices)}) < len(data.indices)
+    ]
 
 
 def _check_unchanged(
@@ -108,7 +96,10 @@ def _check_unchanged(
     try:
         with open_file(directory / NAME) as file:
             stored = json.loads(file.read())
-        config, task, data = experiment.config, experiment.task, stored["data"]
+        config, task = experiment.config, experiment.task
+        sets = {"train": task.train, **task.held_out}
+        random = [name for name, samples in sets.items() if generators_of(samples)]
+        data = task_files.comparable_data(stored, _with_repeats(task), random)
         found = experiment.fingerprints()
         batch_size = stored.get("batch_size", batch_size) or config.task.batch_size
         if stored["workers"] != config.workers:
@@ -119,15 +110,12 @@ def _check_unchanged(
         # The batch size affects `collate`.
         if task is not experiment.task or batch_size != config.task.batch_size:
             found = found | {"data": data_fingerprint(task, batch_size)}
-        if experiment.was_compiled and "plain_names" not in stored:  # as version 0.7 wrote it
-            stored["model"] = with_plain_names(stored["model"]) | {LAYOUT: None}
         if IN_BATCHES in "".join(found["data"]) and IN_BATCHES not in "".join(stored["data"]):
-            found = found | {"data": data_fingerprint(task)}  # as version 0.5 read them
+            found = found | {"data": data_fingerprint(task)}  # the file has them one by one
         if task is not experiment.task:  # the function may have set global variables
             build_task(config.task, config.workers, config.seed)
-        if READS_AS_0_15 not in stored:
-            data = _comparable_with_0_14(data, task)
-        model = stored["model"] | dict.fromkeys(ignored)
+        model = task_files.comparable_model(stored, experiment.was_compiled, LAYOUT)
+        model = model | dict.fromkeys(ignored)
         frozen = {name: value for name, value in model.items() if name.startswith(FROZEN)}
         other_weights = differences(frozen, found["model"])
         names = differences(model | data, found["model"] | found["data"])

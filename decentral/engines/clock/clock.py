@@ -62,11 +62,6 @@ class Clock:
 
     Attributes:
         window_may_limit: False if TCP's window certainly allows the bandwidth of all links.
-        serial_exchanges: Whether to time exchanges as releases before 0.5 sent them: one after the
-            other, and around a ring unless workers need several connections. A run of such a
-            release is resumed with this setting, so that all its steps have the same cost.
-        sends_early: Whether buckets leave during the backward pass. False in a run that a release
-            before 0.7 has begun, or before 0.8 if it has `bits`.
     """
 
     def __init__(
@@ -99,8 +94,6 @@ class Clock:
         self.timeline = timeline
         self._compute_s = np.asarray(compute_s * compute_scale, dtype=float)
         self.pace: tuple[float, ...] | None = None  # of each worker, see training/pace.py
-        self.serial_exchanges = False
-        self.sends_early = True
         self._variation = variation
         self._overlap = overlap
         self._early = early
@@ -165,14 +158,11 @@ class Clock:
             [[step, each.tolist()] for step, each in self._first_began.items()],
             [[resource, float(until)] for resource, until in self._busy.items()],
         ]
-        rules = {"serial_exchanges": self.serial_exchanges, "sends_early": self.sends_early}
-        return {"clock": self.now.tolist(), "links": links, **rules}
+        return {"clock": self.now.tolist(), "links": links}
 
     def restore(self, state: dict[str, Any]) -> None:
         """Load a `state`, except for its links. The number of workers may have changed."""
         self.now[: len(state["clock"])] = state["clock"][: len(self.now)]
-        self.serial_exchanges = state["serial_exchanges"]
-        self.sends_early = state["sends_early"]
 
     def restore_links(self, state: list[Any]) -> None:
         """Load the links of a `state`. Raise ValueError or TypeError if they are malformed."""
@@ -257,8 +247,7 @@ class Clock:
 
     def _all_reduce_among_s(self, size: float, members: list[int], halved: int) -> float:
         """Return the seconds of an all-reduce of `size` bytes on the wire over `members`."""
-        may_pipeline = not self.serial_exchanges or self._links.connections > 1
-        return self._links.all_reduce_s(size, self._all_reduce, members, halved, may_pipeline)
+        return self._links.all_reduce_s(size, self._all_reduce, members, halved)
 
     def advance(self, event: Event) -> None:
         """Advance the workers' times by one computation or exchange."""
@@ -286,13 +275,13 @@ class Clock:
         if self._overlap and self._exchange_from is not None:
             began = self._exchange_from
         if self._computed and self._computed[-1][0] > event.step:
-            # A checkpoint of an earlier release lacks the exchange's step. Use the oldest then.
+            # After a resume without the links, the exchange's step is missing. Use the oldest.
             computed = dict(self._computed).get(event.step, self._computed[0][1])
             began = np.maximum(computed, self._free)
         idle_from = began if self._idle_from is None else self._idle_from
         self._idle_from = None
         exchange = self._exchange(event.step) if event.kind == "neighbours" else None
-        if event.beside and event.step in self._first_began and not self.serial_exchanges:
+        if event.beside and event.step in self._first_began:
             # Its latency passes together with that of the others, but its bytes need the link too.
             began = idle_from = self._first_began[event.step]
             done = self._done(event, exchange, began, idle_from)
@@ -336,7 +325,7 @@ class Clock:
         """
         early, step_s = self._early, self._just_computed_s
         share, self._second_stage = self._second_stage, 1.0
-        if early is None or step_s is None or not self.sends_early:
+        if early is None or step_s is None:
             return [(self.now, round(share * event.size))]
         averaging = Averaging.EVERYONE if event.kind == "direct" else Averaging(event.kind)
         is_model = event.kind != ("everyone" if early.is_quantized else "direct")  # not buffers

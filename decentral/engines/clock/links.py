@@ -226,11 +226,10 @@ class Links:
         chosen: AllReduce,
         members: list[int],
         halved: int = 0,
-        may_pipeline: bool = True,
     ) -> float:
         """Return the seconds of an all-reduce of `size` bytes over the workers `members`.
 
-        `may_pipeline` lets distant workers replace the ring by the pipelined all-reduce.
+        Distant workers replace the ring by the pipelined all-reduce.
         """
         groups = self._nodes.groups(members) if self._nodes else [[i] for i in members]
         if chosen.kind == "tree":
@@ -238,7 +237,7 @@ class Links:
         if chosen.kind == "ring":
             ring = list(itertools.chain(*groups))
             is_distant = len(groups) > 1 and needs_pipeline(self.round_trip_s, len(ring))
-            if not (is_distant and may_pipeline):
+            if not is_distant:
                 return self.ring_s(size, ring, chosen.bandwidth, halved)
             nearest_s = 0.0 if len(groups) < len(members) else self._min_round_trip_s
             is_direct = not needs_ring([nearest_s, self.round_trip_s])

@@ -15,10 +15,13 @@ import torch
 import torch.distributed as dist
 
 from decentral.algorithms.early_sending import LEAVE_LATE
-from decentral.compat import data
 from decentral.config.user_code import user_traceback
 from decentral.engines.checkpoints.shared_tensors import Digests, digests, file_bytes
-from decentral.engines.checkpoints.state_files import CHANGED, failing_only_the_checkpoint
+from decentral.engines.checkpoints.state_files import (
+    CHANGED,
+    current_state,
+    failing_only_the_checkpoint,
+)
 from decentral.engines.checks.lost_changes import LostChanges, has_stream_beside_copies
 from decentral.engines.cluster.asynchronous_peer import PeerReplica
 from decentral.engines.cluster.model_pieces import Checksums
@@ -247,8 +250,8 @@ class ClusterWorker:
         """Start loading the state that this worker's entry in `sources` has saved to `folder`."""
 
         def apply(state: dict[str, Any]) -> None:
-            changed = state.pop(CHANGED, {}) | data.split_queues_(state, self._model)
-            self._changed.load_state_dict(self._model.module, self._loss, changed)
+            state = current_state(state, self._replica, self._model)
+            self._changed.load_state_dict(self._model.module, self._loss, state.pop(CHANGED))
             self._replica.load_state_dict(state)
             self.has_begun = True
 

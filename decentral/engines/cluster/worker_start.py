@@ -64,7 +64,6 @@ class Parts(NamedTuple):
     fingerprints: dict[str, Fingerprint]
     code: dict[str, str]
     initial_workers: int
-    keeps_shards: bool
     restored_tensors: Mapping[str, Tensor]
     is_resumed: bool
     lock: str
@@ -83,7 +82,6 @@ def parts_of(experiment: Experiment) -> Parts:
         experiment.fingerprints(),
         code,
         experiment.initial_workers,
-        experiment.keeps_shards,
         experiment.restored_tensors,
         experiment.is_resumed,
         lock_name(),
@@ -287,7 +285,7 @@ def build_again(parts: Parts) -> Loaded:
     ]
     if layout := [name for name in other if not name.startswith((INITIAL, FROZEN))]:
         raise NodeError(OTHER_TASK.format(layout[0]))
-    return Loaded(replace(experiment, keeps_shards=parts.keeps_shards), other)
+    return Loaded(experiment, other)
 
 
 def _has_same_data(experiment: Experiment, expected: Fingerprint) -> bool:

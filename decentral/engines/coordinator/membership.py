@@ -21,7 +21,7 @@ class Membership:
         defers_stops: Whether a scripted failure that ends the run sets `stop_reason` instead of
             raising WorkerError, as a real failure does on Ray.
         stop_reason: That failure, or None.
-        order: Who reads which samples. None if the experiment `keeps_shards`.
+        order: Who reads which samples.
     """
 
     def __init__(self, experiment: Experiment, engine: Engine, clock: Clock):
@@ -33,16 +33,14 @@ class Membership:
         self._away: set[int] = set()  # workers that stay absent until config.faults adds them again
         self._members = engine.members  # the members that the clock was last updated with
         workers = min(experiment.initial_workers, experiment.config.workers)
-        self.order = None if experiment.keeps_shards else DataOrder((*range(workers),), workers)
+        self.order = DataOrder((*range(workers),), workers)
         self._update_order(0)  # another job may have taken resources since they were counted
         if len(self._members) < experiment.config.workers:
             self._sync_clock()
 
     @property
     def has_changed(self) -> bool:
-        """Whether workers have left or joined, or are absent now. False without an `order`."""
-        if self.order is None:
-            return False
+        """Whether workers have left or joined, or are absent now."""
         has_all_workers = len(self._engine.members) == self._experiment.config.workers
         return self.order.has_changed or not has_all_workers
 
@@ -71,8 +69,7 @@ class Membership:
             self._regroup(self._engine.members, broken)
 
     def _update_order(self, batch: int) -> None:
-        if self.order is not None:
-            self.order = self.order.changed(batch, self._engine.members)
+        self.order = self.order.changed(batch, self._engine.members)
 
     def _change_workers(self, step: int) -> None:
         if self._engine.members != self._members:  # workers have failed
@@ -136,7 +133,7 @@ class Membership:
         return {
             "members": list(self._engine.members),
             "away": sorted(self._away),
-            "order": None if self.order is None else self.order.state(),
+            "order": self.order.state(),
             **self._clock.state(),
         }
 
@@ -159,8 +156,8 @@ class Membership:
         if list(self._engine.members) != members:
             self._engine.renumber(members)
         load(sources)
-        self.order = state["order"] and DataOrder.from_state(state["order"])
-        if self.order is not None and before != workers:
+        self.order = DataOrder.from_state(state["order"])
+        if before != workers:
             # The shards have changed, even if the same workers continue.
             self.order = self.order.changed(state["drawn"], ())
         self._away = {worker for worker in state["away"] if worker < workers} - {*members}

@@ -31,12 +31,11 @@ class Epoch(NamedTuple):
     samples: int
 
     @classmethod
-    def of(cls, config: Config, data_size: int, order: DataOrder | None) -> "Epoch":
+    def of(cls, config: Config, data_size: int, order: DataOrder) -> "Epoch":
         """Return the epoch of `config`, which may be a pass of the initial or of all workers."""
         steps = config.steps_per_epoch or 0
         batch = config.task.batch_size * config.gradient.accumulate
-        initial_workers = config.workers if order is None else order.split
-        for workers in initial_workers, config.workers:
+        for workers in order.split, config.workers:
             is_one_pass = steps == steps_for_samples(config, data_size, workers)
             if is_one_pass and config.task.sampling != "full":
                 return cls(data_size, steps, steps * workers * batch)
@@ -48,10 +47,10 @@ class RunProgress:
 
     Future steps assume that the present workers stay. A failure can only postpone them. `data_size`
     is the number of training samples, or 0 for a stream. `order` returns the changes of the workers
-    so far, or None if the run does not track them.
+    so far.
     """
 
-    def __init__(self, config: Config, data_size: int, order: Callable[[], DataOrder | None]):
+    def __init__(self, config: Config, data_size: int, order: Callable[[], DataOrder]):
         self._config = config
         self._data_size = data_size
         self._order = order
@@ -118,11 +117,10 @@ class RunProgress:
         None if that is unknown: with a stream, with full batches, or if workers skip steps.
         """
         config = self._config
-        order = self._order()
         skips = config.participation < 1 or config.pace != "equal"
-        if order is None or skips or config.task.sampling == "full" or not self._data_size:
+        if skips or config.task.sampling == "full" or not self._data_size:
             return None
-        return order.drawn_before(batches) * config.task.batch_size / self._data_size
+        return self._order().drawn_before(batches) * config.task.batch_size / self._data_size
 
     def advance(self, step: int, workers: int) -> None:
         """Note that a segment has ended at `step`, with this number of `workers`."""
@@ -139,8 +137,7 @@ class RunProgress:
             if completes(config.checkpoint.every_steps):
                 self._checkpoint = step
         order = self._order()
-        initial_workers = config.workers if order is None else order.split
-        if self._has_changed or workers != initial_workers:
+        if order.has_changed or workers != order.split:
             self._warn_of_fixed_steps()
 
     def state(self) -> dict[str, Any]:
@@ -148,8 +145,6 @@ class RunProgress:
         return {
             "epoch": self._epoch._asdict(),
             "evaluations": sorted(self._evaluations),
-            "evaluates_epochs": self._evaluates_epochs,
-            "saves_epochs": self._saves_epochs,
         }
 
     def restore(self, state: Mapping[str, Any], step: int) -> None:
@@ -163,9 +158,6 @@ class RunProgress:
         else:
             self._epoch = current
         self._evaluations = set(state["evaluations"])
-        # Releases up to 0.10.0 stored a number in place of `epoch`.
-        self._evaluates_epochs |= state["evaluates_epochs"]
-        self._saves_epochs |= state["saves_epochs"]
         self._position = self._planned_steps(step)
 
     @property
@@ -174,15 +166,10 @@ class RunProgress:
         batches = Fraction(self._epoch.samples, self._epoch.steps * config.task.batch_size)
         return Plan(config.steps, batches, config.gradient.accumulate)
 
-    @property
-    def _has_changed(self) -> bool:
-        order = self._order()
-        return order is not None and order.has_changed
-
     def _counted_order(self) -> DataOrder | None:
         """Return the order whose samples give the position, or None if the steps give it."""
         order = self._order()
-        if order is None or not self._epoch.samples:
+        if not self._epoch.samples:
             return None
         batches = len(order.members) * self._config.gradient.accumulate
         return order if order.has_changed or batches != self._plan.batches else None
@@ -255,9 +242,7 @@ def in_batches_of(config: Config, state: dict[str, Any]) -> dict[str, Any]:
     new = config.gradient.accumulate
     if old == new:
         return state
-    order = state["order"]
-    if order is not None:
-        order = DataOrder.from_state(order).with_accumulation(old, new).state()
+    order = DataOrder.from_state(state["order"]).with_accumulation(old, new).state()
     return state | {"drawn": step * new, "order": order}
 
 

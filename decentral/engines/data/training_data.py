@@ -28,11 +28,9 @@ from decentral.tasks.data import as_labels
 from decentral.tasks.sampling.data_order import (
     DataOrder,
     OrderSampler,
-    Queue,
     QueueSampler,
     SampleQueue,
 )
-from decentral.tasks.sampling.earlier_queue import SortedQueue
 from decentral.tasks.sampling.prepared import sets_with_epochs
 from decentral.tasks.task import loaders_of, order_of
 
@@ -193,7 +191,7 @@ class TrainingData:
             processes = processes_of(self.config) if is_whole else None
             return OrderSampler(batches, order, seed, workers, local_rank, processes)
         if order is not None and order.has_changed and self.shares_samples:
-            queue = self._queue_of(order.split, order.first_change, order.has_sorted_queue)
+            queue = self._queue_of(order.split, order.first_change)
             return QueueSampler(queue, order, options.batch_size, seed, workers, local_rank)
         if isinstance(self.task.train, Stream):
             return StreamSampler(options.batch_size, seed, workers, local_rank)
@@ -209,7 +207,7 @@ class TrainingData:
         )
 
     @cached_property
-    def _queue_of(self) -> Callable[[int, int, bool], Queue]:
+    def _queue_of(self) -> Callable[[int, int], SampleQueue]:
         """A function that returns the queue after `workers` workers have each read `batches`."""
         # A reference to `self` would form a cycle, and keep the data until a garbage collection.
         task = self.task
@@ -217,15 +215,13 @@ class TrainingData:
         split = self.split
 
         @lru_cache(maxsize=1)
-        def queue_of(workers: int, batches: int, is_sorted: bool) -> Queue:
+        def queue_of(workers: int, batches: int) -> SampleQueue:
             # A task may generate less data if the run is resumed with fewer workers.
             workers = min(workers, split.samples)
             first_shards = split.shards
             if workers != len(split.shards):
                 first_shards = split_data(task, config.task, workers, config.seed)[0]
             read = batches * config.task.batch_size
-            if is_sorted:
-                return SortedQueue(first_shards, read, config.seed)
             return SampleQueue(first_shards, read, config.seed, split.validation)
 
         return queue_of

@@ -83,8 +83,7 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
         say(line if config.min_workers is None else f"with {workers} workers, {line}")
         needed = steps_for_samples(config, samples, workers)
         # A resumed run keeps its epoch. progress.py warns if that cannot follow the workers.
-        is_tracked = resumes and not experiment.keeps_shards
-        if needed not in (None, config.steps_per_epoch) and not is_tracked:
+        if needed not in (None, config.steps_per_epoch) and not resumes:
             warn(
                 f"steps_per_epoch is {config.steps_per_epoch}, but a pass over the data"
                 f" takes {needed} steps"

@@ -14,10 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from decentral.compat import data
 from decentral.engines.checkpoints.state_files import (
     CHANGED,
     apply_state,
+    current_state,
     failing_only_the_checkpoint,
     start_writing,
     state_bytes,
@@ -321,17 +321,15 @@ class Simulator(Engine):
 
     def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:
         """Load a checkpoint's `state`, keeping only the rows of the workers' `sources`."""
-        saved, changed = state.pop("members"), state.pop(CHANGED, {})
+        state = current_state(state, self.replica, self._model)
+        saved, changed = state.pop("members"), state.pop(CHANGED)
         shared = state.pop(SHARED, {})
         if self._shared_changes is not None:
             self._shared_changes.load_state_dict(*self._shared, shared)
             if changed:  # a hook may have ended the stacking, which changes the random numbers
                 self._gradient.separate_modules()
-        queues = data.split_queues_(state, self._model)
         for row, worker in enumerate(self.members):
-            source = sources[worker]
-            own = {name: rows[saved.index(source)] for name, rows in queues.items()}
-            self._gradient.load_changed_tensors(row, changed.get(source, {}) | own)
+            self._gradient.load_changed_tensors(row, changed.get(sources[worker], {}))
         if saved != (wanted := [sources[worker] for worker in self.members]):
             if self.experiment.config.ema is not None:
                 _merge_emas_(state, wanted, saved)

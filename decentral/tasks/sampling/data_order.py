@@ -7,7 +7,7 @@ The batches of a user's sampler are dealt out in this way from the start.
 """
 
 from collections.abc import Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -30,7 +30,6 @@ class DataOrder(NamedTuple):
         since: The index of the first batch that each of these members reads.
         drawn: The number of batches that all workers together have read before that.
         first_change: The index of the batch at which the workers first changed, or UNCHANGED.
-        has_sorted_queue: Whether the run reads from the queue in earlier_queue.py.
     """
 
     members: tuple[int, ...]
@@ -38,7 +37,6 @@ class DataOrder(NamedTuple):
     since: int = 0
     drawn: int = 0
     first_change: int = UNCHANGED
-    has_sorted_queue: bool = False
 
     @property
     def has_changed(self) -> bool:
@@ -71,14 +69,6 @@ class DataOrder(NamedTuple):
     def from_state(cls, state: dict[str, Any]) -> "DataOrder":
         order = cls(**state)
         return order._replace(members=tuple(order.members))
-
-
-class Queue(Protocol):
-    """An endless sequence of sample indices."""
-
-    def at(self, positions: Tensor) -> Tensor:
-        """Return the sample indices at `positions` of the queue, int64 [k]."""
-        ...
 
 
 class _Unread(NamedTuple):
@@ -176,7 +166,7 @@ class QueueSampler(Sampler):
 
     def __init__(
         self,
-        queue: Queue,
+        queue: SampleQueue,
         order: DataOrder,
         batch_size: int,
         seed: int,

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from decentral.compat.workers import with_current_paths
 from decentral.network.checksums import digest
 from decentral.network.comm import all_finite
 from decentral.tasks.snapshot import Snapshot
@@ -97,7 +98,10 @@ class ChangedTensors:
     def load_state_dict(self, model: nn.Module, loss: Any, state: Mapping[str, Any]) -> None:
         """Load the result of `state_dict`, and count its tensors as changed from now on."""
         tensors, values = _tensors_and_values(state)
-        tensors = _with_current_names(model, loss, tensors)
+        known = _HeldTensors(model, loss).by_name
+        if not tensors.keys() <= known.keys():
+            through_loss = _HeldTensors(nn.Module(), loss).by_name
+            tensors = with_current_paths(tensors, known, through_loss, f"model.{OWN_FUNCTIONS}.")
         load_tensors(model, loss, tensors)
         self.values.load_state_dict(model, loss, values)
         for name in tensors:
@@ -145,30 +149,6 @@ def load_tensors(model: nn.Module, loss: Any, state: Mapping[str, Tensor]) -> No
         tensor, value = tensors[name], saved.to(tensors[name].device)
         if not _is_alike(tensor, value) or digest(tensor) != digest(value):
             held.by_name[name].data = value.clone()
-
-
-def _with_current_names(
-    model: nn.Module, loss: Any, state: Mapping[str, Tensor]
-) -> dict[str, Tensor]:
-    """Rename the entries of `state` that reach a tensor of the model through the loss.
-
-    Earlier releases stored such paths for a loss that refers to the model. The entry of a buffer
-    is dropped, because buffers are stored with the weights.
-    """
-    known = _HeldTensors(model, loss).by_name
-    if state.keys() <= known.keys():
-        return dict(state)
-    through_loss = _HeldTensors(nn.Module(), loss).by_name
-    names = {id(tensor): name for name, tensor in reversed(known.items())}
-    renamed = {}
-    for name, value in state.items():
-        if name in known:
-            renamed[name] = value
-        elif name not in through_loss:  # only a simulator on a GPU may have copied the loss
-            renamed[name.removeprefix(f"model.{OWN_FUNCTIONS}.")] = value
-        elif id(through_loss[name]) in names:
-            renamed.setdefault(names[id(through_loss[name])], value)
-    return renamed
 
 
 def untrained_tensors(model: nn.Module, loss: Any = None) -> dict[str, Tensor]:

@@ -134,10 +134,7 @@ def start_own_schedule(
 
 
 class OwnWarmUp:
-    """Steps a user's `schedule` that does its own warm-up.
-
-    It also loads the state of a `WarmUp`, which version 0.8 put in front of such a schedule.
-    """
+    """Steps a user's `schedule` that does its own warm-up. Its state is the number of steps."""
 
     def __init__(self, schedule: Any):
         self._schedule, self._initial = schedule, schedule.state_dict()

@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from decentral.algorithms import Algorithm
 from decentral.algorithms.outer_advice import method_defaults
 from decentral.algorithms.selection import choose_algorithm
-from decentral.compat.data import earlier_method_defaults
+from decentral.compat.runs import earlier_method_defaults
 from decentral.config.choices import choices_of
 from decentral.errors import RunError, UserError
 from decentral.network.agreement import differing

@@ -9,7 +9,7 @@ import torch
 from torch import Tensor
 
 from decentral.algorithms import Algorithm
-from decentral.compat import data
+from decentral.compat import loops
 from decentral.network.peer import PeerComm
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.clipping import Clipping
@@ -167,7 +167,7 @@ class MethodState:
             Whether the loaded run has taken any steps.
         """
         model, groups, rule = self._model, self._optimizers.param_groups, self._algorithm.rule
-        state_dict = data.optimizer_state(state_dict, groups, model, self.replica)
+        state_dict = loops.optimizer_state(state_dict, groups, model, self.replica)
         of_optimizers, of_method = split(state_dict, groups)
         self._optimizers.load_state_dict(of_optimizers)
         named = model.module.named_parameters()

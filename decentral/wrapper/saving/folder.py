@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
-from decentral.compat import data
+from decentral.compat import loops
 from decentral.network.agreement import LEAVING_S
 from decentral.records.retention import remove_superseded
 from decentral.records.run_directory import write_atomically
@@ -138,7 +138,7 @@ class Unfinished:
         metadata = {"workers": self.workers, "processes": self.processes, "id": self.id}
         metadata |= {"steps": self.steps, "number": disks.number, "common_in": [*disks.common_in]}
         write_metadata(self.path, metadata | {"keepers": [*disks.keepers]})
-        legacy = data.replaced(self.path), *self.path.glob("worker-*")
+        legacy = loops.replaced(self.path), *self.path.glob("worker-*")
         older = {*self.path.glob("parts-*"), *legacy} - {self._parts}
         remove_superseded(older, _remove, self._is_committed)
 
@@ -243,7 +243,7 @@ def find(path: Path) -> tuple[Path, dict[str, Any]] | None:
     Returns:
         The folder that has one subfolder per worker, and the contents of checkpoint.json.
     """
-    for candidate in (path, data.replaced(path)):
+    for candidate in (path, loops.replaced(path)):
         if metadata := _read(candidate):
             return parts_of(candidate, metadata), metadata
     return None

@@ -15,7 +15,7 @@ from decentral.engines.experiment import build
 from decentral.network.comm import Event
 from tests.helpers.command_line import call
 from tests.helpers.layered import LAYERED, as_format
-from tests.helpers.runs import rows_of
+from tests.helpers.runs import Diary, rows_of
 
 pytestmark = pytest.mark.slow
 STEP_S, LATENCY_S = 0.03, 1e-4
@@ -142,18 +142,15 @@ def test_an_explicit_overlap_hides_nothing_or_the_whole_backward_pass():
     assert step_s(config, **{"network.overlap": True}) == pytest.approx(plain_s - STEP_S * 2 / 3)
 
 
-@pytest.mark.parametrize(
-    ("number", "bits", "is_old"), [(9, 4, False), (8, None, False), (8, 4, True), (7, None, True)]
-)
-def test_a_resumed_run_keeps_its_clock(number, bits, is_old, tmp_path):
-    config = load(PARALLEL, {"checkpoint.every": 2, "algorithm.bits": bits})
+def test_an_earlier_run_continues_with_todays_clock_and_says_so_once(tmp_path):
+    config, watcher = load(PARALLEL, {"checkpoint.every": 2}), Diary()
     decentral.run(config, out=tmp_path, steps=2)
-    if number < 9:
-        as_format(tmp_path, number)
+    as_format(tmp_path, 7)
     for steps in (4, 6):
-        decentral.run(config, out=tmp_path, steps=steps, auto_resume=True)
+        decentral.run(config, out=tmp_path, steps=steps, auto_resume=True, watcher=watcher)
     steps_s = np.diff([row["sim_time_s"] for row in rows_of(tmp_path)])[-4:]
-    assert steps_s == pytest.approx(step_s(config, **(AFTER if is_old else {})))
+    assert steps_s == pytest.approx(step_s(config))
+    assert sum("the simulated clock lets more" in line for line in watcher.said) == 1
 
 
 @pytest.mark.parametrize(

@@ -148,9 +148,3 @@ def test_what_leaves_a_machine_shares_its_card_and_its_cable(case, shared, tmp_p
 )
 def test_the_codec_takes_its_time_once_for_each_encoded_average(case, averages):
     assert seconds(case, codec_ms=3) - seconds(case) == pytest.approx(0.003 * averages, rel=1e-3)
-
-
-def test_the_clock_of_an_earlier_release_keeps_the_ring():
-    clock = clock_of(build(config_of("parallel_sgd", "local", latency_ms=5)), np.zeros(N))
-    clock.serial_exchanges = True
-    assert clock.all_reduce_s(0) == pytest.approx(2 * (N - 1) * 0.005)

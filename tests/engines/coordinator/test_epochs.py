@@ -12,6 +12,7 @@ from decentral import UserError
 from decentral.config.reading import load
 from decentral.engines.experiment import build
 from decentral.tasks.sampling.data_order import DataOrder
+from tests.helpers.layered import as_format
 from tests.helpers.running import running
 from tests.helpers.runs import assert_same_records, same_model, sign, stop_at
 
@@ -122,30 +123,14 @@ def change_checkpoint(run, change):
     sign(file.parent)
 
 
-def as_in_0_8(state):
-    state["format"] = 9
-    del state["order"], state["progress"]
-
-
-def as_in_0_9(state):
-    state["format"] = 10
-    del state["order"]["has_sorted_queue"], state["progress"]
-
-
-@pytest.mark.nightly_except("sim")
-@pytest.mark.parametrize("engine", ["sim", "ray"])
-def test_a_run_of_an_earlier_release_keeps_its_shards(request, tmp_path, engine):
-    """Worker 0 gets the shard of worker 1, also after a checkpoint of this version."""
-    if engine == "ray":
-        request.getfixturevalue("cluster")
-    config = CONFIG | {"engine": engine, "workers": 3, "steps": 20, "faults": [kill(1, 4)]}
-    reads = Reads()
+def test_a_run_of_0_8_continues_with_todays_order_of_samples(tmp_path):
+    config = CONFIG | {"workers": 3, "steps": 20, "faults": [kill(1, 4)]}
+    reads, expected = Reads(), Reads()
+    decentral.run(config, callbacks=[expected])
     decentral.run(config, out=tmp_path, callbacks=[reads, *stop_at(2)])
-    change_checkpoint(tmp_path, as_in_0_8)
-    decentral.resume(tmp_path, callbacks=[reads, *stop_at(6)])
-    assert "passes" not in decentral.resume(tmp_path, callbacks=[reads]).summary
-    last = build(load(config)).data.shards[2]
-    assert (reads.counts[20] - reads.counts[10])[last].tolist() == [1] * 20
+    as_format(tmp_path, 9)
+    decentral.resume(tmp_path, callbacks=[reads])
+    assert reads.counts[20].equal(expected.counts[20])
 
 
 @pytest.mark.parametrize("forged", [{"split": 0}, {"since": 99}, {"drawn": -1}, {"members": [[]]}])
@@ -173,16 +158,14 @@ def test_a_run_that_loses_workers_reads_as_many_samples_as_one_that_does_not():
     assert "warnings" not in summary
 
 
-def test_a_run_of_0_9_keeps_its_steps_and_its_order_of_samples(tmp_path):
+def test_a_run_of_0_9_keeps_the_steps_of_its_epochs(tmp_path):
     config, reads = CONFIG | {"epochs": 2, "faults": [kill(1, 4), kill(2, 4)]}, Reads()
     decentral.run(config, out=tmp_path, callbacks=[reads, *stop_at(2)])
-    change_checkpoint(tmp_path, as_in_0_9)
+    as_format(tmp_path, 10)
     decentral.resume(tmp_path, callbacks=[reads, *stop_at(6)])
     summary = decentral.resume(tmp_path, callbacks=[reads]).summary
     assert summary["final"]["step"] == 16
     assert "each epoch of this run has 8 steps" in summary["warnings"][0]
-    for step, samples in {7: [3, 29, 37, 43], 16: [6, 7, 29, 46]}.items():  # as 0.9.0 reads them
-        assert (reads.counts[step] - reads.counts[step - 1]).nonzero().flatten().tolist() == samples
 
 
 @pytest.mark.nightly

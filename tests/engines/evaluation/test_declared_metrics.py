@@ -12,7 +12,6 @@ from torch.nn.functional import cross_entropy, mse_loss, normalize
 import decentral
 from decentral import Task, UserError
 from decentral.analysis.sweeps.spec import read_sweep
-from decentral.compat import data
 from decentral.engines.checkpoints import best_model
 
 pytestmark = pytest.mark.slow
@@ -203,15 +202,11 @@ def test_a_best_model_that_cannot_be_evaluated_again_is_reported(
     assert ("cannot be evaluated again" in str(summary.get("warnings"))) != has_batch_size
 
 
-@pytest.mark.parametrize("is_before_0_7", [True, False])
-def test_an_unchanged_run_evaluates_its_best_model_again_only_if_it_is_older_than_0_7(
-    tmp_path, monkeypatch, is_before_0_7
-):
+def test_a_best_model_without_a_batch_size_is_evaluated_again(tmp_path, monkeypatch):
     stopped_pairs(tmp_path, has_batch_size=False)
-    monkeypatch.setattr(data, "is_before_0_7", lambda _: is_before_0_7)
     monkeypatch.setattr(best_model, "evaluate_module", lambda *_: {"loss": 1.0})
     best = decentral.resume(tmp_path).summary["best"]
-    assert (best["step"], best["value"] == 1, best["batch_size"]) == (1, is_before_0_7, 60)
+    assert (best["step"], best["value"], best["batch_size"]) == (1, 1, 60)
 
 
 class Similarities(nn.Linear):

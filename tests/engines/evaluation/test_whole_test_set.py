@@ -14,7 +14,6 @@ import decentral
 from decentral.config.reading import load
 from decentral.engines.evaluation import outputs
 from decentral.engines.preflight import prepare
-from tests.helpers.layered import as_format
 from tests.helpers.runs import Diary, rows_of, same_model, saved, summary_of
 
 pytestmark = pytest.mark.slow
@@ -494,12 +493,7 @@ def test_a_batch_that_does_not_fit_is_refused_before_the_first_step():
         prepare(load(config_of(task_of(Full))))
 
 
-def test_a_large_model_has_fewer_extras_unless_an_earlier_release_began_the_run(
-    quick, tmp_path, monkeypatch
-):
-    expected = decentral.run(quick).summary["final"]
-    decentral.run(quick, out=tmp_path, watcher=Diary(stop_at=6))
-    as_format(tmp_path, 6)
+def test_a_large_model_has_fewer_extras(quick, monkeypatch):
     monkeypatch.setattr("decentral.engines.experiment.MIN_LARGE_PARAMETERS", 100)
     experiment = prepare(load(quick))
     assert (
@@ -508,9 +502,6 @@ def test_a_large_model_has_fewer_extras_unless_an_earlier_release_began_the_run(
         == 100
     )
     assert experiment.evaluation.batch_size == quick["task"]["batch_size"]
-    final = decentral.resume(tmp_path).summary["final"]
-    for column in ("train_loss_of_mean", "eval_accuracy_workers"):
-        assert final[column] == pytest.approx(expected[column])
 
 
 def test_with_bits_the_saved_and_evaluated_model_is_close_to_the_exact_mean(engine, monkeypatch):

@@ -1,0 +1,56 @@
+"""Reads the directories and configs of the runs of earlier releases."""
+
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+State = dict[str, Any]
+
+
+def is_launched(path: Path) -> bool:
+    """Return whether `path` has metrics but no config, as `launch` runs of release 0.1.0 do."""
+    return not os.path.lexists(path / "config.yaml") and (path / "metrics.jsonl").is_file()
+
+
+def launched_config(name: str, records: Sequence[State]) -> State:
+    """Reconstruct a partial config for a `launch` run of release 0.1.0, which stored none.
+
+    `name` is the run's name. The numbers of steps and workers are taken from its `records`.
+    """
+    steps = max((record["step"] for record in records), default=1)
+    workers = max((record["workers"] for record in records), default=1)
+    sections = dict.fromkeys(("task", "optimizer", "algorithm"), "unknown")
+    return {"engine": "launch", "name": name, "steps": steps, "workers": workers, **sections}
+
+
+def earlier_method_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
+    """Return the changed defaults that a method's `options` omit, as they were up to 0.14."""
+    lacks_keep = options.get("delay") and "keep" not in options
+    if name in ("noloco", "gasloc", "sparseloco") and lacks_keep:
+        return {"keep": 0.0}
+    if name == "diloco" and not options.keys() & {"momentum", "outer"}:
+        return {"momentum": 0.9}
+    return {}
+
+
+def earlier_schedule_defaults(name: str, options: Mapping[str, Any]) -> dict[str, float]:
+    """Return the changed defaults that a schedule's `options` omit, as they were up to 0.14."""
+    if name == "polynomial" and "total_iters" not in options:
+        return {"total_iters": 5}
+    if name == "constant" and not options.keys() & {"factor", "total_iters"}:
+        return {"factor": 1 / 3}
+    return {}
+
+
+def is_same_object_name(stored: str, given: str) -> bool:
+    """Compare the names of two objects, without the attributes that have changed since 0.5."""
+    changed = r" (accuracy=top1|(remembers|of_place|common)=\([^)]*\)?|keeps=\S*\.\.\.[^)]*\))"
+    old, new = (re.sub(changed, "", name).removesuffix(">") for name in (stored, given))
+    head, listed, _ = old.partition(" train=[")
+    # A list of named tuples was spelled out, and is now counted. task.json compares the data.
+    if listed and re.match(rf"{re.escape(head)} \d+ train", new):
+        return True
+    # Long names are cut, possibly within the name of an attribute that no longer exists.
+    return old == new or (len(stored) > 300 and new.startswith(re.sub(r" \w+=?$", " ", old)))
