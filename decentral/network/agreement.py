@@ -78,7 +78,7 @@ def _gather_and_combine(local: Any, combine: Callable[[list[Any]], Any], timeout
     store.set(keys[rank], json.dumps(local, default=lambda value: type(value).__name__))
     # Only rank 0 reads all values, or the load on the store would grow quadratically. If rank 0 is
     # missing, the other ranks compute the result, and the first one written is used.
-    answered = _wait(store, keys if rank == 0 else [result_key], timeout_s)
+    answered = wait_for_keys(store, keys if rank == 0 else [result_key], timeout_s)
     if rank == 0 or not answered:
         missing = [other for other, key in enumerate(keys) if not store.check([key])]
         if missing:
@@ -103,7 +103,7 @@ def _leave_together() -> None:
     store.set(f"decentral/{call}/{rank}/left", "1")
     if rank == 0:
         keys = [f"decentral/{call}/{other}" for other in range(n)]
-        _wait(store, [f"{key}/left" for key in keys if store.check([key])], LEAVING_S)
+        wait_for_keys(store, [f"{key}/left" for key in keys if store.check([key])], LEAVING_S)
 
 
 def default_store() -> dist.Store:
@@ -111,7 +111,7 @@ def default_store() -> dist.Store:
     return dist.distributed_c10d._get_default_store()
 
 
-def _wait(store: dist.Store, keys: list[str], timeout_s: float) -> bool:
+def wait_for_keys(store: dist.Store, keys: list[str], timeout_s: float) -> bool:
     """Wait until `store` has all `keys`, and return False on timeout.
 
     Unlike `store.wait`, this can be interrupted with Ctrl-C.

@@ -290,9 +290,14 @@ def _check_sharding(model: nn.Module, replica_groups: ReplicaGroups) -> None:
                     ', as in fully_shard(model, mesh=mesh["shard"]). wrap replaces the replication'
                     " of hybrid sharding (HSDP)"
                 )
-            if replica_groups.sizes and (
-                ranks != sorted(replica_groups.local_ranks) or sharding != [Shard(0)]
-            ):
+            is_by_rows = ranks == sorted(replica_groups.local_ranks) and sharding == [Shard(0)]
+            if replica_groups.reshards and not (is_by_rows or replica_groups.sizes):
+                raise UserError(
+                    f"the processes of a site must shard its model by rows, but {name} is sharded"
+                    f" as {sharding} over the ranks {ranks}. Use fully_shard alone, with a mesh of"
+                    " one dimension and ascending ranks"
+                )
+            if replica_groups.sizes and not is_by_rows:
                 raise UserError(
                     f"the workers have {replica_groups.processes} processes. If the numbers differ,"
                     f" each must shard its model by rows, but {name} is sharded as {sharding} over"

@@ -127,6 +127,35 @@ def test_masked_gradients_keep_pruned_weights_at_zero_with_bits():
     run_on_ranks(3, pruning)
 
 
+def pruning_more(rank):
+    model, optimizer = wrapped(METHODS[0], lr=0.01)
+    weight, mask = model[0].weight, torch.ones(32, 32)
+    weight.register_hook(lambda gradient: gradient * mask)
+    for columns in slice(0, 8), slice(8, 10):
+        mask[:, columns] = 0
+        weight.data.mul_(mask)
+        train(model, optimizer, 4)
+        assert (weight == 0).equal(mask == 0)
+
+
+def test_weights_that_are_pruned_a_few_at_a_time_stay_zero():
+    run_on_ranks(2, pruning_more)
+
+
+def training_one_head(rank):
+    heads = network()
+    for head in heads:
+        prune(head.weight, masks_gradient=False)
+    _, optimizer = wrapped({"algorithm": "local_sgd", "period": 1, "bits": 8}, heads, lr=0.01)
+    train(heads[rank], optimizer, 2)
+    return weights(heads)
+
+
+def test_a_sparse_matrix_that_only_another_worker_trains_is_no_mask():
+    first, second = run_on_ranks(2, training_one_head)
+    assert first.equal(second)
+
+
 def masking_on_one_worker(rank):
     model, optimizer = wrapped({"algorithm": "parallel_sgd", "bits": 4}, lr=0.01)
     prune(model[0].weight, masks_gradient=rank == 0)

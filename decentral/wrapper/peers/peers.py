@@ -160,8 +160,8 @@ class Peers(Strategy):
                 replaced.found.fill_(True)
         loaded.forget()
         is_replaced = self._depends_on_weights and replaced.peek()
-        if self.algorithm.quantized_bits and (is_replaced or not self._has_stepped):
-            self._pruned.find()
+        if not self._has_stepped:
+            self._find_pruned()
         if is_replaced and not self.algorithm.rule.plain_average:
             replaced.found.zero_()
             raise UserError(
@@ -175,6 +175,12 @@ class Peers(Strategy):
                 "Weights were replaced. After each such change, one global average sends the whole"
                 " model despite bits."
             )
+
+    def _find_pruned(self) -> None:
+        """Find the pruned weights, whose zeros a quantized average would fill."""
+        self.method.replaced.has_new_zeros.zero_()
+        if self.algorithm.quantized_bits:
+            self._pruned.find()
 
     def _restart_outer_if_replaced(self) -> None:
         """Keep the outer optimizer from taking any worker's replaced weights for an update."""
@@ -273,6 +279,8 @@ class Peers(Strategy):
         else:
             # The local step gathers the parameters itself, unless this worker skips it.
             self.model.gather(parameters=skips or not rule.plain_average)
+            if self.algorithm.quantized_bits and self.method.replaced.has_new_zeros:
+                self._find_pruned()
             with self._pruned.kept():
                 self._exchange(segment)
             self.optimizers.average_remembered(replica.mix_)
@@ -399,6 +407,7 @@ class Peers(Strategy):
         self.method.renew_replica(self.comm)
         self.method.replaced.accept()
         self.gradients.renew()
+        self._find_pruned()
         if not starts_anew:
             carry_over(parts, old, self.replica, model)
 
@@ -462,8 +471,7 @@ class Peers(Strategy):
     def restart(self) -> None:
         self._reset_method()
         self.gradients.renew()
-        if self.algorithm.quantized_bits:
-            self._pruned.find()
+        self._find_pruned()
 
     @torch.no_grad()
     def _reset_method(self) -> None:

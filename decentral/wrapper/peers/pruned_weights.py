@@ -20,6 +20,7 @@ class PrunedWeights:
     def __init__(self, model: UserModel):
         self._model = model
         self._zeros: dict[Tensor, Tensor] = {}
+        self._has_trained: dict[Tensor, Tensor] = {}  # bool scalars
 
     def find(self) -> None:
         """Take the zeros of each matrix that looks pruned as its mask."""
@@ -28,13 +29,18 @@ class PrunedWeights:
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """Restore the zeros after an exchange in the block, unless the loop trains any of them."""
+        """Restore the zeros after an exchange in the block, if the loop trains only other weights.
+
+        A matrix that this worker has never trained may have no mask, and be trained by others.
+        """
         for parameter, zeros in self._zeros.items():
             has_moved = local(parameter).logical_and(zeros).any()
             zeros &= ~(has_moved | _has_gradient_at(parameter, zeros))
+            trains = _has_gradient_at(parameter, ~zeros)
+            self._has_trained[parameter] = trains | self._has_trained.get(parameter, False)
         yield
         for parameter, zeros in self._zeros.items():
-            local(parameter).masked_fill_(zeros, 0)
+            local(parameter).masked_fill_(zeros & self._has_trained[parameter], 0)
 
 
 def masked_on_all(

@@ -24,11 +24,13 @@ class ReplacedWeights:
 
     Attributes:
         found: A bool scalar that `before_step` sets. The code that reacts to it clears it.
+        has_new_zeros: The same, for whether the script has set a weight to zero.
     """
 
     def __init__(self, model: UserModel):
         self._model = model
         self.found = torch.zeros((), dtype=torch.bool, device=model.parameters.device)
+        self.has_new_zeros = self.found.clone()
         self._on_host = torch.zeros((), dtype=torch.bool, pin_memory=self.found.is_cuda)
         self._step_size = torch.zeros((), device=model.parameters.device)
         # SAM adds and subtracts a perturbation, which leaves rounding errors in 16-bit weights.
@@ -42,6 +44,7 @@ class ReplacedWeights:
     def before_step(self) -> None:
         """Set `found` if the weights have been replaced since `after_step`."""
         last, now = self._sample()
+        self.has_new_zeros |= last.logical_and(now == 0).any()
         is_changed = ~torch.isclose(now, last, rtol=self._rounding)
         counts = torch.zeros_like(self._sizes).index_add_(0, self._owners, is_changed.long())
         change = ((now - last) * (counts > MIN_CHANGED * self._sizes)[self._owners]).norm()

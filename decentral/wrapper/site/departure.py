@@ -10,12 +10,13 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from weakref import WeakSet
 
 import torch
+from torch import Tensor
 
 from decentral.records.storage import background
 from decentral.utils.messages import warn
@@ -51,10 +52,10 @@ class Departure:
         """Start contributing in another thread, because garbage collection must not block."""
         if self._has_ended() or self._running is not None:
             return
-        with suppress(RuntimeError):  # Python 3.12 may refuse to start a thread at exit
-            use_copy = self._weights.start_copy(is_needed=self._machine.open_steps > 0)
+        if self._machine.open_steps and (own := self._weights.copy()) is not None:
             self._buffers.use_copy()
-            self._running = background(lambda: self._contribute() if use_copy() else self._stop())
+            with suppress(RuntimeError):  # Python 3.12 may refuse to start a thread at exit
+                self._running = background(partial(self._contribute, own))
         if self._running is None:
             self._stop()
 
@@ -76,8 +77,14 @@ class Departure:
         return self._process != os.getpid() or self._threads.is_stopped
 
     @torch.no_grad()
-    def _contribute(self) -> None:
+    def _contribute(self, own: list[Tensor]) -> None:
         """Take part in rounds until they include all steps of this site, or the wait is over."""
+        shards = self._weights.last_shards
+        whole = own if shards is None else shards.join(own)
+        if whole is None:
+            self._stop()
+            return
+        self._weights.use(whole)
         machine, threads = self._machine, self._threads
         wait_s = min(MAX_WAIT_S, machine.over.patience_s)
         active_s = REAL_TIME.now()
@@ -107,34 +114,31 @@ class Departure:
 
 
 class ShardDeparture:
-    """Hands the shard of one of a site's other processes to the first, if there is one."""
+    """Leaves the shards of one of a site's other processes for the first one.
+
+    Attributes:
+        loop: The thread that took the last step.
+        has_open_steps: Whether the site has steps that are not in the common model yet.
+    """
 
     def __init__(self, weights: SiteWeights):
         self.loop = threading.current_thread()
+        self.has_open_steps = False
         self._weights = weights
         self._process = os.getpid()
-        self._running: Future[None] | None = None
         _departures.add(self)
 
     def begin(self) -> None:
-        """Start sending in another thread."""
-        is_due = self._weights.is_sharded and not self._weights.are_final
-        if is_due and self._process == os.getpid() and self._running is None:
-            send = self._weights.start_copy()
-            with suppress(RuntimeError):
-                self._running = background(lambda: self._send(send))
-
-    def _send(self, send: Callable[[], bool]) -> None:
-        """Call `send`. As a method, this keeps the object in `_departures` until it is done."""
-        send()
+        """Leave the shards, because the optimizer is garbage collected."""
+        self.finish(contributes=True)
 
     def finish(self, contributes: bool) -> None:
-        """If `contributes`, wait until the shard is sent."""
+        """Leave the shards if the process `contributes`, and else that there are none."""
         _departures.discard(self)
-        if contributes and self._process == os.getpid():
-            self.begin()
-            if self._running is not None:
-                self._running.result()
+        shards = self._weights.last_shards
+        if shards is not None and self.has_open_steps and self._process == os.getpid():
+            self.has_open_steps = False
+            shards.leave(self._weights.copy() if contributes else None)
 
 
 def _warn_of_lost(steps: int) -> None:

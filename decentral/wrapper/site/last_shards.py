@@ -1,56 +1,68 @@
 """Collects a sharded model on the first process of a site, when the script has ended.
 
-The script may have destroyed its process group by then, so the processes connect anew.
+The script may have destroyed its process group by then, and its processes may end far apart in
+time. So each leaves its shards in the store, without waiting for the others.
 """
 
+import io
+import math
 from collections.abc import Sequence
-from datetime import timedelta
+from contextlib import suppress
+from itertools import compress
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 from torch.distributed.tensor import DTensor
 
-from decentral.network.agreement import default_store
-from decentral.network.tcp.groups import open_group
+from decentral.network.agreement import default_store, wait_for_keys
 
-TIMEOUT = timedelta(seconds=30)  # for the other processes to end too, and for each message
+MAX_WAIT_S = 30.0  # for the other processes to end
+MAX_VALUE_BYTES = 2**22  # a TCPStore refuses more than 8 MiB
 
 
 class LastShards:
-    """Joins the shards of `parameters`. All processes of the site must create one together."""
+    """Joins the rows of `parameters`. All processes of the site must create one together."""
 
     def __init__(self, parameters: Sequence[Tensor]):
-        self._shapes = [p.shape if isinstance(p, DTensor) else None for p in parameters]
+        self._is_sharded = [isinstance(p, DTensor) for p in parameters]
         self._rank = dist.get_rank()
-        self._processes = dist.get_world_size()
+        self._others = range(1, dist.get_world_size())
         sites = default_store().add(f"decentral/sites/{self._rank}", 1)
         self._store = dist.PrefixStore(f"decentral/last_shards/{sites}", default_store())
 
-    def join(self, shards: Sequence[Tensor] | None) -> list[Tensor] | None:
-        """Send this process's CPU `shards` to the first process, which returns the whole tensors.
+    def leave(self, tensors: Sequence[Tensor] | None) -> None:
+        """Store the shards among this process's CPU `tensors`, or else that it has none."""
+        file = io.BytesIO()
+        torch.save(tensors and [*compress(tensors, self._is_sharded)], file)
+        count = math.ceil(file.tell() / MAX_VALUE_BYTES)
+        file.seek(0)
+        with suppress(RuntimeError):  # the first process has ended, and has reported its steps
+            for number in range(count):
+                value: Any = file.read(MAX_VALUE_BYTES)  # torch's stubs allow only text
+                self._store.set(f"{self._rank}/{number}", value)
+            self._store.set(f"{self._rank}", str(count))
 
-        All processes return None if one of them passes None, or does not call this in time.
-        """
+    def join(self, tensors: Sequence[Tensor]) -> list[Tensor] | None:
+        """Complete the first process's `tensors`. Return None if another process leaves none."""
         try:
-            group = open_group(self._store, self._rank, self._processes, TIMEOUT)
-            missing = torch.tensor([shards is None], dtype=torch.int64)
-            group.allreduce([missing]).wait()
-            if shards is None or missing:
+            if not wait_for_keys(self._store, [*map(str, self._others)], MAX_WAIT_S):
                 return None
-            pairs = zip(shards, self._shapes, strict=True)
-            return [t if shape is None else self._whole(t, shape, group) for t, shape in pairs]
-        except RuntimeError:  # the first process reports the steps that are lost
+            others = [self._take(rank) for rank in self._others]
+        except RuntimeError:  # the host of the store has ended
             return None
+        if any(shards is None for shards in others):
+            return None
+        rows = zip(*others, strict=True)
+        pairs = zip(tensors, self._is_sharded, strict=True)
+        return [torch.cat([own, *next(rows)]) if is_sharded else own for own, is_sharded in pairs]
 
-    def _whole(self, shard: Tensor, shape: torch.Size, group: dist.ProcessGroup) -> Tensor:
-        if self._rank > 0:
-            if len(shard):
-                group.send([shard.contiguous()], 0, 0).wait()
-            return shard
-        whole = shard.new_empty(shape)
-        first, *others = whole.chunk(self._processes)  # as FSDP cuts it
-        first.copy_(shard)
-        for rank, rows in enumerate(others, start=1):
-            group.recv([rows], rank, 0).wait()
-        return whole
+    def _take(self, rank: int) -> Any:
+        """Remove what the process `rank` has left from the store, and return it."""
+        file = io.BytesIO()
+        for number in range(int(self._store.get(f"{rank}"))):
+            file.write(self._store.get(f"{rank}/{number}"))
+            self._store.delete_key(f"{rank}/{number}")
+        file.seek(0)
+        return torch.load(file, weights_only=True)

@@ -55,6 +55,7 @@ class Status(NamedTuple):
     """What the first process of a site reports to the others.
 
     `steps` and `share` are the estimated total steps and the completed share of the whole run.
+    `open_steps` counts the site's steps that are not in the common model yet.
     """
 
     has_failed: float = 0
@@ -63,6 +64,7 @@ class Status(NamedTuple):
     is_finished: float = 0
     steps: float = 0
     share: float = 0
+    open_steps: float = 0
 
 
 class SiteStrategy(Strategy):
@@ -240,11 +242,13 @@ class SiteStrategy(Strategy):
             failure = self._failure(machine)
             waits = not machine.may_leave if self._is_leaving else machine.must_wait
             steps, tokens = machine.trained()
-            progress = steps, machine.run.share(steps, tokens)
+            progress = steps, machine.run.share(steps, tokens), machine.open_steps
             local = Status(
                 failure is not None, machine.has_news, waits, machine.is_finished, *progress
             )
         self._status = Status(*self._sum(local))
+        if isinstance(self._departure, ShardDeparture):
+            self._departure.has_open_steps = self._status.open_steps > 0
         if self._status.has_failed:
             self._fail(self._from_first(failure))
         return self._status
@@ -260,7 +264,7 @@ class SiteStrategy(Strategy):
 
     def _fail(self, why: str) -> NoReturn:
         """Leave the run, save this site's local model to a file, and raise RunError."""
-        self._is_closed = self._keeps_local_model = self._weights.are_final = True
+        self._is_closed = self._keeps_local_model = True
         local = self.copy_model()[0]
         kept = ""
         if self.machine is not None and self._threads is not None:
@@ -330,7 +334,7 @@ class SiteStrategy(Strategy):
         if self._is_closed:
             return
         self._contribute_all()
-        self._is_closed = self._weights.are_final = True
+        self._is_closed = True
         self.optimizers.expect_steps()
         threads = self._threads
         deadline = REAL_TIME.now() + self._over.patience_s

@@ -1,7 +1,7 @@
 """Lets a site read and write the user's model in slices, without a copy where possible."""
 
 import bisect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from itertools import accumulate
 from typing import Any
@@ -20,19 +20,18 @@ class SiteWeights:
     """The trained parameters, addressed as one flat tensor. Use it inside `opened`.
 
     Attributes:
-        are_final: Whether the site has left the run, so that it has no steps to contribute.
+        last_shards: Joins the processes' copies at the exit, if they shard the model.
     """
 
     def __init__(self, model: UserModel):
-        self.are_final = False
         self._model = model
         self._tensors: list[Tensor] = []
         self._stops: list[int] = []
         self._trained: list[tuple[int, torch.dtype]] | None = None
         self._sample = ReplacedWeights(model)  # shows writes through `.data`, unlike versions
         parameters = [*model.named.values()]
-        self.is_sharded = model.reshards and any(isinstance(p, DTensor) for p in parameters)
-        self._last_shards = LastShards(parameters) if self.is_sharded else None
+        is_sharded = model.reshards and any(isinstance(p, DTensor) for p in parameters)
+        self.last_shards = LastShards(parameters) if is_sharded else None
 
     @property
     def is_trained(self) -> bool:
@@ -48,25 +47,16 @@ class SiteWeights:
     def _versions(self) -> list[tuple[int, torch.dtype]]:
         return [(p._version, p.dtype) for p in self._model.named.values()]
 
-    def start_copy(self, is_needed: bool = True) -> Callable[[], bool]:
-        """Copy this process's weights to the CPU, if `is_needed` and `is_trained`.
+    def copy(self) -> list[Tensor] | None:
+        """Return a CPU copy of this process's weights, or None unless `is_trained`."""
+        if not self.is_trained:
+            return None
+        return [local(p).detach().to("cpu", copy=True) for p in self._model.named.values()]
 
-        Returns:
-            A function that lets `read` and `write` work on the copy from then on, and returns
-            whether there is one. If the model `is_sharded`, all processes must call it.
-        """
-        own = None
-        if is_needed and self.is_trained:
-            own = [local(p).detach().to("cpu", copy=True) for p in self._model.named.values()]
-
-        def finish() -> bool:
-            whole = own if self._last_shards is None else self._last_shards.join(own)
-            if whole is not None:
-                self._tensors = [tensor.reshape(-1) for tensor in whole]
-                self._stops = [*accumulate(map(len, self._tensors))]
-            return whole is not None
-
-        return finish
+    def use(self, tensors: list[Tensor]) -> None:
+        """Let `read` and `write` work on these whole `tensors` from now on."""
+        self._tensors = [tensor.reshape(-1) for tensor in tensors]
+        self._stops = [*accumulate(map(len, self._tensors))]
 
     @contextmanager
     def opened(self) -> Iterator[None]:
