@@ -1,4 +1,4 @@
-"""An error in the first batch describes the form of the samples, if that is its cause."""
+"""An error in the first batch describes the form of the samples."""
 
 from typing import Any
 
@@ -33,19 +33,19 @@ def with_wrong_call(output, target):
 @pytest.mark.parametrize(
     ("sample", "loss", "hint"),
     [
-        ((ROW, 1, "a.png"), cross_entropy, "(a tensor [3, 4], a tensor [3]), and the target is a"),
-        ((ROW, 1, 7), cross_entropy, "The last element of a sample is the target"),
-        ((ROW, "cat"), cross_entropy, "the target is a list of 3 str"),
+        ((ROW, 1, "a.png"), cross_entropy, "(a tensor [3, 4], a tensor [3], a list of 3 str"),
+        ((ROW, 1, 7), cross_entropy, "Its last element is the target"),
+        ((ROW, "cat"), cross_entropy, "(a tensor [3, 4], a list of 3 str objects)"),
         (Graph(), of_graphs, "3 Graph objects"),
         (Graph(), cross_entropy, "got a Graph"),
         ((Graph(), 1), cross_entropy, "a list of 3 Graph objects"),
-        (Graph(), with_typo, None),
-        ((ROW, 1, "a.png"), with_typo, None),
+        ({"x": ROW, "y": 1}, with_typo, "{x: a tensor [3, 4], y: a tensor [3]}"),
+        ((ROW, 1), with_typo, None),
         ((ROW, 1), with_wrong_call, None),
         ((torch.ones(5), 1), cross_entropy, None),
     ],
 )
-def test_an_error_names_collate_only_if_the_form_of_a_sample_causes_it(sample, loss, hint):
+def test_an_error_of_types_describes_a_batch_that_is_no_pair_of_tensors(sample, loss, hint):
     config = {
         "workers": 2,
         "steps": 1,
