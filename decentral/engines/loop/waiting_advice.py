@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from decentral.algorithms.early_sending import recipe_sends_early, why_not_early
+from decentral.algorithms.early_sending import recipe_sends_early
 from decentral.algorithms.selection import choose_algorithm, choose_topology
 from decentral.algorithms.validation import (
     check_method,
@@ -16,13 +16,10 @@ from decentral.algorithms.validation import (
     task_errors,
 )
 from decentral.config.reading import load
-from decentral.config.schema import Config
-from decentral.engines.clock.backward import backward_share
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
 from decentral.engines.loop.waiting_causes import MAX_WAITING_SHARE, Cause, Waits
 from decentral.network.codecs.quantization import BFLOAT16_BITS
-from decentral.network.comm import all_reduce_bytes
 from decentral.tasks.data import in_memory
 from decentral.training.segment import Report
 from decentral.utils.messages import say
@@ -34,7 +31,6 @@ MIN_QUANTIZED_BYTES = 2**16  # the time of a smaller message is mostly latency
 MIN_SLOWDOWN = 1.25
 MORE_BATCHES = 4  # the sum of four independent batches varies half as much, relative to its mean
 BITS, FEWER_BITS = 4, 2
-QUANTIZED_GRADIENTS = {"algorithm": "parallel_sgd", "algorithm.bits": BITS}
 
 
 def advisers(engine: Engine) -> list[Callable[[int, Report], None]]:
@@ -56,7 +52,6 @@ class WaitingAdvice:
         self._waits: Waits | None = None
         # Measuring continues after the advice on varying steps, to detect a slow worker too.
         self._has_named_variation = False
-        self._first_bytes = self._bytes = 0  # total traffic after the warm-up, and now
 
     def observe(self, steps: int, report: Report) -> None:
         """Count the `report` of all workers on `steps` steps, and give the advice if it is due."""
@@ -76,9 +71,7 @@ class WaitingAdvice:
         if is_warm_up:
             self._warm_up_steps += steps
             self._has_exchanged |= any(event.kind != "compute" for event in report.events)
-            self._first_bytes = report.bytes_sent
             return
-        self._bytes = report.bytes_sent
         if waits.steps < MIN_STEPS or waits.total_s < MIN_SECONDS:
             return
         if not self._has_named_variation and waits.waiting_s > MAX_WAITING_SHARE * waits.total_s:
@@ -99,7 +92,9 @@ class WaitingAdvice:
         match main_cause:
             case Cause.NETWORK:
                 self._is_done = True
-                say(". ".join([waiting, *self._for_network(waits, machines), "See docs/plan.md"]))
+                remedies = _sentences(self._experiment, _remedies(self._experiment, machines))
+                other_method = "To find a method that waits less, run `decentral plan`"
+                say(". ".join([waiting, *remedies, other_method, "See docs/plan.md"]))
             case Cause.SLOW_WORKER:
                 self._is_done = True
                 say(
@@ -112,33 +107,6 @@ class WaitingAdvice:
                 say(". ".join([cause, *_for_varying_steps(self._experiment), "See docs/plan.md"]))
             case None:
                 pass
-
-    def _for_network(self, waits: Waits, machines: Mapping[int, str]) -> list[str]:
-        """Return the sentences that say how to wait less for the network."""
-        by_purpose = _remedies(self._experiment, machines, self._hides_gradients(waits))
-        remedies = _sentences(self._experiment, by_purpose)
-        if self._experiment.algorithm.quantized_bits:
-            remedies.append("To find a method that averages less often, run `decentral plan`")
-        return remedies
-
-    def _hides_gradients(self, waits: Waits) -> bool:
-        """Estimate whether the run would hardly wait if it averaged quantized gradients instead.
-
-        The bandwidth is estimated from the run's traffic and waiting time. Latency is ignored.
-        """
-        experiment, sent = self._experiment, self._bytes - self._first_bytes
-        config, algorithm = experiment.config, experiment.algorithm
-        other = _with_keys(experiment, QUANTIZED_GRADIENTS)
-        if other is None or sent <= 0 or not algorithm.rule.plain_average:
-            return False
-        busy_s = waits.total_s - waits.waiting_s
-        backward_s = backward_share(config) * busy_s
-        hidden_s = 0.0 if why_not_early(config, algorithm) else backward_s
-        sending_s = waits.network_s + (busy_s if algorithm.overlap else hidden_s)
-        workers = len(waits.members)
-        gradients = waits.steps * all_reduce_bytes(experiment.parameters * BITS // 8, workers)
-        available_s = 0.0 if why_not_early(other, choose_algorithm(other)) else backward_s
-        return sending_s * gradients / sent - available_s < MAX_WAITING_SHARE * busy_s
 
 
 class LoadingAdvice:
@@ -164,25 +132,17 @@ class LoadingAdvice:
         message = f"loading data takes {self._data_s / self._total_s:.0%} of the training time"
         readers = self._experiment.config.ray.readers
         for more in max(4, 2 * readers), 1:  # a stream has at most one reader
-            if more > readers and _with_keys(self._experiment, {"ray.readers": more}):
+            if more > readers and _accepts(self._experiment, {"ray.readers": more}):
                 message += f". To load batches ahead on spare cores, set ray.readers={more}"
                 break
         say(message)
 
 
-def _remedies(
-    experiment: Experiment, machines: Mapping[int, str], hides_gradients: bool
-) -> dict[str, dict[str, Any]]:
-    """Return the keys that shorten waits and that the run lacks, by purpose, best first.
-
-    `hides_gradients` says whether quantized gradients could be sent within the backward pass. They
-    are then suggested instead of `overlap`, which costs more accuracy.
-    """
+def _remedies(experiment: Experiment, machines: Mapping[int, str]) -> dict[str, dict[str, Any]]:
+    """Return the keys that shorten waits and that the run lacks, by purpose, best first."""
     config, algorithm, ray = experiment.config, experiment.algorithm, experiment.config.ray
     remedies: dict[str, dict[str, Any]] = {}
     is_large = experiment.message_size >= MIN_QUANTIZED_BYTES
-    if hides_gradients := hides_gradients and is_large:
-        remedies["To train as DDP does, probably with little waiting"] = QUANTIZED_GRADIENTS
     if is_large and recipe_sends_early(config, algorithm):
         purpose = (
             "To send clipped steps during the backward pass, if your settings are those of DDP"
@@ -190,8 +150,7 @@ def _remedies(
         remedies[purpose] = {"algorithm.ddp_recipe": True}
     bits = algorithm.quantized_bits or BFLOAT16_BITS
     if is_large and bits == BFLOAT16_BITS:
-        purpose = f"To keep {algorithm.name} and send less" if hides_gradients else "To send less"
-        remedies[purpose] = {"algorithm.bits": BITS}
+        remedies["To send less"] = {"algorithm.bits": BITS}
     elif is_large and bits > FEWER_BITS:
         halved = {"algorithm.bits": bits // 2}
         remedies["To send about half as much, at a small cost in loss"] = halved
@@ -209,7 +168,7 @@ def _remedies(
         if ray.gpus_per_worker:
             keys["ray.gpus_per_worker"] = ray.gpus_per_worker * sharing
         remedies["To send one model for each machine"] = keys
-    if not (algorithm.overlap or hides_gradients):
+    if not algorithm.overlap:
         cost = "some cost in accuracy"
         if config.optimizer.name != "sgd":
             cost = "a cost in loss that can be high with adaptive optimizers"
@@ -240,12 +199,12 @@ def _sentences(experiment: Experiment, remedies: Mapping[str, Mapping[str, Any]]
     return [
         f"{purpose}, set " + " ".join(f"{key}={value}".lower() for key, value in keys.items())
         for purpose, keys in remedies.items()
-        if _with_keys(experiment, keys)
+        if _accepts(experiment, keys)
     ]
 
 
-def _with_keys(experiment: Experiment, keys: Mapping[str, Any]) -> Config | None:
-    """Return the run's config with `keys`, or None if it would not be valid."""
+def _accepts(experiment: Experiment, keys: Mapping[str, Any]) -> bool:
+    """Return whether the run's config would be valid with `keys`."""
     try:
         config = load(experiment.config, keys)
         algorithm = choose_algorithm(config)
@@ -253,5 +212,5 @@ def _with_keys(experiment: Experiment, keys: Mapping[str, Any]) -> Config | None
         refuse(config_errors(config, algorithm, choose_topology(config, algorithm)))
         refuse(task_errors(config, experiment.task))
     except Exception:  # a custom method or topology may raise anything; advice must not end a run
-        return None
-    return config
+        return False
+    return True

@@ -33,7 +33,6 @@ CONFIG = {
     "network": {"compute_ms": 1},
 }
 BITS, OVERLAP = "algorithm.bits=4", "algorithm.overlap=true"
-GRADIENTS = ["algorithm=parallel_sgd", BITS]
 ACCUMULATE = "gradient.accumulate=2"
 QUANTIZED = {"algorithm": {"name": "parallel_sgd", "bits": 4}, "topology": None}
 CLIPPED = {"gradient.clip_norm": 1, "topology": "one_peer_exponential"}
@@ -101,6 +100,7 @@ def test_a_slow_worker_is_named_in_place_of_keys():
     ("keys", "expected"),
     [
         ({}, [BITS, OVERLAP]),
+        (CLIPPED, ["algorithm.ddp_recipe=true", BITS, OVERLAP]),
         ({"algorithm.bits": 2}, [OVERLAP]),
         ({"algorithm.overlap": True}, [BITS]),
         ({"algorithm": "gossip_sgd"}, [OVERLAP]),
@@ -115,26 +115,6 @@ def test_a_slow_worker_is_named_in_place_of_keys():
 )
 def test_only_keys_that_the_run_accepts_and_lacks_are_named(keys, expected):
     assert advised(share=lambda step: 0.95, keys=keys) == expected
-
-
-@pytest.mark.parametrize(
-    ("keys", "share", "fits"),
-    [
-        (CLIPPED, 0.7, True),  # gradients need 3/16 of the 2.3 steps, within the backward pass
-        (CLIPPED, 0.85, False),  # and not 3/16 of 5.7 steps
-        (CLIPPED | {"ray.compile": True}, 0.7, False),  # nothing is hidden
-        ({"algorithm": {"name": "local_sgd", "period": 20}, "topology": None}, 0.3, False),
-    ],
-)
-def test_quantized_gradients_replace_overlap_if_the_backward_pass_hides_them(keys, share, fits):
-    words = advised(share=lambda step: share, keys=keys)
-    recipe = ["algorithm.ddp_recipe=true"] if keys == CLIPPED else []  # only clipping delays them
-    assert words == ([*GRADIENTS, *recipe, BITS] if fits else [*recipe, BITS, OVERLAP])
-
-
-def test_the_keys_for_quantized_gradients_give_a_valid_run():
-    algorithm = build(load(CONFIG, parse_overrides(GRADIENTS))).algorithm
-    assert (algorithm.name, algorithm.quantized_bits) == ("parallel_sgd", 4)
 
 
 def test_a_run_that_has_all_keys_is_pointed_to_plan():
