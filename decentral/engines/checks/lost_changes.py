@@ -173,7 +173,7 @@ class LostChanges:
             return False
         changed = self._changed_floats().items() - self._accepted_floats.items()
         names = {path.rpartition(".")[2] for path, _ in changed} - {*dir(Tensor)}
-        owners = [*self._task.model.modules(), *self._outer.values.values()]
+        owners = [*self._task.model.modules(), *self._outer.variables.values()]
         return bool(names and names & names_only_read_by(functions, owners))
 
     def _changed_floats(self) -> dict[str, float]:

@@ -67,7 +67,7 @@ def _has_other_reference(loss: Any, container: Any, tracked: Collection[int]) ->
 
     An example is `self.log = self.history.append`.
     """
-    pending = [loss, OuterState([loss]).values]
+    pending = [loss, OuterState([loss]).variables]
     seen = {id(container): container}
     while pending:
         obj = pending.pop()
@@ -75,7 +75,7 @@ def _has_other_reference(loss: Any, container: Any, tracked: Collection[int]) ->
             continue
         seen[id(obj)] = obj
         if isinstance(obj, FunctionType):  # not all of its global variables
-            parts = [*OuterState([obj]).values.values(), obj.__defaults__]
+            parts = [*OuterState([obj]).variables.values(), obj.__defaults__]
         else:
             parts = gc.get_referents(obj)
         is_tracked = id(obj) in tracked or id(getattr(obj, "__dict__", None)) in tracked

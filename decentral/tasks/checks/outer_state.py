@@ -1,6 +1,6 @@
 """Saves the closure and global variables of a user's functions, which no copy of a model has."""
 
-from collections.abc import Collection, Hashable, Iterable, Iterator
+from collections.abc import Collection, Container, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import CellType, FunctionType, MethodType
@@ -12,71 +12,54 @@ from decentral.utils.object_walk import global_names, is_users
 Place = CellType | tuple[dict[str, Any], str]  # a cell, or global variables and a name
 
 
-class OuterState:
+class OuterState(Snapshot):
     """A `Snapshot` of the outer variables of `functions`, and of the functions that they call.
 
     Names begin with `outer.`. Changes in place are not tracked for the `ignored` objects.
 
     Attributes:
-        values: The variables by name, as they were last read.
+        variables: The values by name, as they were last read.
     """
 
     def __init__(self, functions: Iterable[Any], ignored: Iterable[object] = ()):
         self._places = _places_of(functions)
-        self.values: dict[str, Any] = {}
+        self.variables: dict[str, Any] = {}
         self._read()
-        self._snapshot = Snapshot(ignored, outer=self.values)
-
-    def changes(self) -> list[str]:
-        """Return the names of the values that have changed."""
-        self._read()
-        return self._snapshot.changes()
-
-    def created(self) -> list[str]:
-        """Return those of the `changes` whose value was missing or None."""
-        self._read()
-        return self._snapshot.created()
-
-    def changed_scalars(self) -> dict[str, Any]:
-        """Return the new value of each changed entry that is now a number, a string or None."""
-        self._read()
-        return self._snapshot.changed_scalars()
+        super().__init__(ignored, outer=self.variables)
 
     def marks(self) -> dict[tuple[str, Any], Hashable]:
         """Return the `Snapshot.marks` of the current values."""
         self._read()
-        return self._snapshot.marks()
+        return super().marks()
 
-    def has_iterator(self) -> bool:
-        """Return whether a value is an iterator, whose position cannot be restored."""
-        return self._snapshot.has_iterator()
-
-    def restore(self, only: Collection[str] | None = None) -> None:
+    def restore(self, only: Collection[str] | None = None, taken: Container[int] = ()) -> None:
         """Undo all changes, or those named in `only`."""
         self._read()
-        current = dict(self.values)
-        self._snapshot.restore(only)
-        for name, value in self.values.items():
+        current = dict(self.variables)
+        super().restore(only, taken)
+        for name, value in self.variables.items():
             if name in current and current[name] is not value:
                 if isinstance(place := self._places[name], CellType):
                     place.cell_contents = value
                 else:
                     place[0][place[1]] = value
 
+    def _assigned(self, skipped: Container[int] = ()) -> Iterator[tuple[str, Any, Any, Any]]:
+        self._read()
+        return super()._assigned(skipped)
+
     def _read(self) -> None:
         for name, place in self._places.items():
             with suppress(ValueError, KeyError):  # the variable has no value
-                self.values[name] = _value_at(place)
+                self.variables[name] = _value_at(place)
 
 
 @contextmanager
-def restoring_outer(
-    functions: Iterable[Any], ignored: Iterable[object] = ()
-) -> Iterator[OuterState]:
-    """Yield the `OuterState` of `functions`, and restore it on exit."""
+def restoring_outer(functions: Iterable[Any], ignored: Iterable[object] = ()) -> Iterator[None]:
+    """Restore the `OuterState` of `functions` on exit."""
     state = OuterState(functions, ignored)
     try:
-        yield state
+        yield
     finally:
         state.restore()
 
