@@ -13,7 +13,6 @@ from decentral.config.reading import load
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.evaluation import averaged_model as evaluation
 from decentral.engines.evaluation.averaged_model import recalibrated, recalibration_batches
-from decentral.engines.evaluation.own_models import evaluate_workers
 from decentral.engines.evaluation.scoring import Scoring
 from decentral.engines.preflight import prepare
 from decentral.engines.simulator.engine import Simulator
@@ -187,7 +186,8 @@ def test_accuracies_do_not_depend_on_the_size_of_a_pass(quick, monkeypatch, at_o
     assert task.test is not None
     inputs, target = fetch(task.test, torch.arange(length(task.test)))
     flat.takes_vmap, flat.sample_bytes = True, 1
-    found = evaluate_workers(flat, task, plan, x, buffers)[1]
+    scoring = Scoring(task, plan, task.test, torch.arange(length(task.test)))
+    found = scoring.of_models(flat, x, buffers)[1]
     for row in range(5):
         state = flat.state_dict(x[row], buffers[row], {})
         flat.module.load_state_dict(state)

@@ -13,10 +13,9 @@ from torch import Tensor
 
 from decentral.engines.evaluation.scoring import BeforeBatch, Scoring
 from decentral.engines.experiment import Experiment
-from decentral.engines.trial import EvaluationPlan
 from decentral.records.directions import Directions, direction_of
 from decentral.records.run_directory import BEFORE_AVERAGE
-from decentral.tasks import Task, length
+from decentral.tasks import length
 from decentral.tasks.own_test import random_parts
 from decentral.training.model.flat_model import FlatModel
 
@@ -47,13 +46,19 @@ def own_metrics(
         return {}
     plan = experiment.evaluation
     names = plan.names
-    count = count_test_parts(experiment)
-    values = evaluate_workers(model, task, plan, x, buffers, count, before_batch)
+    scoring_of = partial(Scoring, task, plan, task.test, before_batch=before_batch)
+    shared = random_parts(length(task.test), count_test_parts(experiment))[0]
+    values = scoring_of(shared).of_models(model, x, buffers)
     metrics: dict[str, list[float]] = {"workers": [*workers]}
     metrics |= {f"eval_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     if (own_test := experiment.evaluation_data.own_test_of(members)) is not None:
         parts = [own_test[worker] for worker in workers]
-        values = _evaluate_on_local_tests(model, task, plan, parts, x, buffers, before_batch)
+        if len({len(part) for part in parts}) == 1:
+            values = scoring_of(torch.stack(parts)).of_models(model, x, buffers)
+        else:
+            per_worker = zip(parts, x.split(1), buffers.split(1), strict=True)
+            results = [scoring_of(part).of_models(model, *own) for part, *own in per_worker]
+            values = torch.cat(results, dim=1)
         metrics |= {f"own_{name}": row for name, row in zip(names, values.tolist(), strict=True)}
     return metrics
 
@@ -85,47 +90,3 @@ def columns(
             worst = math.nan
         result[f"{name}_worst"] = worst
     return result
-
-
-def evaluate_workers(
-    model: FlatModel,
-    task: Task,
-    plan: EvaluationPlan,
-    x: Tensor,
-    buffers: Tensor,
-    part_count: int = 1,
-    before_batch: BeforeBatch | None = None,
-) -> Tensor:
-    """Return the test loss and metrics of m local models, as float64 [1 + metrics, m].
-
-    `x` [m, D] and `buffers` [m, B] are their parameters and buffers. The test set is split into
-    `part_count` random parts, and all models are evaluated on the first.
-    """
-    assert task.test is not None, "the caller has checked it"
-    samples = random_parts(length(task.test), part_count)[0]
-    scoring = Scoring(task, plan, task.test, samples, before_batch=before_batch)
-    return scoring.of_models(model, x, buffers)
-
-
-def _evaluate_on_local_tests(
-    model: FlatModel,
-    task: Task,
-    plan: EvaluationPlan,
-    parts: Sequence[Tensor],
-    x: Tensor,
-    buffers: Tensor,
-    before_batch: BeforeBatch | None = None,
-) -> Tensor:
-    """Evaluate each of m models on its own test samples, and return float64 [names, m].
-
-    Model i has the parameters `x[i]` and `buffers[i]`, and uses the test indices `parts[i]`.
-    """
-    assert task.test is not None, "`parts` index the test set"
-    scoring_of = partial(Scoring, task, plan, task.test, before_batch=before_batch)
-    if len({len(part) for part in parts}) == 1:
-        return scoring_of(torch.stack([*parts])).of_models(model, x, buffers)
-    per_worker = zip(parts, x.split(1), buffers.split(1), strict=True)
-    return torch.cat(
-        [scoring_of(part).of_models(model, *own) for part, *own in per_worker],
-        dim=1,
-    )
