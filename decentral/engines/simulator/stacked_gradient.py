@@ -494,26 +494,23 @@ class StackedGradient:
         return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
 
     def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
-        """Split `batch` into chunks of workers, compute each chunk, and return all losses."""
-        count = batch[0].shape[0]
-        if self._model.device != "cpu":
-            return self._passes_on_gpu(batch, mode, rows)
-        if count <= self.chunk and self._parallel is None:
-            return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
-        passes = []
-        for start in range(0, count, self.chunk):
-            taken = slice(start, start + self.chunk)
-            workers = start if rows is None else rows[taken]
-            passes.append(functools.partial(self._one_pass, _rows(batch, taken), mode, workers))
-        if self._parallel is not None:
-            return torch.cat(self._parallel(passes))
-        return torch.cat([each(self._model) for each in passes])
+        """Split `batch` into chunks of workers, compute each chunk, and return all losses.
 
-    def _passes_on_gpu(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None) -> Tensor:
-        """Like `_passes`, but permanently halve the chunk size after an out-of-memory error."""
+        If a GPU runs out of memory, the chunk size is halved for the rest of the run.
+        """
+        count = len(batch[0])
+        if self._parallel is not None:
+            passes = []
+            for start in range(0, count, self.chunk):
+                taken = slice(start, start + self.chunk)
+                workers = start if rows is None else rows[taken]
+                passes.append(functools.partial(self._one_pass, _rows(batch, taken), mode, workers))
+            return torch.cat(self._parallel(passes))
+        if count <= self.chunk and self._model.device == "cpu":
+            return self._one_pass(batch, mode, 0 if rows is None else rows, self._model)
         losses = []
         start = 0
-        while start < len(batch[0]):
+        while start < count:
             taken = slice(start, start + self.chunk)
             workers = start if rows is None else rows[taken]
             try:
