@@ -132,12 +132,8 @@ def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> boo
     if len(samples) <= size or not has_collate or batch_sizes(data, samples) is not None:
         return True
 
-    def tensors(indices: Tensor) -> list[Tensor]:
-        seed_generators(0)
-        return [part for part in walk(fetch(data, indices)) if isinstance(part, Tensor)]
-
-    whole = tensors(samples)
-    parts = [tensors(indices) for indices in samples.split(size)]
+    whole = _tensors_of_batch(data, samples)
+    parts = [_tensors_of_batch(data, indices) for indices in samples.split(size)]
     if sum(map(Tensor.numel, whole)) >= sum(t.numel() for part in parts for t in part):
         return True
     if any(len(part) != len(whole) for part in parts):
@@ -152,15 +148,12 @@ def keeps_all_samples(task: Task, data: Data, samples: Tensor, size: int) -> boo
 def check_keeps_samples(task: Task, data: Data, samples: Tensor, size: int) -> None:
     """Raise UserError if a batch of `samples` loses some that batches of `size` would keep."""
 
-    def contents(indices: Tensor) -> list[int]:
-        seed_generators(0)
-        return [digest(part) for part in walk(fetch(data, indices)) if isinstance(part, Tensor)]
-
     try:
         if keeps_all_samples(task, data, samples, size):
             return
         # A smaller batch may only have less padding, as when documents are packed.
-        ignores_last = contents(samples) == contents(samples[:-1])
+        whole = [*map(digest, _tensors_of_batch(data, samples))]
+        ignores_last = whole == [*map(digest, _tensors_of_batch(data, samples[:-1]))]
     except Exception:  # the collator for evaluations may refuse these sizes
         return
     if ignores_last:
@@ -170,6 +163,11 @@ def check_keeps_samples(task: Task, data: Data, samples: Tensor, size: int) -> N
             " `test_collate` that keeps them",
             "record.batch_size",
         )
+
+
+def _tensors_of_batch(data: Data, indices: Tensor) -> list[Tensor]:
+    seed_generators(0)
+    return [part for part in walk(fetch(data, indices)) if isinstance(part, Tensor)]
 
 
 def held_out_sizes(experiment: Experiment) -> list[tuple[Data, Tensor, int]]:

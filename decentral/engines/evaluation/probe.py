@@ -146,9 +146,7 @@ def loss_depends_on_batch(experiment: Experiment, size: int, other: int) -> bool
         if not _depends_on_batch(experiment, plan, model, other):
             return False
         count = max(size, other)
-        data, samples = _spread_samples(experiment, count)
-        samples = samples[torch.arange(count) % len(samples)]
-        loss = partial(_initial_loss, experiment, plan, model, data, samples)
+        loss = partial(_initial_loss, experiment, plan, model, count)
         seeds = range(0, 2 * RANDOM_TRIALS * count, 2 * count)
         differences = [loss(size, seed) - loss(other, seed + count) for seed in seeds]
         if not all(map(math.isfinite, differences)):
@@ -291,10 +289,7 @@ def _depends_on_batch(
     experiment: Experiment, plan: EvaluationPlan, model: FlatModel, other: int
 ) -> bool:
     """Return whether the loss changes with batches of `other` samples, as contrastive losses do."""
-    count = max(plan.batch_size, other)
-    data, samples = _spread_samples(experiment, count)
-    samples = samples[torch.arange(count) % len(samples)]
-    loss = partial(_initial_loss, experiment, plan, model, data, samples)
+    loss = partial(_initial_loss, experiment, plan, model, max(plan.batch_size, other))
     return not math.isclose(loss(plan.batch_size), loss(other), rel_tol=_rounding(model))
 
 
@@ -302,12 +297,13 @@ def _initial_loss(
     experiment: Experiment,
     plan: EvaluationPlan,
     model: FlatModel,
-    data: Data,
-    samples: Tensor,
+    count: int,
     size: int,
     first_seed: int = 0,
 ) -> float:
-    """Return the mean loss of `samples` in batches of `size`, whose seeds begin at `first_seed`."""
+    """Return the mean loss of `count` samples in batches of `size`, seeded from `first_seed`."""
+    data, samples = _spread_samples(experiment, count)
+    samples = samples[torch.arange(count) % len(samples)]
     scoring = Scoring(experiment.task, replace(plan, batch_size=size), data, samples, False)
     scoring.first_seed = first_seed
     return scoring.of_model(model, model.gather(model.x), model.b)["loss"]

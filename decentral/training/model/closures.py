@@ -19,11 +19,10 @@ from torch import Tensor, nn
 
 from decentral.errors import UserError
 from decentral.tasks.snapshot import is_library_class
-from decentral.utils.object_walk import global_names, names_in
+from decentral.utils.object_walk import MAX_ITEMS, global_names, names_in
 
 # deepcopy leaves these unchanged, or leaves the functions within them unchanged.
 UNCOPIED = (FunctionType, MethodType, BuiltinMethodType, partial, weakref.ref, tuple)
-MAX_ITEMS = 2**10  # a longer container in a closure holds data, and no layers
 _ASSIGNMENTS = "STORE_ATTR", "STORE_GLOBAL", "STORE_DEREF"
 
 
