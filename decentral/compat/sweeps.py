@@ -9,6 +9,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from decentral.utils.quoting import CSV_TEXT_MARK
+
 
 class DiscardedResult:
     """A placeholder for `Answer` and `Standing` in a `Comparison` that version 0.10 has pickled.
@@ -45,7 +47,7 @@ def points_in_table(text: str, keys: Sequence[str]) -> dict[str, dict[str, Any]]
     }
     points = {}
     for row in rows:
-        point: dict[str, Any] = {"method": row["method"]}
+        point: dict[str, Any] = {"method": row["method"].removeprefix(CSV_TEXT_MARK)}
         if references:
             values = {(key, row.get(key)) for key in keys}
             fits = {each: (len(each & values), -len(each)) for each in references}

@@ -50,6 +50,7 @@ from decentral.records.disk_space import DISK_FULL, note_if_full
 from decentral.utils.files import atomic
 from decentral.utils.masking import masked_source, without
 from decentral.utils.messages import warn, warn_once
+from decentral.utils.quoting import shell_words
 from decentral.utils.version import VERSION
 
 if TYPE_CHECKING:
@@ -98,7 +99,7 @@ def check(path: Path, outputs: Sequence[str] = ()) -> None:
     if (path / "config.yaml").exists() or (path / "metrics.jsonl").exists():
         message = f"{path} holds a run; use another folder"
         if not has_finished(path):
-            message += f", or continue it with --resume {path}"
+            message += f", or continue it with --resume {shell_words(path)}"
         raise UserError(message, "--out")
     if taken := [name for name in (*outputs, *ALWAYS_WRITTEN) if os.path.lexists(path / name)]:
         raise UserError(
@@ -508,7 +509,7 @@ class RunDirectory:
             problem = f"{reason.strerror or reason}{note_if_full(reason, self.path)}"
             remedy = remedy or (
                 "Correct that, and continue from the newest checkpoint:"
-                f" decentral run --resume {self.path}"
+                f" decentral run --resume {shell_words(self.path)}"
             )
             raise RunError(f"cannot write to {self.path}: {problem}. {remedy}") from error
 

@@ -1,11 +1,12 @@
 """Speeds up imports, and tells users how to install a missing package."""
 
 import gc
-import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+
+from decentral.utils.quoting import shell_words
 
 
 @contextmanager
@@ -30,7 +31,7 @@ def install_command(extra: str) -> str:
     The command lists the packages instead of `decentral[extra]`, so that pip does not look for
     decentral on the package index.
     """
-    return shlex.join([sys.executable, "-m", "pip", "install", *_requirements(extra)])
+    return shell_words(sys.executable, "-m", "pip", "install", *_requirements(extra))
 
 
 def _requirements(extra: str) -> list[str]:

@@ -1,7 +1,6 @@
 """Write the charts and topologies of a report as PNG and SVG files."""
 
 import io
-import re
 import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor
@@ -29,6 +28,7 @@ from decentral.records.progress import SafeConsole, print_line
 from decentral.records.run_directory import write_atomically
 from decentral.topology.draw import draw as draw_network
 from decentral.utils.environment import with_variables
+from decentral.utils.quoting import file_name
 from decentral.utils.resources import allowed_cores
 
 LINES = 4  # progress lines, if stderr is not a terminal
@@ -63,8 +63,7 @@ def write(
     drawn = {row for _, rows in panels for row in rows}
     for chart, axis in product(charts, axes):
         if curves := [c for c in chart.curves if c.group in drawn and axis.name in c.x]:
-            column = re.sub(r"[^\w]", "-", chart.column)[:80]
-            figures[f"{column}-{axis.name}"] = partial(
+            figures[f"{file_name(chart.column)}-{axis.name}"] = partial(
                 _chart, replace(chart, curves=curves), axis, layout
             )
     for number, network in enumerate(networks, 1):

@@ -20,11 +20,11 @@ from matplotlib.lines import Line2D
 from matplotlib.text import Text
 
 from decentral.analysis.reports.looks import COLOURS, DASHES, Look
-from decentral.analysis.reports.tables import LATEX
 from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.curves import LOG_RATIO, Curve
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
+from decentral.utils.quoting import latex_text
 from decentral.utils.units import scale
 
 STYLE = Path(__file__).with_name("paper.mplstyle")
@@ -96,7 +96,7 @@ def plain(text: str) -> str:
     Call this inside the figure's style context, because the escaping depends on `text.usetex`.
     """
     if matplotlib.rcParams["text.usetex"]:
-        return text.translate(LATEX)
+        return "\n".join(map(latex_text, text.split("\n")))
     return text.replace("$", r"\$")
 
 

@@ -1,6 +1,5 @@
 """Tabulate final results and differences from the baseline as Markdown, LaTeX and CSV."""
 
-import html
 import math
 import re
 import textwrap
@@ -10,7 +9,6 @@ from dataclasses import dataclass, field, replace
 from itertools import groupby
 
 import numpy as np
-import pandas as pd
 
 from decentral.analysis.results import columns as names
 from decentral.analysis.results import transient, worker_noise
@@ -20,6 +18,7 @@ from decentral.analysis.results.runs import Run, listed_methods
 from decentral.analysis.results.scores import Column, bound_notes
 from decentral.analysis.results.statistics import LEVEL, Comparison
 from decentral.config.options import choose
+from decentral.utils.quoting import csv_text, latex_text, markdown_text
 from decentral.utils.units import Precision, scale, written_with_spread
 
 MAX_HEADER_CHARS = 16  # per line of a column title in LaTeX
@@ -394,11 +393,11 @@ def markdown(tables: Sequence[Table]) -> str:
     """Render tables as GitHub-flavoured Markdown."""
     lines: list[str] = []
     for table in tables:
-        head, *rows = _escaped(table, _escape_markdown, "**{}**")
+        head, *rows = _escaped(table, markdown_text, "**{}**")
         rule = ["---" if place in table.words else "---:" for place in range(len(head))]
         for place, heading in sorted(table.headings.items(), reverse=True):
-            rows.insert(place, [f"*{_escape_markdown(heading)}*", *[""] * (len(head) - 1)])
-        lines += [_escape_markdown(table.caption), ""]
+            rows.insert(place, [f"*{markdown_text(heading)}*", *[""] * (len(head) - 1)])
+        lines += [markdown_text(table.caption), ""]
         lines += [f"| {' | '.join(row)} |" for row in (head, rule, *rows)]
         lines.append("")
     return "\n".join(lines)
@@ -419,28 +418,6 @@ def _escaped(table: Table, escape: Callable[[str], str], bold: str) -> list[list
     return [[escape(cell) for cell in table.head], *rows]
 
 
-def _escape_markdown(text: str) -> str:
-    text = " ".join(text.splitlines())  # a line break would end the row
-    return re.sub(r"([\\`*_\[\]|#~$!])", r"\\\1", html.escape(text, quote=False))
-
-
-LATEX = str.maketrans(
-    {
-        "\\": r"\textbackslash{}",
-        **{character: "\\" + character for character in "&%$#_{}"},
-        "~": r"\textasciitilde{}",
-        "^": r"\textasciicircum{}",
-        "<": r"\textless{}",
-        ">": r"\textgreater{}",
-        "±": r"$\pm$",
-        "≥": r"$\geq$",
-        "≤": r"$\leq$",
-        "–": "--",
-        "…": r"\ldots{}",
-    }
-)
-
-
 def latex(tables: Sequence[Table]) -> str:
     r"""Render tables as LaTeX for `\input`.
 
@@ -449,12 +426,12 @@ def latex(tables: Sequence[Table]) -> str:
     lines = [r"% \usepackage{booktabs,graphicx}"]
     for table in tables:
         _, *rows = (
-            " & ".join(row) + r" \\" for row in _escaped(table, _escape_latex, r"\textbf{{{}}}")
+            " & ".join(row) + r" \\" for row in _escaped(table, latex_text, r"\textbf{{{}}}")
         )
         for place, heading in sorted(table.headings.items(), reverse=True):
-            text = rf"\emph{{{_escape_latex(heading)}}}"
+            text = rf"\emph{{{latex_text(heading)}}}"
             rows.insert(place, rf"\multicolumn{{{len(table.head)}}}{{l}}{{{text}}} \\")
-        lines += [r"\begin{table}", r"\centering", rf"\caption{{{_escape_latex(table.caption)}}}"]
+        lines += [r"\begin{table}", r"\centering", rf"\caption{{{latex_text(table.caption)}}}"]
         lines += [r"\resizebox{\ifdim\width>\linewidth\linewidth\else\width\fi}{!}{%"]
         alignment = "".join("l" if at in table.words else "r" for at in range(len(table.head)))
         lines += [rf"\begin{{tabular}}{{{alignment}}}", r"\toprule"]
@@ -463,16 +440,11 @@ def latex(tables: Sequence[Table]) -> str:
     return "\n".join(lines)
 
 
-def _escape_latex(text: str) -> str:
-    text = " ".join(text.split()).translate(LATEX)
-    return re.sub(r"(?<!\S)-(?=\d)", "$-$", text)  # a minus, not a hyphen
-
-
 def _latex_head(text: str) -> str:
     together = re.sub(r"(?<=[≥≤]) ", "\N{NO-BREAK SPACE}", text)
     wrapped = textwrap.wrap(together, MAX_HEADER_CHARS, break_long_words=False)
-    lines = [_escape_latex(line) for line in wrapped]
-    return r"\shortstack[r]{" + r" \\ ".join(lines) + "}" if len(lines) > 1 else _escape_latex(text)
+    lines = [latex_text(line) for line in wrapped]
+    return r"\shortstack[r]{" + r" \\ ".join(lines) + "}" if len(lines) > 1 else latex_text(text)
 
 
 def comma_separated(results: Results) -> str:
@@ -515,4 +487,4 @@ def comma_separated(results: Results) -> str:
         "low_holm",
         "high_holm",
     ]
-    return pd.DataFrame(rows, columns=head, dtype=object).to_csv(index=False)
+    return csv_text([head, *(map(row.get, head) for row in rows)])

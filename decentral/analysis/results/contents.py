@@ -9,6 +9,7 @@ from decentral.analysis.results.final_results import Results, final_results
 from decentral.analysis.results.runs import Run, sweeps_of
 from decentral.errors import UserError
 from decentral.utils.messages import say
+from decentral.utils.quoting import shell_words
 
 
 class Contents(NamedTuple):
@@ -44,9 +45,11 @@ def contents_of(
     if len(best) < len(selected):
         others = len(selected) - len(best)
         key = min(picked)
-        say(f"runs without the sweep's best {key}: {others}; to see all, --where '{key}=*'")
+        option = shell_words("--where", f"{key}=*")
+        say(f"runs without the sweep's best {key}: {others}; to see all, {option}")
     if not best:
-        raise UserError(f"none of these runs was picked; add --where '{min(picked)}=*'", "DIR")
+        option = shell_words("--where", f"{min(picked)}=*")
+        raise UserError(f"none of these runs was picked; add {option}", "DIR")
     best, references = choice.split_references(best, only)
     grouped = groups.group(phases.aligned(best), picked=picked)
     # Choose the baseline before ranking. A baseline that was the best by chance would make the

@@ -1,7 +1,6 @@
 """The commands that follow a sweep: a race in equal time, and more seeds for undecided rows."""
 
 import math
-import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -13,18 +12,19 @@ from decentral.analysis.sweeps.spec import Sweep, read_sweep
 from decentral.config.reading import parse_overrides
 from decentral.errors import UserError
 from decentral.utils.messages import muted
+from decentral.utils.quoting import shell_words
 
 MIN_RACE_STEPS = 10  # that the slowest method takes in an advised race
 
 
 def compare_command(sweep: Sweep, *arguments: str | Path, figures: bool) -> str:
     """Return an indented `decentral compare` with `arguments`, and with the flags of `sweep`."""
-    words = ["decentral", "compare", *map(str, arguments)]
+    words = ["decentral", "compare", *arguments]
     if sweep.compare.on == "ray":  # a stored sweep must not choose the cluster
         words += ["--ray", sweep.points[0].config.ray.address or "local"]
     if not figures:
         words.append("--no-figures")
-    return f"  {shlex.join(words)}"
+    return f"  {shell_words(*words)}"
 
 
 def beside(directory: Path, suffix: str) -> Path:

@@ -47,6 +47,7 @@ from decentral.tasks.build import build_task
 from decentral.training.optim.lr_schedules import AUTO, STEP_OPTIONS, has_own_length
 from decentral.utils.masking import masked
 from decentral.utils.messages import muted
+from decentral.utils.quoting import file_name
 
 EVALUATIONS = 10  # the default of `record.evaluations` in a new sweep
 BATCH_SIZE = "task.batch_size"
@@ -55,7 +56,6 @@ PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 # `scale_lr` is already part of the optimizer's options.
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray", "scale_lr"}
 OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
-MAX_NAME_CHARS = 120  # in the name of a point's directory, not counting the identity
 DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
 
 
@@ -110,8 +110,7 @@ class Point:
     @property
     def name(self) -> str:
         """The name of the run directory: the label, followed by the config hash."""
-        readable = re.sub(r"[^A-Za-z0-9._=+-]", "_", self.label.replace(" ", "-"))
-        return f"{readable[:MAX_NAME_CHARS]}-{self.identity}"
+        return file_name(self.label, self.identity)
 
     @property
     def label(self) -> str:

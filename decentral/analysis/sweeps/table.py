@@ -9,6 +9,7 @@ from decentral.analysis.results.runs import BEST, Run
 from decentral.analysis.results.worth import Worth, Worths
 from decentral.analysis.sweeps.spec import Point
 from decentral.records.run_directory import read_summary
+from decentral.utils.quoting import csv_text
 from decentral.utils.units import in_words
 
 
@@ -48,7 +49,8 @@ def as_csv(table: pd.DataFrame, keys: Iterable[str]) -> str:
     # pandas converts a column of integers to floats if some methods lack the key.
     floats = table.reindex(columns=[*dict.fromkeys([*keys, "period"])]).select_dtypes(float)
     whole = [key for key in floats if key in table and (floats[key].dropna() % 1 == 0).all()]
-    return table.astype(dict.fromkeys(whole, "Int64")).to_csv(index=False)
+    cells = table.astype(dict.fromkeys(whole, "Int64")).astype(object)
+    return csv_text([table.columns, *cells.to_numpy(na_value=None)])
 
 
 def add_worth(table: pd.DataFrame, points: Sequence[Point], worths: Worths) -> None:

@@ -1,6 +1,5 @@
 """Reports the winner of a sweep, and writes a config that trains it on Ray."""
 
-import shlex
 import textwrap
 from collections.abc import Callable, Iterator
 from dataclasses import replace
@@ -21,6 +20,7 @@ from decentral.config.keys import user_options
 from decentral.config.reading import override, to_yaml
 from decentral.config.schema import Config
 from decentral.records.run_directory import write_atomically
+from decentral.utils.quoting import shell_words
 
 WINNER = "winner.yaml"
 
@@ -137,7 +137,7 @@ def _without_nulls(raw: dict[str, Any]) -> dict[str, Any]:
 
 def _training_lines(path: Path, group: Group) -> Iterator[str]:
     config = group.runs[0].config
-    command = f"  decentral run {shlex.quote(str(path))}"
+    command = f"  decentral run {shell_words(path)}"
     if config.over is not None:
         yield "For real sites, see docs/sites.md. Simulate the winner again:"
         yield command

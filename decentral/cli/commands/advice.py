@@ -2,7 +2,6 @@
 
 import io
 import math
-import shlex
 import sys
 from contextlib import nullcontext, redirect_stdout
 from pathlib import Path
@@ -26,6 +25,7 @@ from decentral.cli.commands.shared import (
 from decentral.errors import UserError
 from decentral.records.progress import print_line
 from decentral.utils.messages import muted
+from decentral.utils.quoting import shell_words
 
 if TYPE_CHECKING:
     from decentral.config.schema import RayConfig
@@ -122,7 +122,7 @@ def measure(
         cluster = tool.measure_command(config, out, seconds, used)
     console.print(tool.cluster_table(cluster))
     print_line(console, f"written to {out}; to use it in a run, add")
-    print_line(console, shlex.join(tool.overrides(cluster, out)))
+    print_line(console, shell_words(*tool.overrides(cluster, out)))
 
 
 @app.command(epilog="Example: decentral doctor quickstart")

@@ -18,6 +18,7 @@ from decentral.errors import RunError, UserError
 from decentral.records import run_directory
 from decentral.records.storage import Damaged, StorageError
 from decentral.utils.messages import say, warn
+from decentral.utils.quoting import shell_words
 from decentral.utils.units import first_few, written
 from decentral.wrapper.bucket import history, joining
 from decentral.wrapper.bucket.buffers import SharedBuffers
@@ -96,7 +97,7 @@ def _where_model(directory: str) -> str:
     return (
         "is a run of launch, whose function saves the model itself. After its loop, add"
         " optimizer.average() and save the model on one worker, as docs/launch.md shows. Then run"
-        f" decentral launch --resume {directory}, which does not repeat any steps"
+        f" decentral launch --resume {shell_words(directory)}, which does not repeat any steps"
     )
 
 

@@ -12,6 +12,7 @@ from decentral.analysis.sweeps.show_sweep import Terminal
 from decentral.cli.tools.watch import POLL_S
 from decentral.records.progress import print_message
 from decentral.records.run_directory import has_ended, open_file
+from decentral.utils.quoting import shell_words
 
 
 def watch_sweep(
@@ -32,10 +33,11 @@ def watch_sweep(
             wait()
     finally:
         display.end()
+    command = shell_words("decentral", "compare", "--resume", directory)
     if progress is not None and progress[1] + progress[3] < progress[0]:
-        print_message(console, f"stopped; to continue: decentral compare --resume {directory}")
+        print_message(console, f"stopped; to continue: {command}")
     else:
-        print_message(console, f"ended; to see its results: decentral compare --resume {directory}")
+        print_message(console, f"ended; to see its results: {command}")
 
 
 def _read_progress(directory: Path) -> tuple[int, int, int, int, int] | None:

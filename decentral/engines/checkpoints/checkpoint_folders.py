@@ -33,6 +33,7 @@ from decentral.errors import UserError
 from decentral.records.retention import remove_superseded
 from decentral.records.storage import KEY, StorageError, Written
 from decentral.utils.messages import warn
+from decentral.utils.quoting import shell_words
 
 PART = re.compile(r"(workers?|shared)(-\d+)*\.pt|run\.zip|coordinator\.json|automatic")
 
@@ -189,7 +190,7 @@ class CheckpointFolders:
         newest = folders[0]
         message = f"the automatic checkpoint {newest} of another run is now in the folder {name}"
         if not self._is_of_finished_run(newest):
-            url = self._storage.at(name)
+            url = shell_words(self._storage.at(name))
             message += f". To continue that run, repeat it with --auto-resume {KEY}={url}"
         earlier_runs.move_checkpoints(self._storage, folders, name)
         warn(message)

@@ -1,10 +1,10 @@
 """Builds the command that resumes a run, for messages to the user."""
 
-import shlex
 from pathlib import Path
 
 from decentral.config.schema import Config
 from decentral.config.storing import object_keys, secrets_of
+from decentral.utils.quoting import shell_words
 
 
 def resume_command(directory: Path, config: Config) -> str:
@@ -23,9 +23,9 @@ def resume_command(directory: Path, config: Config) -> str:
     words = ["decentral", "run", "--resume", str(directory), *(f"{key}=..." for key in secrets)]
     if address is not None:
         words.append(f"ray.address={address}")
-    return shlex.join(words)
+    return shell_words(*words)
 
 
 def launch_command(directory: Path) -> str:
     """Return the shell command that resumes the launched run in `directory`."""
-    return shlex.join(["decentral", "launch", "--resume", str(directory)])
+    return shell_words("decentral", "launch", "--resume", directory)

@@ -18,6 +18,7 @@ from decentral.config.storing import require_secrets
 from decentral.errors import UserError
 from decentral.records import run_directory
 from decentral.records.loggers import build
+from decentral.utils.quoting import shell_words
 from decentral.wrapper.saving import folder as checkpoint_folder
 
 ARGUMENTS = {  # config key -> argument of `launch`
@@ -119,13 +120,14 @@ def loop_of(folder: Path) -> tuple[str, dict[str, Any], dict[str, Any]]:
     config = run_directory.read_config(folder)
     if config.engine != "launch":
         raise UserError(
-            f"this run was not started by launch; use decentral run --resume {folder}", "--resume"
+            f"this run was not started by launch; use decentral run --resume {shell_words(folder)}",
+            "--resume",
         )
     module, _, name = config.task.name.rpartition(":")
     if not module or module == "__main__":
         raise UserError(
             "the run does not say where its function is; name it again: decentral launch"
-            f" FILE.py:FUNCTION --workers {config.workers} --resume {folder}",
+            f" FILE.py:FUNCTION --workers {config.workers} --resume {shell_words(folder)}",
             "--resume",
         )
     file = Path(*module.split(".")).with_suffix(".py")

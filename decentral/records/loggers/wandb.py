@@ -16,6 +16,7 @@ import wandb
 from decentral.config.schema import Config
 from decentral.records.loggers import read_or_create, scalars, shown_config
 from decentral.records.run_directory import Record
+from decentral.utils.quoting import shell_words
 
 VARIABLES = {"project": "WANDB_PROJECT", "entity": "WANDB_ENTITY", "group": "WANDB_RUN_GROUP"}
 
@@ -55,7 +56,7 @@ class WeightsAndBiases:
         # W&B's built-in step cannot decrease, so it would drop records after a resume.
         self._run.define_metric("*", step_metric="step")
         if self._run.offline:
-            return f"offline; wandb sync {self._run.dir.removesuffix('/files')}"
+            return f"offline; wandb sync {shell_words(self._run.dir.removesuffix('/files'))}"
         return str(self._run.url)
 
     def log(self, records: Sequence[Record]) -> None:

@@ -15,6 +15,7 @@ from decentral.analysis.reports.tables import DEFAULT_CONDITIONS
 from decentral.analysis.results import conditions, groups
 from decentral.analysis.results.groups import Group
 from decentral.errors import UserError
+from decentral.utils.quoting import shell_words
 from decentral.utils.units import without_folders
 
 
@@ -180,10 +181,10 @@ def group_at(parts: Sequence[CurvePart], place: Any) -> Group | None:
     if len(matches) > 1:
         keys = groups.differing([part.group.config for part in matches]) or [METHOD]
         key = keys[0]
+        where = shell_words("--where", f"{key}={value(matches[0].group, key)}")
         raise UserError(
             f"the curve {matches[0].curve!r} would mix runs that differ in {', '.join(keys)};"
-            f" choose some with --where {key}={value(matches[0].group, key)}, or make more curves"
-            f" with --group {key}",
+            f" choose some with {where}, or make more curves with {shell_words('--group', key)}",
             "--group",
         )
     return matches[0].group if matches else None

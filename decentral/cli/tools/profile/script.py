@@ -17,6 +17,7 @@ from decentral.cli.tools.profile.measurements import Measurements
 from decentral.cli.tools.profile.show import left_behind
 from decentral.cli.tools.profile.timing import MAX_SCRIPT_STEPS, Timing
 from decentral.errors import RunError, UserError
+from decentral.utils.quoting import shell_words
 
 # The environment variables of torchrun, SLURM, Open MPI and MPICH.
 WORLD_SIZES = ("WORLD_SIZE", "SLURM_NTASKS", "OMPI_COMM_WORLD_SIZE", "PMI_SIZE")
@@ -105,7 +106,8 @@ def _check(script: str, is_module: bool) -> None:
         raise UserError(
             "profile measures how processes wait for each other, but found only one. Start it"
             " on each machine as you start the training, with `-m decentral profile` before the"
-            f" script: torchrun --nnodes 2 ... -m decentral profile {'-m ' * is_module}{script}"
+            f" script: torchrun --nnodes 2 ... -m decentral profile {'-m ' * is_module}"
+            f"{shell_words(script)}"
         )
 
 
