@@ -10,7 +10,7 @@ from typer.main import get_command
 
 import decentral
 from decentral.cli import app
-from decentral.cli.commands.tables import fitted
+from decentral.cli.commands.shared import fitted
 from decentral.records.progress import Bars, RunDisplay, SafeConsole, Terminal, wrapped
 from tests.helpers.runs import command, small_config
 

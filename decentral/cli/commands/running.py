@@ -10,8 +10,7 @@ import typer
 from rich.table import Table
 from typer import Argument, Option
 
-from decentral.cli.commands.shared import Words, console, expanded, find_user_code, parse
-from decentral.cli.commands.tables import fitted
+from decentral.cli.commands.shared import Words, console, expanded, find_user_code, fitted, parse
 from decentral.errors import RunError, UserError
 from decentral.records.progress import (
     Terminal,

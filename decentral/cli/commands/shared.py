@@ -1,19 +1,23 @@
 """Consoles, argument types and helpers that several commands share."""
 
+import copy
 import json
 import sys
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any
 
-from rich.console import RenderableType
+from rich.console import Console, RenderableType
+from rich.table import Table
 from typer import Argument, Option
 
-from decentral.cli.commands.tables import fitted
 from decentral.config.paths import expand_home
 from decentral.records.progress import SafeConsole, print_line, print_message
 from decentral.utils.messages import sent_to
+from decentral.utils.widths import fit_columns, longest_line
 
+UNLIMITED_WIDTH = 10**6
 console = SafeConsole()
 errors = SafeConsole(stderr=True)
 print_to_stderr = partial(print_message, errors)  # with --json, standard output must be JSON only
@@ -42,6 +46,32 @@ def print_result(as_json: bool, content: Any, *tables: RenderableType) -> None:
     else:
         parts = (part for each in tables for part in fitted(each, console))
         console.print(*parts, sep="\n", highlight=False)
+
+
+def fitted(table: RenderableType, console: Console) -> Iterator[RenderableType]:
+    """Yield `table` in parts that fit the console. Rich would cut off words, such as host names."""
+    unlimited = console.options.update_width(UNLIMITED_WIDTH)
+    excess = console.measure(table, options=unlimited).maximum - console.width
+    if not isinstance(table, Table) or excess <= 0:
+        yield table
+        return
+    columns = [[*map(str, (column.header, *column.cells))] for column in table.columns]
+    words = [index for index, column in enumerate(table.columns) if column.justify == "left"]
+    _, right, _, left = table.padding
+    gap = right + 1 + left
+    width = sum(map(longest_line, columns)) + gap * (len(columns) - 1) - excess
+    parts = fit_columns(dict(enumerate(columns)), words, width, gap)
+    for widths in parts:
+        part = copy.copy(table)
+        part.columns, part.rows = [], []
+        part.title = table.title if widths is parts[0] else None
+        part.caption = table.caption if widths is parts[-1] else None
+        kept = [table.columns[index] for index in widths]
+        for column, size in zip(kept, widths.values(), strict=True):
+            part.add_column(column.header, justify=column.justify, width=size, overflow="fold")
+        for row in zip(*(column.cells for column in kept), strict=True):
+            part.add_row(*row)
+        yield part
 
 
 def parse(words: list[str]) -> tuple[str | None, dict[str, Any]]:
