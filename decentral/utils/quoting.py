@@ -76,7 +76,7 @@ def file_name(text: str, identity: str | None = None) -> str:
     By default, the identity is a hash of `text`, so that different texts get different names, even
     on a file system that ignores case. A plain name such as `eval_loss` needs no hash.
     """
-    readable = re.sub(r"[^\w.=+-]", "_", text.replace(" ", "-"))
+    readable = re.sub(r"^[.-]|[^\w.=+-]", "_", text.replace(" ", "-"))
     readable = readable.encode()[:MAX_NAME_BYTES].decode(errors="ignore")
     if identity is None:
         if readable == text and re.fullmatch(r"[a-z0-9_]+", text):

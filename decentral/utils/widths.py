@@ -30,6 +30,8 @@ def fit_columns(
         widths[index] = longest_line([title, *cells])
         whole_cells[index] = longest_line([*title.split(), *cells])
         whole_words[index] = longest_line(" ".join([title, *cells]).split())
+        if index == 0:
+            whole_words[index] += 1  # further lines of a row may be indented
         whole_numbers[index] = whole_cells[index]
         if index in words:
             whole_numbers[index] = max(whole_words[index], MIN_WORDS_WIDTH)

@@ -9,8 +9,11 @@ from rich.table import Table
 from typer.main import get_command
 
 import decentral
+from decentral.analysis.reports import tables
+from decentral.analysis.reports.text import text_lines
 from decentral.cli import app
 from decentral.cli.commands.shared import fitted
+from decentral.records import run_directory
 from decentral.records.progress import Bars, RunDisplay, SafeConsole, Terminal, wrapped
 from tests.helpers.runs import command, small_config
 
@@ -80,6 +83,14 @@ def test_a_wide_table_keeps_its_words(columns):
     assert max(map(len, text.splitlines())) <= 80
 
 
+@pytest.mark.parametrize("width", [35, 55, 80])
+def test_a_wide_table_of_results_keeps_its_words(width):
+    row = ["gossip, one_peer_exponential", *(f"0.{i}23456789" for i in range(7))]
+    lines = text_lines(tables.Table("", ["", *"abcdefg"], [row]), width)
+    assert {*" ".join(row).split()} <= {*" ".join(lines).split()}
+    assert max(map(len, lines)) <= width
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("is_terminal", [False, True])
 def test_the_start_of_ray_is_shown_before_it_begins(is_terminal, monkeypatch):
@@ -92,3 +103,11 @@ def test_the_start_of_ray_is_shown_before_it_begins(is_terminal, monkeypatch):
     monkeypatch.setattr("decentral.engines.cluster.engine.RayEngine", start)
     with pytest.raises(decentral.RunError, match="starting the workers on Ray"):
         decentral.run(small_config(), engine="ray", watcher=Terminal(console))
+
+
+def test_the_command_that_continues_a_run_quotes_its_folder(tmp_path):
+    folder = tmp_path / "My Drive"
+    folder.mkdir()
+    (folder / "config.yaml").touch()
+    with pytest.raises(decentral.UserError, match=re.escape(f"--resume '{folder}'")):
+        run_directory.check(folder)

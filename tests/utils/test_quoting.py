@@ -80,6 +80,7 @@ def test_each_text_gets_its_own_file(texts, tmp_path):
     assert [(tmp_path / name).read_bytes().decode() for name in names] == texts
     assert len({name.lower() for name in names}) == len(texts)
     assert not {*"".join(names)} & {*'<>:"/\\|?*'}  # Windows refuses these
+    assert not [name for name in names if name.startswith((".", "-"))]  # hidden, or an option
     assert file_name("eval_loss") == "eval_loss"
 
 

@@ -46,12 +46,11 @@ def _part(
     return lines
 
 
-def _wrapped(cell: str, width: int, may_indent: bool) -> list[str]:
+def _wrapped(cell: str, width: int, is_first: bool) -> list[str]:
     """Break a cell into lines. Short settings such as `lr 0.1` stay in one piece."""
     parts = [
         part.replace(" ", NO_BREAK) if 2 * len(part) <= width else part for part in cell.split(", ")
     ]
-    has_room = all(len(word) < width for word in cell.split())
-    indent = " " if may_indent and has_room else ""
+    indent = " " if is_first and width > 1 else ""
     lines = textwrap.wrap(", ".join(parts), width, subsequent_indent=indent)
     return [line.replace(NO_BREAK, " ") for line in lines]

@@ -47,7 +47,11 @@ def test_metrics_that_differ_in_a_sign_get_their_own_figures_and_stay_text(fake,
     fake("a", [record(step, 1.0, **metrics) for step in (1, 2)])
     write(tmp_path / "runs", tmp_path / "out", say=lambda line: None)
     figures = [path.read_text() for path in tmp_path.glob("out/figures/*-step.svg")]
-    assert [sum(f">{name}<" in figure for figure in figures) for name in metrics] == [1, 1, 1]
+    assert [sum(f"<!-- {name} -->" in figure for figure in figures) for name in metrics] == [
+        1,
+        1,
+        1,
+    ]
     assert ",'-log p,1,1,-2.0," in (tmp_path / "out/table.csv").read_text()
 
 
