@@ -311,6 +311,14 @@ class _Loader(yaml.SafeLoader):
     """A SafeLoader that reads 1e-3 and 030 as YAML 1.2 does, and rejects duplicate keys."""
 
     _entries = 0  # of all mappings so far, which merge keys can multiply
+    _nodes = 0
+
+    def compose_node(self, parent: Any, index: Any) -> yaml.Node | None:
+        """Compose a value, within the limit on the size of a config."""
+        self._nodes += 1
+        if self._nodes > MAX_VALUES:
+            raise yaml.YAMLError(f"it has more than {MAX_VALUES} values")
+        return super().compose_node(parent, index)
 
     def compose_sequence_node(self, anchor: Any) -> yaml.SequenceNode:
         """Compose a YAML list. In a list of numbers such as [030, 060, 090], 090 is a number too.

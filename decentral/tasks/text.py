@@ -127,10 +127,11 @@ TEXTS: dict[str, Callable[..., str]] = {"huggingface": huggingface}
 
 def _read(file: str) -> str:
     try:
-        with open(file, "rb") as source:
-            content = source.read(MAX_BYTES + 1)
-        if len(content) <= MAX_BYTES:
-            return decode(content)
+        if Path(file).stat().st_size <= MAX_BYTES:
+            with open(file, "rb") as source:
+                content = source.read(MAX_BYTES + 1)  # a pipe or a device has no size
+            if len(content) <= MAX_BYTES:
+                return decode(content)
     except (OSError, ValueError) as error:  # ValueError: no UTF-8, or a null character in the path
         reason = getattr(error, "strerror", None) or error
         raise UserError(f"cannot read the text {file!r}: {reason}", "task.file") from None
