@@ -1,4 +1,4 @@
-"""The limits of a config, within which YAML aliases cannot expand to millions of values."""
+"""The limits of a config, within which aliases and grids cannot expand to millions of values."""
 
 from collections.abc import Mapping
 from typing import Any
@@ -9,6 +9,7 @@ MAX_BYTES = 2**24  # of a file
 MAX_VALUES = 100_000
 MAX_CHARACTERS = 4096  # per string; the maximum length of a path on Linux
 MAX_LEVELS = 32
+MAX_POINTS = 10_000  # runs of a sweep
 
 
 def check_size(value: Any, key: str | None = None) -> None:
@@ -39,6 +40,16 @@ def check_size(value: Any, key: str | None = None) -> None:
             children = enumerate(item) if isinstance(item, list | tuple) else ()
         prefix = "" if path is None else f"{path}."
         pending += [(child, f"{prefix}{name}", depth + 1) for name, child in children]
+
+
+def check_points(count: int) -> None:
+    """Raise UserError if a sweep cannot have `count` runs."""
+    if count > MAX_POINTS:
+        got = f"{count:,}" if count < 2**63 else "more than 2^63"
+        raise UserError(
+            f"a sweep has at most {MAX_POINTS:,} runs; got {got}. Try fewer values or seeds",
+            "compare",
+        )
 
 
 def _is_text(text: str) -> bool:

@@ -4,11 +4,11 @@ from typing import Annotated, Any, Final, Literal
 
 from pydantic import AfterValidator, BeforeValidator, Field
 
+from decentral.config.limits import MAX_POINTS
 from decentral.config.types import Count, Keys, Positive, PositiveInt
 from decentral.records.budget import Budget
 from decentral.records.run_directory import GAP, TRAIN_LOSS
 
-MAX_POINTS = 10_000
 VALIDATION = "validation_"
 UNDECIDED: Final = "undecided"  # a value of `compare.finalists.best`
 

@@ -8,7 +8,6 @@ once, even if the sweep is extended later or files are moved.
 import hashlib
 import json
 import math
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -21,7 +20,7 @@ from pydantic import ValidationError
 
 from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.results.stored_sweep import read_stored_sweep
-from decentral.analysis.results.sweep_config import MAX_POINTS, VALIDATION, CompareConfig
+from decentral.analysis.results.sweep_config import VALIDATION, CompareConfig
 from decentral.analysis.sweeps import evaluation_batch, one_machine
 from decentral.analysis.sweeps.length import (
     counted_in_steps,
@@ -34,11 +33,14 @@ from decentral.analysis.sweeps.shared_options import SharedOptions
 from decentral.config import reading as configs
 from decentral.config.epochs import schedules_epochs
 from decentral.config.keys import check_keys
+from decentral.config.limits import check_points
 from decentral.config.objects import ObjectName
 from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.storing import object_keys
+from decentral.config.sweep_keys import lookup as _lookup
+from decentral.config.sweep_keys import override_sweep
 from decentral.engines.clock.options import describes_network
 from decentral.errors import UserError
 from decentral.records import clipping_rule, data_files
@@ -56,7 +58,6 @@ PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 # `scale_lr` is already part of the optimizer's options.
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray", "scale_lr"}
 OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
-DOTTED = re.compile(r"(compare\.grid|compare\.methods\.[^.]+)\.(.+)")
 
 
 @dataclass(frozen=True)
@@ -177,7 +178,7 @@ def read_sweep(
     """
     raw, folder = configs.open_config(source)
     overrides = overrides or {}
-    raw = _override(raw, overrides)
+    raw = override_sweep(raw, overrides)
     section = raw.pop("compare", None)
     if not isinstance(section, Mapping):
         raise UserError(
@@ -280,27 +281,6 @@ def _with_evaluations(raw: dict[str, Any], directory: Path) -> dict[str, Any]:
             return raw
     is_valid = isinstance(raw.get("record") or {}, Mapping)  # otherwise `load` reports the error
     return configs.override(raw, {key: EVALUATIONS}) if is_valid else raw
-
-
-def _override(raw: Mapping[str, Any], overrides: Mapping[str, Any]) -> dict[str, Any]:
-    """Return a copy of the sweep config `raw` with dotted `overrides` applied.
-
-    Keys within the grid or a method are not nested further: `compare.grid.optimizer.lr` sets the
-    grid's key `"optimizer.lr"`. A value of None removes a grid key or a method.
-    """
-    dotted = {key: match for key in overrides if (match := DOTTED.fullmatch(key))}
-    plain = {key: value for key, value in overrides.items() if key not in dotted}
-    changed = configs.override(raw, plain)
-    for key, match in dotted.items():
-        place, name = match.groups()
-        changed = configs.override(changed, {f"{place}.KEY": overrides[key]})
-        section = _lookup(changed, place)
-        section[name] = section.pop("KEY")
-    for place in ("compare.grid", "compare.methods"):
-        section = _lookup(changed, place)
-        for name in [name for name in section or () if section[name] is None]:
-            del section[name]
-    return changed
 
 
 def _check_keys(
@@ -413,12 +393,7 @@ def _expand(
     references: dict[str, Point] = {}  # the one-machine runs
     methods_with: dict[str, dict[str, int]] = {}  # by identity: the `repeat` of each method
     methods = compare.methods or [None]
-    count = math.prod(map(len, [methods, *compare.grid.values(), compare.all_seeds]))
-    if count > MAX_POINTS:
-        raise UserError(
-            f"a sweep has at most {MAX_POINTS} points; got {count:,}. Try fewer values or seeds",
-            "compare.grid",
-        )
+    check_points(math.prod(map(len, [methods, *compare.grid.values(), compare.all_seeds])))
     cells = product(methods, product(*compare.grid.values()), compare.all_seeds)
     of_file = cache(data_files.content), cache(describes_network)
     for method, values, seed in cells:
@@ -802,13 +777,6 @@ def _has_validation(config: Config) -> bool:
     if config.task.validation is not None or ":" not in config.task.name:
         return config.task.validation is not None
     return build_task(config.task, config.workers, config.seed).validation is not None
-
-
-def _lookup(raw: Mapping[str, Any], key: str) -> Any:
-    value: Any = raw
-    for part in key.split("."):
-        value = value.get(part) if isinstance(value, Mapping) else None
-    return value
 
 
 def _label(method: str, values: Mapping[str, Any]) -> str:

@@ -21,7 +21,7 @@ from decentral.errors import UserError
 from decentral.records.progress import print_line, print_message
 from decentral.records.signals import ignoring_closed_output
 from decentral.utils.imports import without_garbage_collection
-from decentral.utils.messages import receiver, sent_to
+from decentral.utils.messages import muted, receiver, sent_to
 
 if TYPE_CHECKING:
     from decentral.analysis.sweeps.spec import Sweep
@@ -49,7 +49,8 @@ def compare(
 
     Repeat the command to continue a stopped sweep. The exit code is 1 if any run has failed.
     """
-    from decentral.config.reading import check_cluster
+    from decentral.config.reading import check_cluster, open_config
+    from decentral.config.sweep_keys import override_sweep
 
     config, changes = parse(words or [])
     if (config is None) == (resume is None):
@@ -66,12 +67,14 @@ def compare(
         config, out = str(resume / "compare.yaml"), resume
     if ray is not None:
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
+    assert config is not None
+    with muted():  # refuse an oversized sweep before the slow imports; `read_sweep` warns
+        override_sweep(open_config(config)[0], changes)
     with without_garbage_collection():
         from decentral.analysis.sweeps import driver, show_sweep
         from decentral.analysis.sweeps.places import OtherSweepError
         from decentral.analysis.sweeps.spec import read_sweep
 
-    assert config is not None
     sweep = read_sweep(config, changes, out)
     if resume is not None and sweep.compare.on == "ray":
         check_cluster(sweep.points[0].config.ray.address, changes)
