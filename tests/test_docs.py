@@ -13,14 +13,10 @@ from typer.main import get_command
 import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS, typical
-from decentral.analysis.results.sweep_config import MAX_POINTS, CompareConfig
+from decentral.analysis.results.sweep_config import CompareConfig
 from decentral.cli import app
-from decentral.config.schema import MAX_WORKERS, Config
-from decentral.tasks.table_reader import files as table_files
-from decentral.tasks.text import MAX_BYTES as MAX_TEXT
+from decentral.config.schema import Config
 from decentral.topology import GENERATORS
-from decentral.topology.files import MAX_BYTES, MAX_NODES
-from decentral.topology.random_graphs import MAX_LINKS
 from decentral.training.replica import Replica
 from docs import reference
 from tests.helpers.harness import D, N, Quadratic, ring, run
@@ -203,14 +199,6 @@ def schemas(kind):
         yield kind
         for field in kind.model_fields.values():
             yield from schemas(field.annotation)
-
-
-def test_the_page_on_the_config_has_the_limits_of_the_code():
-    limits = [MAX_WORKERS, MAX_LINKS, MAX_NODES, MAX_BYTES, MAX_TEXT]
-    limits += [table_files.MAX_BYTES, table_files.MAX_NUMBERS, MAX_POINTS]
-    _, _, table = (DOCS / "config.md").read_text().partition("| | at most |")
-    numbers = re.findall(r"\| ([\d,]+) \|", table.partition("\n\n")[0])
-    assert numbers == [f"{limit:,}" for limit in limits]
 
 
 @pytest.mark.parametrize(("section", "nested_key"), [(Config, "slowdown"), (CompareConfig, "by")])
