@@ -20,6 +20,7 @@ from decentral.records.progress import (
 )
 from decentral.records.signals import Interruptible, ignoring_closed_output
 from decentral.utils.imports import without_garbage_collection
+from decentral.utils.quoting import shell_words
 
 if TYPE_CHECKING:
     from decentral.engines.runner import Result
@@ -258,7 +259,5 @@ def launch(
 
 def _show_how_to_continue(folder: Path) -> None:
     """Print the command that resumes the launched run in `folder`, if it has a checkpoint."""
-    from decentral.engines.checkpoints.resume_command import launch_command
-
     if (folder / "checkpoint/checkpoint.json").exists():
-        print_line(console, f"to continue: {launch_command(folder)}")
+        print_line(console, f"to continue: decentral launch --resume {shell_words(folder)}")

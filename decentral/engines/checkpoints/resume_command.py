@@ -24,8 +24,3 @@ def resume_command(directory: Path, config: Config) -> str:
     if address is not None:
         words.append(f"ray.address={address}")
     return shell_words(*words)
-
-
-def launch_command(directory: Path) -> str:
-    """Return the shell command that resumes the launched run in `directory`."""
-    return shell_words("decentral", "launch", "--resume", directory)
