@@ -10,7 +10,6 @@ import torch
 from decentral.algorithms.rules.adapt_then_combine import AdaptThenCombine
 from decentral.algorithms.rules.parallel import Parallel, QuantizedParallel
 from decentral.algorithms.schedules import Adaptive, Every, Never, Schedule
-from decentral.compat.programs import make_step_rule
 from decentral.errors import UserError
 from decentral.network.averaging.models import (
     Exact,
@@ -79,10 +78,6 @@ class Algorithm:
     # Not False: stored runs name an object by its attributes that are not None.
     overlap: bool | None = None
     ddp_warmup: int | float | None = None
-
-    def __post_init__(self) -> None:
-        """Add `StepRule` as a base class of a user's rule, if the rule lacks it."""
-        make_step_rule(self.rule, StepRule)
 
     @property
     def needs_topology(self) -> bool:

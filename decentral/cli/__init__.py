@@ -18,7 +18,6 @@ from rich.markup import escape
 
 from decentral.cli.commands import advice, buckets, help_types, results, running, sweeps
 from decentral.cli.commands.shared import errors, print_to_stderr
-from decentral.compat import programs
 from decentral.errors import RunError, UserError
 from decentral.records.progress import wrapped
 from decentral.training.freed_memory import keep_freed_memory
@@ -68,7 +67,7 @@ def main(arguments: list[str] | None = None) -> None:
     try:
         # Typer handles usage errors and Ctrl-C itself, and then exits.
         with sent_to(print_to_stderr):
-            app(programs.arguments(sys.argv[1:] if arguments is None else arguments))
+            app(arguments)
     except (UserError, RunError) as error:
         message = wrapped(f"error: {error}", errors).removeprefix("error:")
         text = f"[red]error:[/red]{escape(message)}"

@@ -6,16 +6,13 @@ here behave as such plain data. `as_given` restores the original from them, and 
 
 import copy
 import re
-from collections import OrderedDict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import is_dataclass
-from typing import Any, SupportsIndex
+from typing import Any
 
 import numpy as np
-import yaml
 from pydantic import BaseModel
-from yaml.representer import SafeRepresenter
 
 from decentral.config.objects import is_object
 from decentral.config.types import Choice, Keys
@@ -23,7 +20,7 @@ from decentral.utils.messages import warn
 
 FUNCTION_SECTIONS = ("task", "algorithm", "topology", "lr_schedule")  # may name a user's function
 DATACLASS = "a dataclass"  # its `form_of`
-TORCH_SAVE_PROTOCOL = 2  # of pickle; `copy`, `multiprocessing` and Ray use later protocols
+EitherKeys = dict  # users' pickles from releases 0.12 to 0.14 name this class
 
 
 class TextKey(str):
@@ -38,36 +35,6 @@ class PassedAsFloat(int):
 
 class PassedAsInteger(int):
     """An integer that stays one despite a float default, because its run began with 0.12."""
-
-
-class EitherKeys(dict[Any, Any]):
-    """A dict that also finds a key such as 1 by its text, which releases up to 0.11 passed."""
-
-    # Not `__missing__`, from which pandas concludes that every key has a value.
-    def __getitem__(self, key: Any) -> Any:
-        if super().__contains__(key):
-            return super().__getitem__(key)
-        for own, value in self.items():
-            if str(own) == key:
-                return value
-        raise KeyError(key)
-
-    def __contains__(self, key: object) -> bool:
-        return super().__contains__(key) or any(str(own) == key for own in self)
-
-    def get(self, key: Any, default: Any = None) -> Any:
-        return self[key] if key in self else default  # noqa: SIM401, `get` skips `__getitem__`
-
-    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[Any, ...]:
-        """Keep the class in copies and in other processes, but not in a file of `torch.save`."""
-        if int(protocol) > TORCH_SAVE_PROTOCOL:
-            return super().__reduce_ex__(protocol)
-        return OrderedDict, (), None, None, iter(self.items())  # `torch.load` refuses to call dict
-
-
-# `add_representer` would detach a dumper from the table that it shares with its base class.
-for _dumper in SafeRepresenter, yaml.SafeDumper, yaml.Dumper:
-    _dumper.yaml_representers[EitherKeys] = SafeRepresenter.yaml_representers[dict]
 
 
 class StoredFields(dict[str, Any]):
@@ -148,16 +115,6 @@ def as_plain(value: Any, keeps_keys: bool = False, keeps_nulls: bool = False) ->
         for key, item in value.items()
         if keeps_nulls or item is not None
     }
-
-
-def with_either_keys(value: Any) -> Any:
-    """Return `value` with `EitherKeys` in place of each plain dict whose keys are not all texts."""
-    if type(value) is list:
-        return [with_either_keys(item) for item in value]
-    if type(value) is not dict:
-        return value
-    entries = {key: with_either_keys(item) for key, item in value.items()}
-    return entries if all(isinstance(key, str) for key in entries) else EitherKeys(entries)
 
 
 def form_of(option: Any) -> str:

@@ -14,7 +14,7 @@ from typing import Any, Literal, ParamSpec, TypeVar, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
-from decentral.config.given import DATACLASS, as_given, as_plain, form_of, with_either_keys
+from decentral.config.given import DATACLASS, as_given, as_plain, form_of
 from decentral.config.wording import REQUIRED, broken_rules
 from decentral.errors import UserError
 from decentral.utils.units import first_few
@@ -102,11 +102,9 @@ def bind(
     bound = _validated(types, typed, key)
     arguments = {}
     for option, value in options.items():
-        kind, default = parameters[option]
+        _, default = parameters[option]
         if option in unchanged:
             arguments[option] = float(value) if becomes_float(value, default) else as_given(value)
-        elif ":" in name and form_of(value) and _allows_text_keys(option, kind, value):
-            arguments[option] = with_either_keys(getattr(bound, option))
         else:
             arguments[option] = getattr(bound, option)
     return arguments
@@ -115,15 +113,6 @@ def bind(
 def becomes_float(value: Any, default: Any) -> bool:
     """Return whether an unannotated parameter with this `default` gets `value` as a float."""
     return type(value) is int and isinstance(default, float)
-
-
-def _allows_text_keys(name: str, kind: Any, option: Any) -> bool:
-    """Return whether the type `kind` would also accept `option` with its keys as texts."""
-    try:
-        _schema(((name, kind),))(**{name: as_plain(option)})
-    except ValidationError:
-        return False
-    return True
 
 
 def _validated(

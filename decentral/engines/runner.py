@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from decentral.algorithms.validation import engine_errors, refuse
-from decentral.compat import programs
 from decentral.config.changes import is_learning_rate
 from decentral.config.paths import expand_home
 from decentral.config.reading import Source, check_cluster, load, with_expanded_path
@@ -316,8 +315,7 @@ def _execute(
     ):
         experiment = engine.experiment
         announce_evaluation(experiment)
-        on_evaluation = programs.evaluate_of(watcher)
-        coordinator = Coordinator(experiment, engine, on_evaluation, times, advisers(engine))
+        coordinator = Coordinator(experiment, engine, watcher.evaluate, times, advisers(engine))
         output.load_checkpoint(coordinator, engine)
         if resumed is not None:
             _begin_resumed(resumed, coordinator, output)
@@ -326,7 +324,7 @@ def _execute(
             output.start(experiment, coordinator)
             if out is not None:
                 say(f"run directory: {out}")
-            watcher.begin(programs.steps_of(experiment), coordinator.step)
+            watcher.begin(experiment.config.steps, coordinator.step)
             if coordinator.step == 0 and output.writer.directory is not None:
                 output.writer.directory.save_initial(*coordinator.initial_record())
             experiment.unread_data.restore()
@@ -488,7 +486,7 @@ def _start_engine(experiment: Experiment, watcher: Watcher, resumes: bool) -> En
         workers = range(min(2, experiment.config.workers))
         check_distinct_batches(experiment, first_batches(experiment, workers))
         return Simulator(experiment)
-    with programs.showing_wait(watcher, "starting the workers on Ray"):
+    with watcher.showing_wait("starting the workers on Ray"):
         with without_garbage_collection():
             from decentral.engines.cluster.engine import RayEngine  # importing ray is slow
 

@@ -13,7 +13,6 @@ from functools import partial
 from types import FrameType
 from typing import TYPE_CHECKING, Any, TextIO
 
-from decentral.compat import programs
 from decentral.records.progress import Watcher
 
 if TYPE_CHECKING:
@@ -69,17 +68,17 @@ class Interruptible(Watcher):
         self._watcher.say(line)
 
     def showing_wait(self, activity: str) -> AbstractContextManager[None]:
-        return programs.showing_wait(self._watcher, activity)
+        return self._watcher.showing_wait(activity)
 
     def begin(self, steps: int, step: int) -> None:
         self._has_begun = True
         self._watcher.begin(steps, step)
 
     def resize(self, steps: int) -> None:
-        programs.resize(self._watcher, steps)
+        self._watcher.resize(steps)
 
     def evaluate(self) -> None:
-        programs.evaluate_of(self._watcher)()
+        self._watcher.evaluate()
 
     def advance(self, step: int, record: "Record | None") -> None:
         self._watcher.advance(step, record)

@@ -25,7 +25,6 @@ from decentral.tasks.batches.collation import (
     size_of,
     target_of,
 )
-from decentral.tasks.batches.earlier_batches import find_form, find_metric_form
 from decentral.tasks.batches.nests import is_flat, map_leaves
 from decentral.tasks.compiled import original
 from decentral.tasks.data import (
@@ -398,11 +397,6 @@ class Task:
         on_error: Callable[[str, Exception], None] | None = None,
     ) -> tuple[list[Any], Any]:
         """Return each function's result, and the model's output or None if nothing needed it."""
-        if (collator := collator_of(self.train)) is not None and collator.convert is None:
-            given, arguments = self.unpacked(batch), (model, batch, names, overrides, on_error)
-            return find_form(
-                collator, given, self._keywords(given), lambda: self._compute(*arguments)
-            )
         output = None
         values = []
         for name in names:
@@ -444,30 +438,18 @@ class Task:
     def _call_with_model(
         self, name: str, metric: Metric, model: Any, batch: Sequence[Any]
     ) -> Tensor:
-        """Call a function of (model, batch). A metric may need another form than the loss."""
-        collator = collator_of(self.train)
-
-        def call() -> Tensor:
-            given = self.unpacked(batch) if name == "loss" else own_copy(self.unpacked(batch))
-            if collator is not None and name in collator.convert_for_metric:
-                given = collator.convert_for_metric[name](given)
-            return metric(model, for_loss(given, self._signature))
-
-        if collator is None or name == "loss" or name in collator.convert_for_metric:
-            return call()
-        given = self.unpacked(batch)
-        return find_metric_form(collator, name, given, self._keywords(given), call)
+        """Call a function of (model, batch). A metric gets a copy of the batch."""
+        given = self.unpacked(batch) if name == "loss" else own_copy(self.unpacked(batch))
+        return metric(model, for_loss(given, self._signature))
 
     def unpacked(self, batch: Sequence[Any]) -> Any:
         """Return a batch of the engines in the user's form, as a DataLoader would give it."""
         collator, keys = collator_of(self.train), keys_of(self.train)
         if isinstance(batch[0], Nested):
-            given = map_leaves(lambda leaf: leaf, batch[0].value)  # a loss may pop its entries
-        elif collator is None or keys is None:
+            return map_leaves(lambda leaf: leaf, batch[0].value)  # a loss may pop its entries
+        if collator is None or keys is None:
             return tuple(batch)
-        else:
-            given = {key: batch[keys.index(key)] for key in collator.keys or ()}
-        return collator.convert(given) if collator and collator.convert else given
+        return {key: batch[keys.index(key)] for key in collator.keys or ()}
 
     def score(self, name: str, output: Any, target: Any, model: Any = None) -> Tensor:
         """Compute the metric function `name` from the output, with the copy in `model` if given."""

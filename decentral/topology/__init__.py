@@ -10,7 +10,6 @@ from typing import Any
 import networkx as nx
 
 from decentral.compat.import_paths import moved_names
-from decentral.compat.programs import step_cost_s
 from decentral.config.options import call, choose
 from decentral.config.schema import MAX_WORKERS
 from decentral.config.shipped import shipped_graph

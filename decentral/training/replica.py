@@ -14,7 +14,6 @@ from typing import Protocol
 import torch
 from torch import Tensor
 
-from decentral.compat.programs import given_replica
 from decentral.errors import UserError
 from decentral.network.averaging.buffers import BufferAverages, with_change
 from decentral.network.averaging.encoded import start_change
@@ -140,7 +139,7 @@ class Replica:
         self._started: PendingAverage | None = None  # from `local_step` until `average`
         self._keys = keys
         self._options = options
-        self._averages = {kind: given_replica(a, self) for kind, a in options.averages.items()}
+        self._averages = options.averages
         self.overlap = None
         if options.overlap:
             self.overlap = Overlap(self._averages, self.shared_buffers, self.buffer_averages)

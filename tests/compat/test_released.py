@@ -15,7 +15,6 @@ import decentral
 from decentral.algorithms import PRESETS
 from decentral.compat.runs import is_same_object_name
 from decentral.config.objects import name_of
-from tests.helpers.command_line import call
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.runs import contents
 from tests.released.elastic import make as elastic
@@ -36,32 +35,9 @@ QUICK = {
 }
 
 PROGRAMS = {
-    "names that have moved": """
-from decentral.algorithms import gossip_pga, gossip_sgd, local_sgd
-from decentral.algorithms.adapt_then_combine import AdaptThenCombine
-from decentral.config import load
-from decentral.diagnostics.connectivity import connectivity
-from decentral.progress import Watcher
-from decentral.replica import Replica
-from decentral.report import write
-from decentral.training.lr_schedules import LR_SCHEDULES
-from decentral.training.optimizers import OPTIMIZERS
-import decentral.api, decentral.replica, decentral.sweep.driver
-assert decentral.api.run is decentral.run and decentral.sweep.driver.compare is decentral.compare
-assert decentral.replica.Replica is Replica
-assert isinstance(gossip_sgd().rule, AdaptThenCombine)
-assert load(QUICK).workers == 4
-from decentral.topology import step_cost_s
-assert step_cost_s(8, 2, 4, 1.0, 3.0, 2)["gossip_pga"] == (19 + 30) / 2
-""",
-    "hooks that were pickled with a wrapped model": """
-import pickle
-pickle.loads(b"cdecentral.wrapper.checks\\n_Hook\\n)R.")()
-assert pickle.loads(b"cdecentral.wrapper.site_weights\\nFirstBatch\\n)R.").take() is None
-""",
     "a codec that shapes its result as `like`": """
 import dataclasses, torch
-from decentral.algorithms import gossip_sgd
+from decentral.algorithms.with_neighbours import gossip_sgd
 
 class Half:
     def encode(self, x, key): return x.half().view(torch.uint8)
@@ -70,41 +46,6 @@ class Half:
 
 run = decentral.run(QUICK, algorithm=dataclasses.replace(gossip_sgd(), wire=Half()))
 assert (run.metrics.loss / decentral.run(QUICK).metrics.loss - 1).abs().max() < 0.01
-""",
-    "a step rule of no class": """
-from decentral.algorithms import Algorithm, Averaging
-from decentral.algorithms.schedules import Every
-
-class Momentum:
-    equation = "m <- beta m + g;  x <- W (x - gamma m)"
-    source = sends = ""
-    requires = "doubly stochastic"
-    plain_sgd = True
-
-    def step(self, replica):
-        momentum = replica.gradient() + 0.5 * replica.state.get("momentum", 0)
-        replica.descend(momentum)
-        replica.average()
-        replica.state["momentum"] = momentum
-
-def method(period: int):
-    return Algorithm(Momentum(), Averaging.NEIGHBOURS, Every(period))
-
-run = decentral.run(QUICK, algorithm={"name": method, "period": 2})
-assert run.metrics.consensus_distance.iloc[-1] > 0
-assert method(2).evaluations == 0
-""",
-    "a watcher that is given the experiment, and told of no evaluation": """
-class Watcher:
-    def say(self, line): pass
-    def begin(self, experiment, step): self.steps = experiment.config.steps
-    def advance(self, step, record): self.step = step
-    def end(self): pass
-    def wants_stop(self): return False
-
-watcher = Watcher()
-decentral.run(QUICK, watcher=watcher)
-assert watcher.step == watcher.steps == 6
 """,
     "another outer optimizer": """
 outer = {"name": "diloco", "lr": 0.5}
@@ -151,14 +92,6 @@ def test_a_pickled_comparison_computes_its_results_again(runner, tmp_path):
     earlier.__setstate__(vars(comparison) | {"results": [answer, standing]})
     assert "parallel_sgd" in earlier._repr_html_()
     assert earlier._repr_html_() == comparison._repr_html_()
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("flag", [["--engine", "sim"], ["--engine=sim"]])
-def test_run_takes_the_engine_as_a_flag(flag, tmp_path, capsys):
-    run = tmp_path / "run"
-    call(capsys, "run", *flag, "quickstart", "engine=ray", "steps=2", "--out", str(run))
-    assert "engine: sim\n" in (run / "config.yaml").read_text()
 
 
 SAMPLES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))

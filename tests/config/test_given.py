@@ -1,7 +1,5 @@
 """Without an annotation, an option reaches the user's function as it was given."""
 
-import copy
-import io
 import json
 import pickle
 import random
@@ -10,16 +8,14 @@ from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
-import pandas
 import pytest
 import torch
 import yaml
 from pydantic import BaseModel
-from ray import cloudpickle
 from typing_extensions import TypedDict
 
 import decentral
-from decentral.config.given import EitherKeys, as_given
+from decentral.config.given import as_given
 from decentral.config.options import bind
 from decentral.config.reading import dump, load
 from decentral.config.user_code import call_named
@@ -93,7 +89,7 @@ class Sizes(TypedDict):
     ("kind", "given", "expected"),
     [
         (float, 32, 32.0),
-        (dict, {1: 9.0, 2: None}, EitherKeys({1: 9.0})),
+        (dict, {1: 9.0, 2: None}, {1: 9.0}),
         (dict[int, float], {1: 9.0}, {1: 9.0}),
         (dict[str, float], {1: 9.0}, {"1": 9.0}),
         (Settings, Settings(a=1), Settings(a=1)),
@@ -107,31 +103,6 @@ def test_an_annotation_decides_the_type(kind, given, expected):
     typed.__annotations__ = {"extra": kind}
     got = received(config_with(extra=given), function=typed)["extra"]
     assert (type(got), got) == (type(expected), expected)
-
-
-def test_an_annotated_dict_finds_a_key_and_its_text():
-    def typed(extra: dict): ...
-
-    got = received(config_with(extra={"weights": {1: 9.0}}), function=typed)["extra"]["weights"]
-    assert (got[1], got["1"], got.get("1"), "1" in got, [*got]) == (9.0, 9.0, 9.0, True, [1])
-    assert (got.get("2", 0), "2" in got) == (0, False)
-
-
-@pytest.mark.parametrize("dumps", [None, pickle.dumps, cloudpickle.dumps])
-def test_a_copy_of_an_annotated_dict_finds_a_key_by_its_text(dumps):
-    weights = EitherKeys({1: 9.0})
-    copies = [copy.copy(weights), copy.deepcopy(weights)]
-    for each in copies if dumps is None else [pickle.loads(dumps(weights))]:
-        assert (each[1], each["1"], [*each]) == (9.0, 9.0, [1])
-
-
-def test_libraries_treat_an_annotated_dict_as_a_plain_one():
-    plain, got = {2: {3: 1}}, EitherKeys({2: EitherKeys({3: 1})})
-    assert pandas.Series([3, 4]).map(got[2]).fillna(0).tolist() == [1, 0]
-    assert (yaml.safe_dump(got), yaml.dump(got)) == (yaml.safe_dump(plain), yaml.dump(plain))
-    torch.save(got, file := io.BytesIO())
-    assert b"decentral" not in file.getvalue()  # a script without decentral can load it
-    assert torch.load(io.BytesIO(file.getvalue()), weights_only=True) == plain
 
 
 def counted(workers, seed, size=0.5, extra=None):

@@ -280,31 +280,14 @@ def test_ray_trains_as_a_plain_loop(name, readers):
     assert_plain(name, run(task, engine="ray", ray={"readers": readers}, **{"task.case": name}))
 
 
-def in_sorted_order(model, batch):
-    x, y = batch.values()
-    return cross_entropy(model(x), y)
-
-
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("loss", "collate", "extra"),
-    [
-        (cross_entropy, None, lambda y: {"audio": {"array": np.zeros(y + 1), "path": "a"}}),
-        (in_sorted_order, None, lambda y: {"answers": {"start": [y]}}),
-        (in_sorted_order, None, lambda y: {}),
-        (
-            lambda model, batch: (
-                cross_entropy(model(batch["x"]), batch["label"]) * batch["n"].abs()
-            ),
-            lambda samples: default_collate(samples) | {"n": 1},
-            lambda y: {},
-        ),
-    ],
-)
-def test_data_and_losses_that_were_written_for_0_5_still_train(loss, collate, extra):
-    model, data = nn.Linear(4, 3), [{"label": y, "x": x} | extra(y) for x, y in PAIRS]
+def test_a_nested_column_that_the_model_does_not_use_is_ignored():
+    data = [
+        {"label": y, "x": x, "audio": {"array": np.zeros(y + 1), "path": "a"}} for x, y in PAIRS
+    ]
+    model = nn.Linear(4, 3)
     expected = run(Task(model, cross_entropy, (X, Y))).model.weight
-    torch.testing.assert_close(run(Task(model, loss, data, collate=collate)).model.weight, expected)
+    torch.testing.assert_close(run(Task(model, cross_entropy, data)).model.weight, expected)
 
 
 def test_making_a_task_opens_no_file_and_calls_no_collator():

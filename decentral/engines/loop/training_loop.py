@@ -10,7 +10,6 @@ from contextlib import suppress
 
 from torch import nn
 
-from decentral.compat import programs
 from decentral.engines.checkpoints.lease import TakenOver
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
@@ -148,7 +147,7 @@ class TrainingLoop:
         with in_callback():
             if last_step != self._shown_steps:
                 self._shown_steps = last_step
-                programs.resize(self._watcher, last_step)
+                self._watcher.resize(last_step)
             self._watcher.advance(self._coordinator.step, record)
 
     def _between_steps(self) -> None:

@@ -48,8 +48,6 @@ class Collator:
 
     Attributes:
         stacked_keys: Without `collate`, the names of a batch's tensors, in the engines' order.
-        convert: What the user's code needs applied to a batch. None until earlier_batches.py knows.
-        convert_for_metric: The same for each metric that takes the batch, applied after `convert`.
     """
 
     def __init__(self, collate: Collate | None, keys: Sequence[str] | None = None):
@@ -58,8 +56,6 @@ class Collator:
         self._is_tried = keys is not None
         self._generators: list[Any] | None = None
         self.stacked_keys = ordered_keys(dict.fromkeys(keys or (), 0))
-        self.convert: Callable[[Any], Any] | None = None
-        self.convert_for_metric: dict[str, Callable[[Any], Any]] = {}
 
     def __getstate__(self) -> dict[str, Any]:
         return vars(self) | {"_generators": None}  # another process has its own global variables

@@ -46,12 +46,6 @@ def test_the_workers_variants_are_folded_away_and_explained_once(folder, tmp_pat
     assert caption.count("one step before the latest global average") == 1
 
 
-def test_a_label_may_name_the_title_of_an_earlier_release(folder):
-    pytest.importorskip("matplotlib")
-    figure = decentral.figure(folder, y="eval_macro_F1", labels=["eval macro F1=F1"])
-    assert "F1" in (figure.get_supylabel(), figure.axes[0].get_ylabel())
-
-
 @pytest.mark.parametrize(("best_s", "needs_race"), [(4.0, True), (1.2, False), (0.5, False)])
 def test_only_the_best_methods_time_calls_for_a_race(best_s, needs_race):
     answer = Answer("", [2, 0, 1], [], {}, ("steps", 10), {2: best_s, 0: 9.0, 1: 1.0})

@@ -115,22 +115,6 @@ def test_an_accuracy_of_only_some_positions_has_a_warning():
     assert "counts only the positions" in warning
 
 
-def test_a_metric_may_expect_sorted_keys_although_the_loss_does_not(caplog):
-    def by_sorted_order(model, batch):
-        features, label = batch.values()
-        return cross_entropy(model(features), label)
-
-    def by_given_order(model, batch):
-        label, features = batch.values()
-        return cross_entropy(model(features), label)
-
-    rows = [{"label": y, "features": x} for x, y in zip(X, Y, strict=True)]
-    metrics = {"sorted_loss": by_sorted_order, "given_loss": by_given_order}
-    final = run(Task(nn.Linear(5, 3), by_given_order, rows, rows, metrics=metrics)).summary["final"]
-    assert final["eval_sorted_loss"] == final["eval_given_loss"] == final["eval_loss"]
-    assert caplog.text.count("The metric sorted_loss fails on its batch") == 1
-
-
 @pytest.mark.parametrize("name", ["f1", "error"])
 @pytest.mark.parametrize("takes_model", [False, True])
 def test_a_mean_over_samples_causes_no_warning_whatever_its_name(name, takes_model):

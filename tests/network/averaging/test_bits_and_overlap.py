@@ -341,20 +341,19 @@ def test_bits_selects_the_compiled_codec_of_choco_and_streaming_diloco():
         assert PRESETS[name](**spelled_out).compiles_codec(10**7)
 
 
-def test_a_rule_of_version_0_5_keeps_its_attributes_and_its_gossip():
+def test_a_users_rule_may_have_its_own_gossip():
     class Plain(ModelAverage):
-        def encode(self, replica):
-            return replica.x * (replica.lr / LR)
+        def encode(self, models):
+            return models.x.clone()
 
-        def apply(self, replica, sent, received):
-            replica.x += received(lambda message: message)[1] - sent
+        def apply(self, models, sent, received):
+            models.x.add_(received(lambda message: message)[1] - sent)
 
-    class Old(OwnPGA):
-        custom_gossip, remembers = Plain(), ("m",)
+    class Own(OwnPGA):
+        custom_gossip = Plain()
 
-    assert (Old().remembers, Old().common) == (("m",), ())
     for options in {}, {"overlap": True}:
-        own = result_of(Algorithm(Old(), Averaging.NEIGHBOURS, Every(4)), **options)
+        own = result_of(Algorithm(Own(), Averaging.NEIGHBOURS, Every(4)), **options)
         torch.testing.assert_close(own, result_of("gossip_pga", period=4, **options))
 
 

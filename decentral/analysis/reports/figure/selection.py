@@ -11,7 +11,6 @@ from decentral.analysis.results.columns import Axis
 from decentral.analysis.results.groups import Group
 from decentral.analysis.results.runs import Run
 from decentral.analysis.results.scores import Column, cost
-from decentral.compat.programs import old_title
 from decentral.errors import UserError
 from decentral.utils.messages import say
 
@@ -87,7 +86,7 @@ class Texts:
         """Return the user's replacement for `text`, or None if there is none."""
         self._seen[text] = None
         name = self._names.get(text, text)
-        for known in (text, name, old_title(text, name)):
+        for known in (text, name):
             for label in self._labels:
                 if label.startswith(f"{known}="):
                     self._used.add(label)
