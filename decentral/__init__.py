@@ -6,8 +6,9 @@ result.metrics, result.model, result.summary
 
 from typing import TYPE_CHECKING, Any
 
-from decentral.compat.import_paths import enable_old_paths, moved_names
+from decentral.compat.pickles import add_earlier_modules
 from decentral.errors import PeerError, RunError, StepError, UserError, WorkerError
+from decentral.utils.imports import lazy_modules
 from decentral.utils.version import VERSION
 
 if TYPE_CHECKING:
@@ -58,7 +59,7 @@ __all__ = [
     "write_report",
 ]
 
-enable_old_paths()
+add_earlier_modules()
 
 # The module of each public name, with ":attribute" if it has another name there.
 _MODULES = {
@@ -84,14 +85,15 @@ _MODULES = {
     "wrap": "wrapper.wrapping",
     "write_report": "analysis.reports:write",
 }
+_SUBMODULES = "algorithms", "hf", "lightning", "network", "tasks", "topology", "training", "wrapper"
 _WITH_COMMANDS = "compare", "figure", "launch", "resume", "run"
 
 
 def __getattr__(name: str) -> Any:
-    """Import the public function or class `name` when it is first used."""
+    """Import the public function, class or module `name` when it is first used."""
     # Importing torch takes over a second, so modules are imported when they are first used.
     if name not in _MODULES:
-        return moved_names(__name__)(name)
+        return lazy_modules(__name__, *_SUBMODULES)(name)
     import importlib
 
     module, _, attribute = _MODULES[name].partition(":")

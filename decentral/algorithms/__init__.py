@@ -23,7 +23,6 @@ from decentral.algorithms.schedules import (
     QuadraticRule,
     Schedule,
 )
-from decentral.compat.import_paths import moved_names
 from decentral.network.codecs.compression import COMPRESSORS
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.rule import RuleState, StepRule
@@ -43,7 +42,6 @@ __all__ = [
     "typical",
 ]
 
-__getattr__ = moved_names(__name__)
 
 PRESETS: dict[str, Callable[..., Algorithm]] = {
     make.__name__: make

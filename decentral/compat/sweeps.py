@@ -2,34 +2,50 @@
 
 import csv
 import io
-import json
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from decentral.utils.quoting import CSV_TEXT_MARK
 
+from decentral.compat import clipping
+from decentral.errors import UserError
 
-class DiscardedResult:
-    """A placeholder for `Answer` and `Standing` in a `Comparison` that version 0.10 has pickled.
+OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
 
-    Their fields have changed. `Comparison.__setstate__` discards them and recomputes the results.
+
+def began_with_old_clipping(directory: Path, read: Callable[[Path], Mapping[str, Any]]) -> bool:
+    """Return whether a release that always clipped before the average began this sweep.
+
+    `read` returns the keys of a config file.
     """
+    if (directory / OLD_CLIPPING).exists():  # the configs of its runs may have been rewritten
+        return True
+    for path in directory.glob("points/*/config.yaml"):
+        with suppress(UserError):
+            if clipping.lacks_key(read(path)):
+                return True
+    return False
 
-    def __new__(cls, *fields: Any) -> "DiscardedResult":
-        return super().__new__(cls)
+
+def has_earlier_defaults(release: tuple[int, int] | None) -> bool:
+    """Return whether the runs of a `release` have the defaults of 0.14, without storing them."""
+    return release is None or release < (0, 15)
 
 
-def began_with_0_12(directory: Path) -> bool:
-    """Return whether the oldest run of the sweep in `directory` is one of release 0.12."""
-    versions = []
-    for path in filter(Path.is_file, directory.glob("points/*/format.json")):
-        with suppress(OSError, ValueError, RecursionError, KeyError, TypeError):
-            major, minor, *_ = str(json.loads(path.read_bytes())["version"]).split(".")
-            versions.append((int(major), int(minor)))
-    return min(versions, default=None) == (0, 12)
+def add_earlier_links(
+    configs: Sequence[dict[str, Any]], releases: Sequence[tuple[int, int] | None]
+) -> None:
+    """Give `topology.both_ways` to the flat `configs` of 0.14, if others set it for their file.
+
+    That release read all link tables in this way. `releases` has the release of each config.
+    """
+    files = {config["topology.file"] for config in configs if config.get("topology.both_ways")}
+    for config, release in zip(configs, releases, strict=True):
+        if config.get("topology.file") in files and has_earlier_defaults(release):
+            config["topology.both_ways"] = True
 
 
 def points_in_table(text: str, keys: Sequence[str]) -> dict[str, dict[str, Any]]:

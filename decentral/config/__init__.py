@@ -3,7 +3,3 @@
 schema.py defines the keys, and reading.py reads files and overrides. options.py checks the options
 of a task, a method or another function against its signature.
 """
-
-from decentral.compat.import_paths import moved_names
-
-__getattr__ = moved_names(__name__)

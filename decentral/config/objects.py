@@ -17,7 +17,6 @@ from typing import Any
 import numpy as np
 from pydantic import BaseModel, ValidatorFunctionWrapHandler
 
-from decentral.compat.import_paths import stored_path
 from decentral.utils.matrices import as_array
 
 _DATA = (
@@ -63,7 +62,7 @@ def name_of(value: Any) -> str:
     """
     attribute = getattr(value, "__qualname__", None)  # functions and classes have one
     module = (attribute and value.__module__) or "__main__"
-    path = f"{stored_path(module)}:{attribute or _description(value)}"
+    path = f"{module}:{attribute or _description(value)}"
     imported = sys.modules.get(module) if module != "__main__" else None
     if attribute is not None and getattr(imported, attribute, None) is value:
         return path

@@ -4,3 +4,7 @@ stacked.py implements it with matrix products for the simulator, and peer.py wit
 transport.py and tcp/ carry. codecs/ compresses tensors, and averaging/ averages with a codec.
 rendezvous/ reconnects the workers after a failure, and faults.py has the scripted faults.
 """
+
+from decentral.utils.imports import lazy_modules
+
+__getattr__ = lazy_modules(__name__, "comm")

@@ -4,12 +4,12 @@ generators.py and files.py give graphs, weights.py their mixing matrices, and ch
 them. spectrum.py and theory.py compute how fast a topology mixes.
 """
 
+from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import networkx as nx
 
-from decentral.compat.import_paths import moved_names
 from decentral.config.options import call, choose
 from decentral.config.schema import MAX_WORKERS
 from decentral.config.shipped import shipped_graph
@@ -125,4 +125,8 @@ def _generate(name: str, n: int | None, options: dict[str, Any]) -> list[nx.Grap
     return graphs if isinstance(graphs, list) else [graphs]
 
 
-__getattr__ = moved_names(__name__)  # provides `describe`, which needs the simulated clock
+def __getattr__(name: str) -> Any:
+    """Import `describe` when it is first used, because it needs the simulated clock of engines/."""
+    if name != "describe":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module("decentral.engines.clock.topology_costs").describe

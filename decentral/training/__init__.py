@@ -5,6 +5,6 @@ synchronous.py and asynchronous.py run the steps of a `Segment` for an engine. m
 gradients, and optim/ has the optimizers and learning-rate schedules.
 """
 
-from decentral.compat.import_paths import moved_names
+from decentral.utils.imports import lazy_modules
 
-__getattr__ = moved_names(__name__)
+__getattr__ = lazy_modules(__name__, "replica", "rule")

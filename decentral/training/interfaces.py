@@ -6,7 +6,6 @@ from typing import NamedTuple, Protocol
 import torch
 from torch import Tensor, nn
 
-from decentral.compat.import_paths import moved_names
 from decentral.training.model.flat_model import FlatModel, Layout
 from decentral.training.model.gradients import Reduction
 from decentral.training.segment import Batches
@@ -144,6 +143,3 @@ class Outer:
         with host_threads(threads):
             self.step(new, state, lr)
         return new
-
-
-__getattr__ = moved_names(__name__)

@@ -16,6 +16,8 @@ lightning/ and trainers/ have the callbacks for trainers, and comm_hook/ the hoo
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from decentral.utils.imports import lazy_modules
+
 if TYPE_CHECKING:
     from decentral.wrapper.core.ddp import turn_off
     from decentral.wrapper.optimizer import AveragingOptimizer
@@ -27,10 +29,8 @@ _MODULES = {"AveragingOptimizer": "optimizer", "turn_off": "core.ddp", "wrap": "
 
 def __getattr__(name: str) -> Any:
     """Import `name` when it is first used, so that bucket/ and comm_hook/ load without `wrap`."""
-    if name in ("checkpoint", "optimizer"):  # documented as attributes in earlier releases
-        return import_module(f"{__name__}.{name}")
     if name not in _MODULES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return lazy_modules(__name__, "optimizer")(name)
     return getattr(import_module(f"{__name__}.{_MODULES[name]}"), name)
 
 

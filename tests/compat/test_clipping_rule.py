@@ -12,8 +12,8 @@ from decentral.algorithms.rules.parallel import Parallel
 from decentral.analysis.results.groups import group
 from decentral.analysis.results.runs import read_all
 from decentral.analysis.sweeps.spec import read_sweep
+from decentral.compat.clipping import KEY
 from decentral.errors import UserError
-from decentral.records.clipping_rule import KEY
 from tests.helpers.runs import crash, same_model, sign, small_config
 
 pytestmark = pytest.mark.slow

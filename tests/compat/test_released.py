@@ -85,13 +85,6 @@ def test_a_pickled_comparison_computes_its_results_again(runner, tmp_path):
     shutil.rmtree(comparison.directory)
     assert b"verdicts" not in (pickled := pickle.dumps(comparison))
     assert pickle.loads(pickled)._repr_html_() == comparison._repr_html_()
-    # Version 0.10 pickled the results too, as named tuples with other fields.
-    answer = pickle.loads(b"cdecentral.results.verdicts\nAnswer\n(NNNt\x81.")
-    standing = pickle.loads(b"cdecentral.results.verdicts\nStanding\n(NNNNNt\x81.")
-    earlier = object.__new__(decentral.Comparison)
-    earlier.__setstate__(vars(comparison) | {"results": [answer, standing]})
-    assert "parallel_sgd" in earlier._repr_html_()
-    assert earlier._repr_html_() == comparison._repr_html_()
 
 
 SAMPLES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))

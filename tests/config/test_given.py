@@ -191,22 +191,6 @@ def test_a_float_default_makes_only_an_integer_a_float(given, expected):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("version", "expected"), [("0.12.0", "2"), ("0.13.0", "2.0")])
-def test_a_continued_sweep_gets_a_whole_number_as_it_began(
-    version, expected, runner, tmp_path, monkeypatch
-):
-    config = small_config() | {"task": {"name": f"{__name__}:tempered", "temperature": 2}}
-    config |= {"steps": 2, "network": {"compute_ms": 1}}
-    decentral.compare(config, compare={"seeds": [0]}, out=tmp_path)
-    (first,) = tmp_path.glob("points/*")
-    monkeypatch.setattr(run_directory, "VERSION", version)
-    run_directory.write_format(first)
-    decentral.compare(config, compare={"seeds": [0, 1]}, out=tmp_path)
-    (second,) = {*tmp_path.glob("points/*")} - {first}
-    assert run_directory.read_summary(second)["data"] == expected
-
-
-@pytest.mark.slow
 def test_null_warns_unless_the_default_is_none(tmp_path):
     config = load(config_with(hidden=None, extra=None))
     assert config == load(config_with())

@@ -27,10 +27,4 @@ def collect(groups: Sequence[Group]) -> list[str]:
         lines.append(f"{named}: {warning}")
     if len(lines) > MAX_LINES:
         lines[MAX_LINES:] = [f"{len(lines) - MAX_LINES} more are in the runs' summary.json"]
-    on_files = [run for run in runs if run.config.task.name == "table" and run.finished]
-    if len({run.data is None for run in on_files if "file" in run.config.task.options}) > 1:
-        lines.append(
-            "some runs are of version 0.3, which may have read the table differently, such as with"
-            " an identifier as a feature; run them again"
-        )
     return [*(line for sweep in sweeps_of(runs) for line in sweep.warnings), *lines]

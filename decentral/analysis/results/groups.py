@@ -12,13 +12,13 @@ import yaml
 
 from decentral.analysis.results.labels import shortened
 from decentral.analysis.results.runs import Run, merged, sweeps_of
+from decentral.compat import clipping
+from decentral.compat.sweeps import add_earlier_links
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.types import EPOCH
 from decentral.errors import UserError
-from decentral.records import clipping_rule
 from decentral.records.budget import applies_to_one_machine
-from decentral.records.run_directory import read_version
 from decentral.utils.messages import say
 from decentral.utils.units import in_words
 
@@ -154,7 +154,7 @@ def group(
     _restore_epochs(runs, configs, "steps" in asked)
     _shorten_custom_graph_names(configs)
     _drop_clipping_rule(runs, configs)
-    _add_earlier_links(runs, configs)
+    add_earlier_links(configs, [run.release for run in runs])
     _drop_observers(runs, configs, asked)
     methods: dict[object, set[str]] = defaultdict(set)
     codes: dict[str, set[str | None]] = defaultdict(set)
@@ -261,14 +261,6 @@ def _restore_epochs(
                 config.pop("steps", None)
 
 
-def _add_earlier_links(runs: Sequence[Run], configs: list[dict[str, Any]]) -> None:
-    """Group runs that set `both_ways` with those of 0.14, which read all tables like that."""
-    files = {config["topology.file"] for config in configs if config.get("topology.both_ways")}
-    for run, config in zip(runs, configs, strict=True):
-        if config.get("topology.file") in files and read_version(run.path) < (0, 15):
-            config["topology.both_ways"] = True
-
-
 def _drop_clipping_rule(runs: Sequence[Run], configs: Sequence[dict[str, Any]]) -> None:
     """Remove `gradient.clip_before_average` from the flat `configs`, in place.
 
@@ -279,12 +271,12 @@ def _drop_clipping_rule(runs: Sequence[Run], configs: Sequence[dict[str, Any]]) 
         distance = run.columns.get("consensus_distance", np.empty(0))
         has_one_model = not distance[np.isfinite(distance)].any()  # as with averaged gradients
         is_built_in = run.config.algorithm.name == "parallel_sgd"
-        return clipping_rule.may_matter(run.config) and (is_built_in or has_one_model)
+        return clipping.may_matter(run.config) and (is_built_in or has_one_model)
 
     rules = {run.config.gradient.clip_before_average for run in runs if is_affected(run)}
     for run, config in zip(runs, configs, strict=True):
         if len(rules) < 2 or not is_affected(run):
-            config.pop(clipping_rule.KEY, None)
+            config.pop(clipping.KEY, None)
 
 
 def _drop_observers(

@@ -70,6 +70,7 @@ class Run:
         has_doubtful_accuracy: Whether the loss has not confirmed the default accuracy.
         sweep: The sweep that the run belongs to, if any.
         task_code: Like `code`, but only for the user's task.
+        release: The major and minor number of the release that last wrote the run directory.
     """
 
     path: Path
@@ -92,6 +93,7 @@ class Run:
     has_doubtful_accuracy: bool = False
     sweep: StoredSweep | None = None
     task_code: str | None = None
+    release: tuple[int, int] | None = None
 
     @property
     def point(self) -> StoredPoint:
@@ -259,6 +261,7 @@ def read(path: Path) -> Run:
         worker_test=_worker_test(summary),
         has_doubtful_accuracy=summary.get(records.DOUBTFUL_ACCURACY) is True,
         task_code=_code(path, [name for name in own_code.functions(config) if name == task]),
+        release=records.read_version(path),
     )
     steps = config.steps
     if config.epochs is not None and isinstance(summary.get("final"), dict):

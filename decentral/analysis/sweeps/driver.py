@@ -33,7 +33,7 @@ from decentral.analysis.sweeps.places import differences, find, is_finished, set
 from decentral.analysis.sweeps.processes import Processes, visible_gpus
 from decentral.analysis.sweeps.same_task import DriverTask, driver_task, task_key
 from decentral.analysis.sweeps.show_sweep import Notebook
-from decentral.analysis.sweeps.spec import OLD_CLIPPING, Point, Sweep, read_sweep
+from decentral.analysis.sweeps.spec import Point, Sweep, read_sweep
 from decentral.analysis.sweeps.table import add_worth, as_csv, table_of
 from decentral.analysis.sweeps.warnings import (
     budget_warnings,
@@ -42,13 +42,12 @@ from decentral.analysis.sweeps.warnings import (
     validity_warnings,
 )
 from decentral.analysis.sweeps.winners import write_winners
-from decentral.compat.sweeps import began_with_0_12
+from decentral.compat.sweeps import OLD_CLIPPING, has_earlier_defaults
 from decentral.config import own_code
 from decentral.config.defaults import with_earlier_defaults
 from decentral.config.options import allowed
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
-from decentral.config.user_code import kept_integers
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.checkpoints.resuming import earlier_links
 from decentral.engines.coordinator.coordinator import Coordinator
@@ -145,9 +144,6 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
 def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison | None:
     """Run the sweep. If it `may_repeat`, return None instead of results of an outdated file."""
     directory = sweep.directory
-    if began_with_0_12(directory):
-        points = [replace(p, config=load(p.config, kept_integers(p.config))) for p in sweep.points]
-        sweep = replace(sweep, points=points)
     run_dirs, outdated, earlier = find(sweep, directory)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
     with muted():  # `_run_unfinished` gives the reasons
@@ -224,7 +220,7 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
 def _with_first_defaults(jobs: list[Job], directory: Path) -> list[Job]:
     """Give `jobs` the defaults of the release that began the sweep in `directory`."""
     records = directory.glob("points/*/metrics.jsonl")
-    if all(read_version(path.parent) >= (0, 15) for path in records):
+    if not any(has_earlier_defaults(read_version(path.parent)) for path in records):
         return jobs
     configs = [with_earlier_defaults(job.point.config) for job in jobs]
     configs = [load(each, links) if (links := earlier_links(each)) else each for each in configs]

@@ -5,7 +5,6 @@ the files that the point uses; an earlier release hashed their paths instead.
 """
 
 import os
-import re
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
@@ -27,6 +26,7 @@ from decentral.analysis.sweeps.spec import (
     uses_topology,
     without_unused_topology,
 )
+from decentral.compat.sweeps import has_earlier_defaults
 from decentral.config.defaults import with_earlier_defaults, with_stored_defaults
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load, open_config
@@ -38,9 +38,9 @@ from decentral.engines.experiment import with_defaults
 from decentral.errors import UserError
 from decentral.records import data_files
 from decentral.records.budget import Budget, read_budget
-from decentral.records.clipping_rule import load_stored
 from decentral.records.run_directory import (
     OUTDATED,
+    load_stored,
     open_file,
     read_summary,
     read_version,
@@ -48,7 +48,6 @@ from decentral.records.run_directory import (
     write_atomically,
 )
 from decentral.records.storage import Storage
-from decentral.training.model.gradient_buckets import MIN_BUCKET_BYTES
 from decentral.utils.messages import warn
 
 
@@ -127,23 +126,6 @@ def _match_as_written(sweep: Sweep, directory: Path, unmatched: dict[str, Path])
 
 def is_finished(path: Path) -> bool:
     return read_summary(path).get("status") == "done"
-
-
-def has_old_clock(path: Path) -> bool:
-    """Return whether a release whose simulated times may differ wrote this finished run.
-
-    These are the releases before 0.5. If the model can fill several buckets, they are also those
-    before 0.7, and those before 0.8 for a run with `bits` or `ray.compile`.
-    """
-    try:
-        with open_file(path / "config.yaml") as file:
-            config = file.read()
-    except OSError:
-        return False
-    new_key = b"codec_ms"
-    if 8 * read_summary(path).get("parameters", 0) > MIN_BUCKET_BYTES:  # in float64
-        new_key = b"mean_over" if re.search(rb"\bbits: \d|compile: true", config) else b"send_early"
-    return new_key not in config  # a stored config has all keys of its release
 
 
 def differences(path: Path, points: Sequence[Point]) -> list[str]:
@@ -294,7 +276,7 @@ def _planned_config(path: Path, points: Sequence[Point]) -> Config:
     if not added:
         return stored
     bare = load(stored, dict.fromkeys(added))
-    is_old = read_version(path) < (0, 15)
+    is_old = has_earlier_defaults(read_version(path))
     completed = with_earlier_defaults(bare) if is_old else with_defaults(bare, bare.workers)
     return bare if options_of(completed) == options_of(stored) else stored
 

@@ -30,6 +30,9 @@ from decentral.analysis.sweeps.length import (
     with_steps,
 )
 from decentral.analysis.sweeps.shared_options import SharedOptions
+from decentral.compat import clipping
+from decentral.compat.module_paths import with_earlier_paths
+from decentral.compat.sweeps import began_with_old_clipping
 from decentral.config import reading as configs
 from decentral.config.epochs import schedules_epochs
 from decentral.config.keys import check_keys
@@ -39,11 +42,11 @@ from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.storing import object_keys
-from decentral.config.sweep_keys import lookup as _lookup
+from decentral.config.sweep_keys import lookup
 from decentral.config.sweep_keys import override_sweep
 from decentral.engines.clock.options import describes_network
 from decentral.errors import UserError
-from decentral.records import clipping_rule, data_files
+from decentral.records import data_files
 from decentral.records.budget import Budget, applies_to_one_machine
 from decentral.tasks.build import build_task
 from decentral.training.optim.lr_schedules import AUTO, STEP_OPTIONS, has_own_length
@@ -57,7 +60,6 @@ COMPUTE = "network.compute_ms"
 PLACEHOLDER_STEPS = 1000  # used for a config that has a budget and no `steps`
 # `scale_lr` is already part of the optimizer's options.
 NOT_IN_IDENTITY = {"name", "loggers", "checkpoint", "ray", "scale_lr"}
-OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
 
 
 @dataclass(frozen=True)
@@ -77,6 +79,7 @@ class Point:
         cell: The grid values as the user wrote them. `values` may be derived from these.
         keys: The overrides that turn the sweep's base config into `config`. Empty for a run of
             `compare.one_machine`.
+        has_earlier_paths: Whether `identity` hashes the earlier paths of decentral's modules.
     """
 
     config: Config
@@ -89,10 +92,13 @@ class Point:
     repeat: int = 0
     cell: Mapping[str, Any] = field(default_factory=dict)
     keys: Mapping[str, Any] = field(default_factory=dict)
+    has_earlier_paths: bool = False
 
     def identify(self, of_file: Callable[[str], str]) -> str:
         """Hash this run's config, with each file path replaced by `of_file(path)`."""
-        return identify(self.config, of_file, self.budget, self.length, self.repeat)
+        return identify(
+            self.config, of_file, self.budget, self.length, self.repeat, self.has_earlier_paths
+        )
 
     def is_written_as(self, config: Config, grid: Iterable[str]) -> bool:
         """Return whether `config` has this run's method, seed and values of the `grid` keys."""
@@ -100,7 +106,7 @@ class Point:
             return False
         stored, own = config.model_dump(), self.config.model_dump()
         return all(
-            _lookup(stored, key) in (_lookup(own, key), self.cell.get(key, ...)) for key in grid
+            lookup(stored, key) in (lookup(own, key), self.cell.get(key, ...)) for key in grid
         )
 
     @property
@@ -204,7 +210,7 @@ def read_sweep(
     asked_seeds = compare.all_seeds
     compare = _with_stored_seeds(compare, directory)
     shared = SharedOptions(raw)
-    old_clipping = cache(lambda: _began_with_old_clipping(directory))
+    old_clipping = cache(lambda: began_with_old_clipping(directory, configs.read))
     points = _expand(raw, compare, shared, old_clipping)
     shared.check()
     _check_points(points, compare)
@@ -221,11 +227,12 @@ def read_sweep(
             f"the loss depends on its batch, so all runs are evaluated in batches of {size} samples"
             f" ({evaluation_batch.KEY})"
         )
+    points = _with_stored_identities(points, directory)
     if kept := [str(seed) for seed in compare.all_seeds if seed not in asked_seeds]:
         notes.append(f"{directory} also has runs with the seeds {', '.join(kept)}, which it keeps")
-    if keeps := any(clipping_rule.KEY in point.keys for point in points) and old_clipping():
+    if keeps := any(clipping.KEY in point.keys for point in points) and old_clipping():
         notes.append(
-            f"this sweep began with the rule {clipping_rule.KEY}=true, and keeps it; to clip the"
+            f"this sweep began with the rule {clipping.KEY}=true, and keeps it; to clip the"
             " mean gradient as DDP does, run the sweep in a new directory"
         )
     return Sweep(name, raw, compare, points, directory, notes, keeps, bool(is_unequal))
@@ -256,15 +263,19 @@ def _with_stored_seeds(compare: CompareConfig, directory: Path) -> CompareConfig
     return compare.model_copy(update={"seeds": seeds, "finalists": finalists})
 
 
-def _began_with_old_clipping(directory: Path) -> bool:
-    """Return whether a release that always clipped before the average began this sweep."""
-    if (directory / OLD_CLIPPING).exists():  # the configs of its runs may have been rewritten
-        return True
-    for path in directory.glob("points/*/config.yaml"):
-        with suppress(UserError):
-            if clipping_rule.lacks_key(configs.read(path)):
-                return True
-    return False
+def _with_stored_identities(points: list[Point], directory: Path) -> list[Point]:
+    """Give each point the identity of its run in `directory`, if that hashes earlier paths."""
+    stored = {path.name.rpartition("-")[2] for path in directory.glob("points/*-*")}
+    if stored <= {point.identity for point in points}:
+        return points
+    content = cache(data_files.content)
+    kept = []
+    for point in points:
+        earlier = replace(point, has_earlier_paths=True)
+        identity = earlier.identify(content)
+        is_stored = identity in stored and point.identity not in stored
+        kept.append(replace(earlier, identity=identity) if is_stored else point)
+    return kept
 
 
 def _with_evaluations(raw: dict[str, Any], directory: Path) -> dict[str, Any]:
@@ -273,11 +284,11 @@ def _with_evaluations(raw: dict[str, Any], directory: Path) -> dict[str, Any]:
     A sweep in `directory` that has begun without this default keeps its settings, and so its runs.
     """
     key = "record.evaluations"
-    if _lookup(raw, key) is not None or _lookup(raw, "record.evaluate_every") is not None:
+    if lookup(raw, key) is not None or lookup(raw, "record.evaluate_every") is not None:
         return raw
     with suppress(UserError):  # the directory has no sweep
         stored = configs.read(directory / "compare.yaml")
-        if _lookup(stored, key) is None and any(directory.glob("points/*")):
+        if lookup(stored, key) is None and any(directory.glob("points/*")):
             return raw
     is_valid = isinstance(raw.get("record") or {}, Mapping)  # otherwise `load` reports the error
     return configs.override(raw, {key: EVALUATIONS}) if is_valid else raw
@@ -368,7 +379,7 @@ def _with_absolute_files(compare: CompareConfig, folder: Path) -> CompareConfig:
     def absolute(key: str, value: Any) -> Any:
         raw = configs.override({}, {key: value})
         configs.find_files(raw, folder)
-        return _lookup(raw, key)
+        return lookup(raw, key)
 
     grid = {key: [absolute(key, value) for value in values] for key, values in compare.grid.items()}
     methods = {
@@ -406,9 +417,7 @@ def _expand(
             if lacking := shared.lacking(config, method or config.algorithm.name, method_keys):
                 keys = _changes(keys, dict.fromkeys(lacking))
                 config = _load(raw, keys, compare)
-            if clipping_rule.may_matter(config) and (
-                kept := clipping_rule.inherited(config, old_clipping())
-            ):
+            if clipping.may_matter(config) and (kept := clipping.inherited(config, old_clipping())):
                 keys = _changes(keys, kept)
                 config = _load(raw, keys, compare)
             size = loader_batch_size(config) if BATCH_SIZE in compare.grid else None
@@ -452,10 +461,10 @@ def with_step_time(
 ) -> Mapping[str, Any]:
     """Add to `changes` the time of a step, if they change the number of batches in it."""
     changed = configs.override(raw, changes)
-    before, after = (_lookup(each, "gradient.accumulate") or 1 for each in (raw, changed))
-    compute_ms = _lookup(changed, COMPUTE)
+    before, after = (lookup(each, "gradient.accumulate") or 1 for each in (raw, changed))
+    compute_ms = lookup(changed, COMPUTE)
     are_valid = all(isinstance(each, int | float) for each in (before, after, compute_ms))
-    if before == after or not are_valid or _lookup(configs.override({}, method_keys), COMPUTE):
+    if before == after or not are_valid or lookup(configs.override({}, method_keys), COMPUTE):
         return changes
     return _changes(changes, {COMPUTE: compute_ms * after / before})
 
@@ -559,7 +568,7 @@ def _one_machine_points(
         describes_network: Returns whether the simulated clock would read a given graph file.
     """
     keys = configs.override(raw, with_step_time(raw, cell, {}))
-    if _lookup(keys, "network.compute_ms") is None:
+    if lookup(keys, "network.compute_ms") is None:
         raise UserError(
             "one machine requires the time of a step; set it outside of compare.methods",
             "network.compute_ms",
@@ -647,7 +656,7 @@ def _point(
     method = name or config.algorithm.name
     config = config.model_copy(update={"name": method})
     resolved = config.model_dump()
-    values = {key: value for key in compare.grid if (value := _lookup(resolved, key)) is not None}
+    values = {key: value for key in compare.grid if (value := lookup(resolved, key)) is not None}
     return Point(config, method, values, identify(config, content, compare.budget), compare.budget)
 
 
@@ -679,6 +688,7 @@ def identify(
     budget: Budget | None = None,
     length: float | None = None,
     repeat: int = 0,
+    has_earlier_paths: bool = False,
 ) -> str:
     """Return a hash that identifies a run by the settings that affect its results.
 
@@ -688,13 +698,14 @@ def identify(
         budget: The run's budget of seconds or bytes, if any.
         length: The relative training length, for a one-machine reference run.
         repeat: Distinguishes the runs of methods that have the same settings.
+        has_earlier_paths: Whether to hash the paths that decentral's modules had in stored configs.
     """
     # Defaults are left out, so that a new option in a later version changes no identity.
     # Runs that clip before the average keep the identity that they had before that was a key.
     gradient = config.gradient.model_copy(update={"clip_before_average": False})
     plain = config.model_copy(update={"gradient": gradient})
     kept = plain.model_dump(exclude_defaults=True, exclude=NOT_IN_IDENTITY)
-    if clipping_rule.may_matter(config) and not config.gradient.clip_before_average:
+    if clipping.may_matter(config) and not config.gradient.clip_before_average:
         kept["clips_mean"] = True
     if budget is not None:
         kept["budget"] = budget.model_dump(exclude_none=True)
@@ -705,6 +716,8 @@ def identify(
     if repeat:
         kept["repeat"] = repeat
     text = json.dumps(data_files.replace(masked(kept), of_file), sort_keys=True)
+    if has_earlier_paths:
+        text = with_earlier_paths(text)
     return hashlib.sha256(text.encode()).hexdigest()[:12]
 
 
@@ -757,7 +770,7 @@ def _check_step_times(points: Sequence[Point], compare: CompareConfig) -> None:
         return
     labels: dict[str, str] = {}  # the first run with each batch size and model
     for point in points:
-        has_own_time = _lookup(configs.override({}, point.cell), COMPUTE) is not None
+        has_own_time = lookup(configs.override({}, point.cell), COMPUTE) is not None
         if point.config.network.compute_ms and not has_own_time:
             task = point.config.task
             work = [task.batch_size, task.options.get("model")]

@@ -6,10 +6,8 @@ from typing import Any
 
 from decentral.analysis.results.groups import short
 from decentral.analysis.sweeps.comparison import Comparison
-from decentral.analysis.sweeps.places import has_old_clock
 from decentral.analysis.sweeps.same_task import SUBJECT
 from decentral.analysis.sweeps.spec import Sweep, unreached_keys
-from decentral.engines.experiment import MIN_LARGE_PARAMETERS
 from decentral.records.budget import read_budget
 from decentral.records.run_directory import read_summary
 from decentral.utils.units import first_few
@@ -50,21 +48,9 @@ def validity_warnings(comparison: Comparison) -> Iterator[str]:
             remedy = "; it has no result, so try other values, such as a lower rate" * is_absent
             yield f"{method}: {diverged} of {len(runs)} runs have diverged, and cannot win{remedy}"
     done = table.directory[table.status == "done"]
-    if 0 < (old := sum(has_old_clock(Path(directory)) for directory in done)) < len(done):
-        yield (
-            f"{old} runs are from a release whose simulated times have been corrected since; to"
-            " compare times, run the sweep in a new directory"
-        )
     summaries = [read_summary(Path(directory)) for directory in done]
     of_runs = {warning for each in summaries for warning in each.get("warnings", ())}
     yield from sorted(warning for warning in of_runs if warning.startswith(SUBJECT))
-    large = [each for each in summaries if each.get("parameters", 0) >= MIN_LARGE_PARAMETERS]
-    # Summaries have had `time` since large models have been evaluated on fewer samples.
-    if 0 < (old := sum("time" not in each for each in large)) < len(large):
-        yield (
-            f"{old} runs are from a release whose default of record.train_samples was larger; to"
-            " compare training losses, run the sweep in a new directory"
-        )
 
 
 def result_warnings(comparison: Comparison) -> Iterator[str]:

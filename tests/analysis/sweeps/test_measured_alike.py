@@ -362,14 +362,3 @@ def test_only_a_method_with_the_recipe_gets_a_shared_warmup(quick):
     assert [point.config.algorithm.options.get("ddp_warmup") for point in points] == [None, 5]
     with pytest.raises(UserError, match="is the warm-up of ddp_recipe"):
         read_sweep(quick | {"compare": {}})
-
-
-@pytest.mark.parametrize(("period", "differs"), [(1, False), (12, True)])
-def test_runs_with_the_uncorrected_recipe_are_named_if_it_differs(quick, period, differs):
-    method = {"name": "local_sgd", "period": period, "ddp_recipe": True}
-    config = quick | {"workers": 8, "algorithm": method, "compare": {"seeds": 2, "processes": 1}}
-    config.pop("seed", None)
-    runs = decentral.compare(config, out="sweep").runs
-    assert alike.differences(runs) == []
-    (runs[0].path / "format.json").write_text('{"format": 1, "version": "0.13.0"}')
-    assert any("ddp_recipe" in phrase for phrase in alike.differences(runs)) == differs

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 
 import decentral
-from decentral.analysis.sweeps.places import has_old_clock
 from decentral.analysis.sweeps.spec import identify
 from decentral.config.reading import load
 from decentral.engines.clock.backward import early_sending
@@ -173,24 +172,6 @@ def test_a_plan_knows_the_buckets(model, sizes, capsys):
     said = call(capsys, *f"plan {cluster} --method parallel_sgd --json {model}".split())
     (exact,) = [each for each in json.loads(said)["estimates"] if each["bits"] is None]
     assert exact["step_s"] == pytest.approx(queued_s(sizes, 4 / 3 * 8e-9) + 4 * LATENCY_S)
-
-
-@pytest.mark.parametrize(("widths", "differs"), [([300, 200, 301], True), ([30, 31], False)])
-def test_a_sweep_recognizes_runs_that_could_not_send_early(widths, differs, tmp_path):
-    decentral.run(PARALLEL, out=tmp_path, steps=1, **{"task.widths": widths})
-    assert not has_old_clock(tmp_path)
-    stored = tmp_path / "config.yaml"
-    stored.write_text(stored.read_text().replace("send_early: auto", ""))
-    assert has_old_clock(tmp_path) == differs
-
-
-@pytest.mark.parametrize("changes", [{}, {"algorithm.bits": 4}, {"ray.compile": True}], ids=str)
-def test_a_sweep_recognizes_runs_whose_bits_or_compiled_model_had_another_clock(changes, tmp_path):
-    decentral.run(PARALLEL, out=tmp_path, steps=1, **changes)
-    assert not has_old_clock(tmp_path)
-    stored = tmp_path / "config.yaml"
-    stored.write_text(stored.read_text().replace("mean_over: batches", ""))
-    assert has_old_clock(tmp_path) == bool(changes)
 
 
 def test_a_sweep_does_not_reuse_a_run_that_sends_at_another_time():

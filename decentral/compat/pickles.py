@@ -1,0 +1,75 @@
+"""Lets `pickle.load` and `torch.load` find the classes that users' files of earlier releases name.
+
+These files hold a wrapped model with its hooks, a `Result` or a `Comparison`. A pickle names each
+class with its module, so `sys.modules` gets a stand-in for each of these modules that has moved.
+"""
+
+import sys
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+# The module that now has the classes of an earlier one. Both are relative to `decentral`.
+MOVED = {
+    "results.runs": "analysis.results.runs",
+    "results.stored_sweep": "analysis.results.stored_sweep",
+    "results.sweep_config": "analysis.results.sweep_config",
+    "runner": "engines.runner",
+    "sweeps.comparison": "analysis.sweeps.comparison",
+    "sweeps.pick": "analysis.sweeps.pick",
+    "sweeps.spec": "analysis.sweeps.spec",
+    "tools.compare.comparison": "analysis.sweeps.comparison",
+    "tools.compare.driver": "analysis.sweeps.comparison",
+    "tools.compare.pick": "analysis.sweeps.pick",
+    "tools.compare.schema": "analysis.results.sweep_config",
+    "tools.compare.spec": "analysis.sweeps.spec",
+    "tools.report.runs": "analysis.results.runs",
+    "wrapper.checks": "wrapper.core.checks",
+    "wrapper.site_weights": "wrapper.site.weights",
+}
+# The modules of `Comparison.results`, which were pickled up to 0.10. Loading recomputes them.
+DISCARDED = (
+    "results.conditions",
+    "results.final_results",
+    "results.groups",
+    "results.scores",
+    "results.statistics",
+    "results.transient",
+    "results.verdicts",
+    "results.worth",
+    "tools.report.comparison",
+    "tools.report.conditions",
+    "tools.report.groups",
+    "tools.report.looks",
+    "tools.report.tables",
+    "tools.report.transient",
+)
+PACKAGES = "results", "sweeps", "tools", "tools.compare", "tools.report"
+
+
+def add_earlier_modules() -> None:
+    """Add the stand-ins to `sys.modules`. They import nothing until a class is requested."""
+    for name in (*PACKAGES, *MOVED, *DISCARDED):
+        sys.modules[f"decentral.{name}"] = _EarlierModule(f"decentral.{name}")
+
+
+class _EarlierModule(ModuleType):
+    """A stand-in for a module of an earlier release, which provides only its classes."""
+
+    def __getattr__(self, name: str) -> Any:
+        module = self.__name__.removeprefix("decentral.")
+        if module == "tools.compare.spec" and name.endswith("Config"):  # they were there up to 0.7
+            module = "tools.compare.schema"
+        if name.lstrip("_")[:1].isupper():
+            if module in MOVED:
+                return getattr(import_module(f"decentral.{MOVED[module]}"), name)
+            if module in DISCARDED:
+                return _Discarded
+        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+
+
+class _Discarded:
+    """Takes the place of a pickled object with any fields."""
+
+    def __new__(cls, *fields: Any) -> "_Discarded":
+        return super().__new__(cls)
