@@ -8,10 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-from decentral.utils.quoting import CSV_TEXT_MARK
-
 from decentral.compat import clipping
 from decentral.errors import UserError
+from decentral.utils.quoting import CSV_TEXT_MARK
 
 OLD_CLIPPING = ".clip_before_average"  # an empty file in a sweep that began with that rule
 

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
+from decentral.compat.module_paths import with_earlier_paths
 from decentral.config.objects import ObjectName, name_of
 
 MAX_VALUES = 2_000_000  # in one object, which take a few seconds; a tensor counts as one
@@ -73,7 +74,7 @@ class _Hasher:
         if type(value) is tuple:
             return list(value)
         if isinstance(value, type):
-            return [str(name_of(value))]
+            return [with_earlier_paths(str(name_of(value)))]
         if isinstance(value, ModuleType):
             return [value.__name__]
         if id(value) in self._seen:
@@ -130,12 +131,16 @@ class _Hasher:
     def _function_parts(self, function: FunctionType) -> list[Any]:
         name = name_of(function)
         if not isinstance(name, ObjectName):
-            return [name]
+            return [with_earlier_paths(name)]
         code = function.__code__
         used = [function.__globals__.get(variable) for variable in code.co_names]
         constants = [value for value in used if type(value) in SCALARS]
         self._details.update(hashes_of([code, constants]).content.encode())
-        parts: list[Any] = [str(name), function.__defaults__, function.__kwdefaults__]
+        parts: list[Any] = [
+            with_earlier_paths(str(name)),
+            function.__defaults__,
+            function.__kwdefaults__,
+        ]
         for cell in function.__closure__ or ():
             with suppress(ValueError):  # the variable has no value yet
                 parts.append(cell.cell_contents)

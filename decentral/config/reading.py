@@ -12,6 +12,7 @@ from typing import Any, TypeAlias
 
 import yaml
 
+from decentral.compat.module_paths import with_current_paths
 from decentral.config.decoding import decode
 from decentral.config.epochs import INTERVALS, in_steps
 from decentral.config.given import (
@@ -299,7 +300,7 @@ def read(path: Path) -> dict[str, Any]:
     check_size(raw)
     if not isinstance(raw, dict):
         raise UserError(f"{path} must hold a mapping of keys such as workers: 8; got {raw!r:.80}")
-    return raw
+    return with_current_paths(raw)
 
 
 def to_yaml(raw: Mapping[str, Any]) -> str:

@@ -121,6 +121,14 @@ class Keys(BaseModel):
         extra="forbid", strict=True, frozen=True, use_attribute_docstrings=True
     )
 
+    def __setstate__(self, state: dict[Any, Any]) -> None:
+        """Load a pickled section. The keys that have been added since then get their defaults."""
+        values = dict(state["__dict__"])
+        for key, field in type(self).model_fields.items():
+            if key not in values:
+                values[key] = field.get_default(call_default_factory=True)
+        super().__setstate__(state | {"__dict__": values})
+
 
 class Choice(BaseModel):
     """A config section that selects a function. Its extra keys are the function's options."""

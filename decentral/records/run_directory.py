@@ -37,14 +37,16 @@ from typing import IO, TYPE_CHECKING, Any
 import numpy as np
 import psutil
 
+from decentral.compat import clipping
+from decentral.compat.module_paths import with_current_paths
 from decentral.compat.runs import is_launched, launched_config
 from decentral.config import own_code
+from decentral.config.defaults import with_earlier_defaults
 from decentral.config.paths import expand_home
-from decentral.config.reading import dump, load
+from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config, as_name
 from decentral.config.storing import masks_of
 from decentral.errors import RunError, UserError
-from decentral.records.clipping_rule import load_stored
 from decentral.records.directions import Directions, metric_of
 from decentral.records.disk_space import DISK_FULL, note_if_full
 from decentral.utils.files import atomic
@@ -124,12 +126,12 @@ def write_format(
 
 
 def read_version(path: Path) -> tuple[int, int]:
-    """Return the major and minor number of the release that last wrote a run, or (0, 0)."""
+    """Return the major and minor number of the release that last wrote a run."""
     errors = OSError, ValueError, RecursionError, KeyError, TypeError, AttributeError
     with suppress(*errors), open_file(path / "format.json") as file:
         major, minor, *_ = json.loads(file.read())["version"].split(".")
         return int(major), int(minor)
-    return 0, 0
+    return 0, 1  # the first release wrote no number
 
 
 def read_directions(path: Path) -> Directions:
@@ -193,6 +195,14 @@ def read_config(path: Path) -> Config:
     if is_launched(path):
         return load(launched_config(as_name(path.name), read(path / "metrics.jsonl")))
     return load_stored(path / "config.yaml")
+
+
+def load_stored(source: Path | dict[str, Any]) -> Config:
+    """Load a run's config.yaml, or the config in its checkpoint, and convert it to today's form."""
+    config = with_earlier_defaults(load(with_current_paths(source)))
+    if clipping.may_matter(config) and clipping.lacks_key(open_config(source)[0]):
+        return load(config, {clipping.KEY: True})
+    return config
 
 
 def has_ended(path: Path) -> bool:

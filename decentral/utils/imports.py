@@ -2,9 +2,22 @@
 
 import gc
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from importlib import import_module
 from pathlib import Path
+from types import ModuleType
+
+
+def lazy_modules(package: str, *names: str) -> Callable[[str], ModuleType]:
+    """Return a `__getattr__` for `package` that imports its modules `names` on first use."""
+
+    def find(name: str) -> ModuleType:
+        if name not in names:
+            raise AttributeError(f"module {package!r} has no attribute {name!r}")
+        return import_module(f"{package}.{name}")
+
+    return find
 
 from decentral.utils.quoting import shell_words
 

@@ -19,7 +19,6 @@ from decentral.config.given import as_given
 from decentral.config.options import bind
 from decentral.config.reading import dump, load
 from decentral.config.user_code import call_named
-from decentral.records import run_directory
 from tests.helpers.layered import as_format
 from tests.helpers.runs import small_config
 

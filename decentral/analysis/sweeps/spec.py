@@ -42,8 +42,7 @@ from decentral.config.options import validation_error
 from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.config.storing import object_keys
-from decentral.config.sweep_keys import lookup
-from decentral.config.sweep_keys import override_sweep
+from decentral.config.sweep_keys import lookup, override_sweep
 from decentral.engines.clock.options import describes_network
 from decentral.errors import UserError
 from decentral.records import data_files

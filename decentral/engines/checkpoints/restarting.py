@@ -9,6 +9,7 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from decentral.compat import clipping
 from decentral.compat.checkpoints import Origin
 from decentral.config.reading import dump, load
 from decentral.config.schema import Config
@@ -30,7 +31,7 @@ from decentral.engines.checkpoints.resuming import (
     with_stored_keys,
 )
 from decentral.errors import UserError
-from decentral.records import clipping_rule, run_directory
+from decentral.records import run_directory
 from decentral.records.disk_space import note_if_full
 from decentral.records.storage import KEY, reason_of
 from decentral.utils.masking import masked
@@ -57,10 +58,10 @@ def cleared(directory: Path, config: Config, refusal: NotResumable | None = None
         if refusal is not None:
             _warn_of_restart(refusal.message)
         return None
-    before = clipping_rule.load_stored(directory / "config.yaml")
+    before = run_directory.load_stored(directory / "config.yaml")
     summary = run_directory.read_summary(directory)
     derived: dict[str, Any] = {}  # keys that decentral has set in `before`
-    derived |= clipping_rule.inherited(config, before.gradient.clip_before_average)
+    derived |= clipping.inherited(config, before.gradient.clip_before_average)
     if ":" in config.task.name and before.task.has_batch_size and not config.task.has_batch_size:
         derived["task.batch_size"] = before.task.batch_size  # the task's loader may have chosen it
     check_same_config(before, load(config, derived) if derived else config, {})

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral.algorithms.selection import choose_algorithm
-from decentral.compat import data
+from decentral.compat import clipping, data
 from decentral.compat.runs import is_same_object_name
 from decentral.config.changes import (
     adjustable_values,
@@ -36,7 +36,7 @@ from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkp
 from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
 from decentral.engines.experiment import Experiment, split_task
 from decentral.errors import UserError
-from decentral.records import clipping_rule, data_files, run_directory
+from decentral.records import data_files, run_directory
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.task import order_of
 from decentral.topology import read
@@ -271,7 +271,7 @@ def _resumed_from(
     """Continue from the checkpoint `newest`. Raise UserError if `config` does not match it."""
     files = run_directory.check_format(directory)
     stored = newest.config
-    before = clipping_rule.load_stored(_without_scale(stored) or directory / "config.yaml")
+    before = run_directory.load_stored(_without_scale(stored) or directory / "config.yaml")
     scale = _stored_scale(stored)
     before = _with_given_objects(directory, before, config)
     config = with_forms(config, dict(newest.state["option_forms"]))
@@ -330,7 +330,7 @@ def _repeats_changes(
     changes = changed_values(before, config)
     if not changes or not os.path.isfile(directory / "config.yaml"):
         return False
-    latest = clipping_rule.load_stored(directory / "config.yaml")
+    latest = run_directory.load_stored(directory / "config.yaml")
     scale = _stored_scale(checkpoint.config)
     latest = _with_stored_optimizer(before, latest, scale, _initial_workers(checkpoint, before))
     values = adjustable_values(latest)
@@ -343,7 +343,7 @@ def _repeats_changes(
 def is_of_last_step(checkpoint: Checkpoint) -> bool:
     """Return whether the run that wrote `checkpoint` is known to have no further steps."""
     try:
-        config = clipping_rule.load_stored(_without_scale(checkpoint.config))
+        config = run_directory.load_stored(_without_scale(checkpoint.config))
         return _stored_progress(checkpoint, config).is_finished(checkpoint.step)
     except Exception:  # another run's files may hold anything, and only messages need the answer
         return False
@@ -490,7 +490,7 @@ def with_stored_keys(before: Config, config: Config, initial_workers: int) -> Co
     """Add the keys that decentral has set in `before`, which a restarted script does not have."""
     config = with_stored_defaults(config, before)
     stored: dict[str, Any] = {"steps_per_epoch": config.steps_per_epoch or before.steps_per_epoch}
-    stored |= clipping_rule.inherited(config, before.gradient.clip_before_average)
+    stored |= clipping.inherited(config, before.gradient.clip_before_average)
     if config.optimizer.train_loss_module is None:
         stored["optimizer.train_loss_module"] = before.optimizer.train_loss_module
     if config.ray.fragments_per_shard is None:
