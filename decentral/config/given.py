@@ -20,21 +20,15 @@ from decentral.utils.messages import warn
 
 FUNCTION_SECTIONS = ("task", "algorithm", "topology", "lr_schedule")  # may name a user's function
 DATACLASS = "a dataclass"  # its `form_of`
-EitherKeys = dict  # users' pickles from releases 0.12 to 0.14 name this class
+# Users' pickles from releases 0.12 to 0.14 name these classes.
+EitherKeys = dict
+PassedAsFloat = PassedAsInteger = int
 
 
 class TextKey(str):
     """The text of a mapping's key that is not a string. `original` is the key itself."""
 
     original: Any
-
-
-class PassedAsFloat(int):
-    """An integer that the function gets as a float, because its run has begun that way."""
-
-
-class PassedAsInteger(int):
-    """An integer that stays one despite a float default, because its run began with 0.12."""
 
 
 class StoredFields(dict[str, Any]):
@@ -90,10 +84,6 @@ def as_config(value: Any, keeps_classes: bool = True) -> Any:
 
 def as_given(option: Any) -> Any:
     """Return a copy of a config's `option` in the form in which the user has given it."""
-    if isinstance(option, PassedAsFloat):
-        return float(option)
-    if isinstance(option, PassedAsInteger):
-        return int(option)
     if isinstance(option, ConfigObject):
         return _duplicate(option.original)
     if type(option) is dict:
@@ -103,8 +93,6 @@ def as_given(option: Any) -> Any:
 
 def as_plain(value: Any, keeps_keys: bool = False, keeps_nulls: bool = False) -> Any:
     """Return `value` with plain dicts. By default, keys are texts, and only lists contain nulls."""
-    if isinstance(value, PassedAsFloat | PassedAsInteger):
-        return int(value)
     if isinstance(value, list):
         return [as_plain(item, keeps_keys, keeps_nulls=True) for item in value]
     if not isinstance(value, Mapping):
@@ -126,10 +114,6 @@ def form_of(option: Any) -> str:
 
 
 def _features(option: Any) -> Iterator[str]:
-    if isinstance(option, PassedAsFloat):
-        yield "a float"
-    if isinstance(option, PassedAsInteger):
-        yield "an integer"
     if isinstance(option, ConfigObject):
         yield f"the class {type(option.original).__name__}"
     if isinstance(option, list | tuple):

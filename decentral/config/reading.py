@@ -18,8 +18,6 @@ from decentral.config.epochs import INTERVALS, in_steps
 from decentral.config.given import (
     FUNCTION_SECTIONS,
     ConfigObject,
-    PassedAsFloat,
-    PassedAsInteger,
     TextKey,
     as_config,
     is_user_defined,
@@ -391,8 +389,6 @@ _Dumper.add_multi_representer(PurePath, lambda dumper, path: dumper.represent_st
 _Dumper.add_multi_representer(Enum, lambda dumper, member: dumper.represent_data(member.value))
 _Dumper.add_representer(TextKey, _Dumper.represent_key)
 _Dumper.add_representer(ConfigObject, _Dumper.represent_dict)
-_Dumper.add_representer(PassedAsFloat, _Dumper.represent_int)
-_Dumper.add_representer(PassedAsInteger, _Dumper.represent_int)
 
 for _tag in (INTEGER, FLOAT):
     _Loader.add_constructor(_tag, _Loader.construct_number)

@@ -19,8 +19,6 @@ from pydantic_core import to_jsonable_python
 from decentral.config.given import (
     DATACLASS,
     FUNCTION_SECTIONS,
-    PassedAsFloat,
-    PassedAsInteger,
     StoredFields,
     as_config,
     as_plain,
@@ -85,20 +83,14 @@ def with_forms(config: Config, forms: Mapping[str, str]) -> Config:
             return option
         if forms[key] == DATACLASS and isinstance(option, dict):
             return as_config(StoredFields(option))
-        candidates = [as_plain(option)]
-        if type(option) is int:
-            candidates = [PassedAsFloat(option), PassedAsInteger(option)]
-        for earlier in candidates:
-            if form_of(earlier) == forms[key]:
-                if form:
-                    say_once(f"{key} is passed as plain data, without {form:.200}, as it is stored")
-                return earlier
-        if not isinstance(option, float):
-            warn_once(
-                f"{key} was passed with {forms[key] or 'plain data':.200}, and is now passed with"
-                f" {form or 'plain data':.200}. If that matters to your function, resume from"
-                f" Python with the original value: **{{{key!r}: ...}}"
-            )
+        if form_of(plain := as_plain(option)) == forms[key]:
+            say_once(f"{key} is passed as plain data, without {form:.200}, as it is stored")
+            return plain
+        warn_once(
+            f"{key} was passed with {forms[key] or 'plain data':.200}, and is now passed with"
+            f" {form or 'plain data':.200}. If that matters to your function, resume from"
+            f" Python with the original value: **{{{key!r}: ...}}"
+        )
         return option
 
     return _map_options(config, convert)

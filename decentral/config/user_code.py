@@ -13,7 +13,7 @@ from typing import Any, TypeVar
 
 import torch
 
-from decentral.config.given import FUNCTION_SECTIONS, PassedAsInteger, is_user_defined
+from decentral.config.given import FUNCTION_SECTIONS, is_user_defined
 from decentral.config.objects import ObjectName
 from decentral.config.options import becomes_float, bind, call, untyped_parameters
 from decentral.config.paths import expand_home
@@ -130,16 +130,6 @@ def user_function(config: Config, key: str) -> Callable[..., Any] | None:
         return None
     function = name.object if isinstance(name, ObjectName) else import_function(name, f"{key}.name")
     return function if callable(function) else None
-
-
-def kept_integers(config: Config) -> dict[str, PassedAsInteger]:
-    """Return overrides that pass integers unchanged to float parameters, as release 0.12 did."""
-    kept = {}
-    for key in FUNCTION_SECTIONS:
-        if (function := user_function(config, key)) is not None:
-            for name, value in converted_integers(function, getattr(config, key).options).items():
-                kept[f"{key}.{name}"] = PassedAsInteger(value)
-    return kept
 
 
 def option_warnings(config: Config) -> Iterator[str]:

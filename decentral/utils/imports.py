@@ -8,6 +8,8 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 
+from decentral.utils.quoting import shell_words
+
 
 def lazy_modules(package: str, *names: str) -> Callable[[str], ModuleType]:
     """Return a `__getattr__` for `package` that imports its modules `names` on first use."""
@@ -18,8 +20,6 @@ def lazy_modules(package: str, *names: str) -> Callable[[str], ModuleType]:
         return import_module(f"{package}.{name}")
 
     return find
-
-from decentral.utils.quoting import shell_words
 
 
 @contextmanager
