@@ -1,13 +1,15 @@
-"""Data sets by name: downloads, and Hugging Face, both from folders."""
+"""Data sets by name: downloads, and Hugging Face, both from local folders."""
 
 import gzip
 import hashlib
 import io
 import tarfile
-import time
-import urllib.request
+import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from http.server import HTTPServer, SimpleHTTPRequestHandler
 from pathlib import Path
+from typing import NamedTuple
 
 import numpy as np
 import pytest
@@ -20,18 +22,34 @@ from decentral.tasks import fetch, image_data, images, length, text
 from tests.helpers.pictures import GENERATOR, pictures, write_cifar
 
 
+class Site(NamedTuple):
+    folder: Path
+    url: str
+    requests: list[str]
+
+
 @pytest.fixture
 def site(tmp_path, monkeypatch):
-    """A folder that stands for a web site. What is downloaded goes to the folder `cache`."""
+    """A web site on loopback that serves a folder. Downloads go to the folder `cache`."""
     monkeypatch.setenv("DECENTRAL_CACHE", str(tmp_path / "cache"))
-    (tmp_path / "site").mkdir()
-    return tmp_path / "site"
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    (folder := tmp_path / "site").mkdir()
+    requests = []
+
+    class Handler(SimpleHTTPRequestHandler):
+        def log_request(self, *_):
+            requests.append(self.path)
+
+    with HTTPServer(("127.0.0.1", 0), partial(Handler, directory=folder)) as server:
+        threading.Thread(target=server.serve_forever, args=(0.005,)).start()
+        yield Site(folder, f"http://127.0.0.1:{server.server_port}", requests)
+        server.shutdown()
 
 
-def publish(site: Path, name: str, content: bytes) -> tuple[str, str]:
+def publish(site: Site, name: str, content: bytes) -> tuple[str, str]:
     """The address of a new file, and its MD5 sum."""
-    (site / name).write_bytes(content)
-    return (site / name).as_uri(), hashlib.md5(content, usedforsecurity=False).hexdigest()
+    (site.folder / name).write_bytes(content)
+    return f"{site.url}/{name}", hashlib.md5(content, usedforsecurity=False).hexdigest()
 
 
 def archive(folder: str, files: dict[str, bytes]) -> bytes:
@@ -56,22 +74,14 @@ def cifar10(site, tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_cifar10_is_downloaded_once_for_all_that_ask_at_the_same_time(cifar10, site, monkeypatch):
-    asked, real = [], urllib.request.urlopen
-
-    def slow(url, **options):
-        asked.append(url)
-        time.sleep(0.05)
-        return real(url, **options)
-
-    monkeypatch.setattr(urllib.request, "urlopen", slow)
+def test_cifar10_is_downloaded_once_for_all_that_ask_at_the_same_time(cifar10, site):
     with ThreadPoolExecutor(4) as threads:
         found = [*threads.map(lambda _: image_data.cifar10(), range(4))]
-    assert asked == [(site / "cifar-10-binary.tar.gz").as_uri()]
+    assert site.requests == ["/cifar-10-binary.tar.gz"]
     for each in found:
         assert (each.test_y.numpy() == cifar10["test_batch"][:, 0]).all()
         assert (each.test_x.flatten(1).numpy() == cifar10["test_batch"][:, 1:]).all()
-    (site / "cifar-10-binary.tar.gz").unlink()
+    (site.folder / "cifar-10-binary.tar.gz").unlink()
     assert length(images(1, 0, data="cifar10").train) == 20
 
 
@@ -108,28 +118,27 @@ def test_fashion_mnist_has_grey_images(site, monkeypatch):
 
 
 def test_a_download_that_breaks_off_is_not_kept(cifar10, site):
-    packed = (site / "cifar-10-binary.tar.gz").read_bytes()
-    (site / "cifar-10-binary.tar.gz").write_bytes(packed[: len(packed) // 2])
+    packed = (site.folder / "cifar-10-binary.tar.gz").read_bytes()
+    (site.folder / "cifar-10-binary.tar.gz").write_bytes(packed[: len(packed) // 2])
     with pytest.raises(
-        UserError, match=r"cannot download file.*: the file is incomplete.*; try again"
+        UserError, match=r"cannot download http.*: MD5 hash .* does not match.* Try again"
     ):
         images(1, 0, data="cifar10")
-    (site / "cifar-10-binary.tar.gz").write_bytes(packed)
+    (site.folder / "cifar-10-binary.tar.gz").write_bytes(packed)
     assert length(images(1, 0, data="cifar10").train) == 20
 
 
-def test_a_damaged_file_is_refused(cifar10, tmp_path):
+def test_a_damaged_file_is_downloaded_again(cifar10, tmp_path):
     path = tmp_path / "cache" / "cifar-10-binary.tar.gz"
     path.parent.mkdir()
     path.write_bytes(b"half")
-    with pytest.raises(UserError, match=r"is damaged: its MD5 sum is .* Delete it") as refused:
-        images(1, 0, data="cifar10")
-    assert str(path) in str(refused.value)
+    assert length(images(1, 0, data="cifar10").train) == 20
+    assert path.stat().st_mode & 0o044 == 0o044  # other users of the cache can read it
 
 
 def test_without_network_the_error_says_which_file_goes_where(cifar10, site, tmp_path):
-    packed = (site / "cifar-10-binary.tar.gz").rename(tmp_path / "elsewhere")
-    with pytest.raises(UserError, match=r"cannot download file.*copy it to") as refused:
+    packed = (site.folder / "cifar-10-binary.tar.gz").rename(tmp_path / "elsewhere")
+    with pytest.raises(UserError, match=r"cannot download http.*copy it to") as refused:
         images(1, 0, data="cifar10")
     path = tmp_path / "cache" / "cifar-10-binary.tar.gz"
     assert str(path) in str(refused.value)
