@@ -47,8 +47,7 @@ def cifar10() -> Images:
 
     Source: Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009.
     """
-    files = [*CIFAR_TRAIN, CIFAR_TEST]
-    return read_cifar10(download_archive(*CIFAR10, "cifar-10-batches-bin", files))
+    return read_cifar10(download_archive(*CIFAR10, "cifar-10-batches-bin"))
 
 
 def cifar100() -> Images:
@@ -57,7 +56,7 @@ def cifar100() -> Images:
     Source: Krizhevsky, "Learning Multiple Layers of Features from Tiny Images", 2009.
     """
     files = ["train.bin", "test.bin"]
-    folder = download_archive(*CIFAR100, "cifar-100-binary", files)
+    folder = download_archive(*CIFAR100, "cifar-100-binary")
     # Each record begins with one byte for the superclass, which is skipped.
     train, test = (_records(folder / name, offset=1, classes=100) for name in files)
     return Images(*train, *test)
