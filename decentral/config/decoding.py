@@ -1,23 +1,14 @@
-"""Decodes text and numbers as editors and spreadsheets save them, including UTF-16 on Windows."""
+"""Decodes text, cells and numbers as editors and spreadsheets save them."""
 
-import codecs
+import csv
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from itertools import chain, islice, tee
 
-ENCODINGS = {  # by byte-order mark; UTF-32 comes first, because a UTF-16 mark is a prefix of it
-    codecs.BOM_UTF8: "utf-8-sig",
-    codecs.BOM_UTF32_LE: "utf-32",
-    codecs.BOM_UTF32_BE: "utf-32",
-    codecs.BOM_UTF16_LE: "utf-16",
-    codecs.BOM_UTF16_BE: "utf-16",
-}
+LINE = re.compile(r".*\n|.+")
+QUOTED = re.compile(r'(?<![^\s,;|])("[^"]*")+')  # a cell in quotation marks, with any separator
 NUMBER = re.compile(r"[+-]?(\d+([.,]\d*)?|[.,]\d+)(e[+-]?\d+)?", re.IGNORECASE)
 MAY_BE_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
-
-
-def encoding_of(start: bytes) -> str:
-    """Return the encoding that the byte-order mark in `start` indicates, by default UTF-8."""
-    return next((ENCODINGS[mark] for mark in ENCODINGS if start.startswith(mark)), "utf-8")
 
 
 def check_commas(fields: Iterable[str]) -> None:
@@ -33,21 +24,47 @@ def check_commas(fields: Iterable[str]) -> None:
 
 
 def decode(content: bytes) -> str:
-    """Decode a file's bytes, dropping the byte-order mark and normalising line endings.
+    """Decode a user's file, and normalise its line endings. Raise ValueError if it is not text."""
+    from bs4.dammit import EncodingDetector, UnicodeDammit  # slow to import
 
-    Raises:
-        ValueError: if the content is invalid in the encoding that `encoding_of` detects, or
-            contains null characters.
-    """
-    encoding = encoding_of(content)
-    try:
-        text = content.decode(encoding)
-    except UnicodeDecodeError as error:
-        line = error.object.count(b"\n", 0, error.start) + 1  # for UTF-8 it is without the mark
+    if not content:  # UnicodeDammit would log a warning
+        return ""
+    declared = EncodingDetector.find_declared_encoding(content)  # by an XML file
+    decoded = UnicodeDammit(content, user_encodings=["utf-8", declared or "utf-8", "windows-1252"])
+    text = decoded.unicode_markup
+    if text is None or decoded.contains_replacement_characters or "\0" in text:
         raise ValueError(
-            f"line {line} has a character that is not {encoding.removesuffix('-sig').upper()};"
-            " save the file as UTF-8"
-        ) from None
-    if "\0" in text:
-        raise ValueError("it has null characters, as UTF-16 without a mark; save it as UTF-8")
+            "it has null characters or other bytes that are not text; save it as UTF-8"
+        )
     return text.replace("\r\n", "\n").replace("\r", "\n")
+
+
+def split_rows(text: str, separator: str, single: re.Pattern[str]) -> Iterator[str]:
+    """Yield the rows of a CSV text. A row has several lines if a quoted cell has line breaks.
+
+    A line that matches `single`, such as a comment, is a whole row despite any quotation marks.
+    """
+    lines = (match[0] for match in LINE.finditer(text))
+    for row in lines:
+        if '"' in row and not single.match(row):
+            for_parser, following = tee(lines)
+            _, line_count = _parse_row(chain([row], for_parser), separator)
+            row += "".join(islice(following, line_count - 1))
+        yield row.removesuffix("\n")
+
+
+def split_cells(row: str, separator: str) -> list[str]:
+    """Return the cells of a CSV row. The separator " " stands for any whitespace."""
+    cells, _ = _parse_row([row], separator)
+    return [cell.strip() for cell in cells]
+
+
+def _parse_row(lines: Iterable[str], separator: str) -> tuple[list[str], int]:
+    """Parse the first row in `lines`, and return its cells and its number of lines."""
+    if separator == " ":
+        lines = (" ".join(line.split()) for line in lines)
+    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
+    try:
+        return next(reader), reader.line_num
+    except csv.Error as error:
+        raise ValueError(f"it is no table, or a quotation mark is not closed: {error}") from None

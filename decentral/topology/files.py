@@ -7,21 +7,30 @@ import math
 import os
 import re
 import unicodedata
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from functools import partial
 from io import BytesIO
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
 import networkx as nx
+import numpy as np
 from networkx.readwrite.graph6 import data_to_n
 
-from decentral.config.decoding import decode
+from decentral.config.decoding import LINE, decode
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.topology.link_lists import other_spellings, parse_links, whole_number
+from decentral.topology.link_lists import (
+    MAX_HEADER_ROW,
+    link_ends,
+    other_spellings,
+    parse_links,
+    whole_number,
+)
 from decentral.topology.link_units import convert_units
 from decentral.topology.own import of_workers
+from decentral.topology.random_graphs import MAX_LINKS
 from decentral.utils.messages import warn_once
 
 EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers above 0
@@ -80,7 +89,7 @@ def read(
         if (absent := graph.graph.pop("absent_directions", None)) and not both_ways:
             graph = graph.to_directed()
             graph.remove_edges_from([(u, v) for u, v in absent for _ in graph[u][v]])
-        if parse in (parse_links, PARSE_TABLE):
+        if parse in (_parse_links, PARSE_TABLE):
             graph = _with_one_spelling(graph, path.name, workers)
         convert_units(graph)
         _check_links(graph)
@@ -138,29 +147,51 @@ def _text(path: Path) -> str:
         content = stream.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise ValueError(f"it is longer than {MAX_BYTES} bytes, unpacked")
-    # XML declares its encoding, but a declared UTF variant may be stale if the file was saved
-    # again.
-    declared = re.match(rb"<\?xml[^>]*encoding=.(?!utf)([\w-]+)", content, re.IGNORECASE)
-    text = content.decode(declared[1].decode()) if declared else decode(content)
+    text = decode(content)
     if not text.strip():
         raise ValueError("it is empty")
     return unicodedata.normalize("NFC", text)  # macOS may save ü as two characters
 
 
-def _check_size(nodes: int) -> None:
-    """Raise ValueError if there are more than MAX_NODES nodes.
+def _check_size(nodes: int = 0, links: int = 0) -> None:
+    """Raise ValueError if there are more than MAX_NODES nodes or MAX_LINKS links.
 
     Parsers call this early, because networkx takes half a minute to build such a graph.
     """
     if nodes > MAX_NODES:
-        raise ValueError(f"it may have {MAX_NODES} nodes, but has {nodes}")
+        raise ValueError(f"it may have {MAX_NODES} nodes, but has {nodes} or more")
+    if links > MAX_LINKS:
+        raise ValueError(f"it may have {MAX_LINKS} links, but has {links} or more")
+
+
+def _check_lists(lists: Iterable[list[str]]) -> None:
+    """Raise ValueError as soon as `lists` of a node and its neighbours exceed a limit."""
+    nodes: set[str] = set()
+    links = 0
+    for names in lists:
+        nodes.update(names)
+        links += len(names[1:])
+        _check_size(len(nodes), links)
+
+
+def _count_nodes(pattern: str, text: str) -> int:
+    """Count the nodes that match `pattern`. Raise ValueError as soon as they exceed MAX_NODES."""
+    nodes = sum(1 for _ in islice(re.finditer(pattern, text), MAX_NODES + 1))
+    _check_size(nodes)
+    return nodes
 
 
 # Formats
 
 
+def _parse_links(text: str, spaces: bool = True) -> nx.Graph:
+    _check_size(links=text.count("\n") - MAX_HEADER_ROW)
+    _check_lists(link_ends(text, spaces))
+    return parse_links(text, spaces)
+
+
 def _parse_gml(text: str) -> nx.Graph:
-    _check_size(len(re.findall(r"\bnode\s*\[", text)))
+    _count_nodes(r"\bnode\s*\[", text)
     # networkx refuses parallel links and equal labels, which the Internet Topology Zoo has.
     text = re.sub(r"(?m)^([^#\"\n]*\bgraph\s*\[)", r"\1 multigraph 1 ", text, count=1)
     # From NumPy 2 on, networkx writes NP.FLOAT64(1E-05). A real number of GML needs a point.
@@ -173,13 +204,15 @@ def _parse_gml(text: str) -> nx.Graph:
 def _parse_xml(read: Callable[[BytesIO], nx.Graph], text: str) -> nx.Graph:
     """Parse GraphML or GEXF with the networkx function `read`."""
     text = re.sub(r"^\s*<\?xml.*?\?>", "", text, flags=re.DOTALL)  # the encoding is UTF-8 now
-    _check_size(nodes := len(re.findall(r"<(?:\w+:)?node\b", text)))
+    nodes = _count_nodes(r"<(?:\w+:)?node\b", text)
     graph = read(BytesIO(text.strip().encode()))
     _check_ends(graph, nodes)
     return graph
 
 
 def _parse_json(text: str) -> nx.Graph:
+    # Nodes are the objects with an id and no source. The count misses those with nested objects.
+    _count_nodes(r'\{(?![^{}]*"source")[^{}]*"id"\s*:[^{}]*\}', text)
     data = json.loads(text)
     _check_size(len(data["nodes"]))
     edges = "edges" if "edges" in data else "links"  # networkx wrote "links" up to 3.5
@@ -197,7 +230,12 @@ def _parse_adjlist(text: str) -> nx.Graph:
 
     networkx's parser would order the nodes by their first mention.
     """
-    lines = [line.partition("#")[0].split() for line in text.split("\n")]
+
+    def split_lines() -> Iterator[list[str]]:
+        return (line[0].partition("#")[0].split() for line in LINE.finditer(text))
+
+    _check_lists(split_lines())
+    lines = [*split_lines()]
     graph = nx.Graph()
     graph.add_nodes_from(line[0] for line in lines if line)
     graph.add_edges_from((line[0], other) for line in lines for other in line[1:])
@@ -207,7 +245,7 @@ def _parse_adjlist(text: str) -> nx.Graph:
 def _parse_pajek(text: str) -> nx.Graph:
     count = re.search(r"(?mi)^\*vertices\s+(\d+)", text)
     if count is not None:
-        _check_size(int(count[1]))
+        _check_size(int(count[1]), text.count("\n") - int(count[1]) - MAX_HEADER_ROW)
     graph = nx.parse_pajek(text)
     if count is not None:
         if int(count[1]) > len(graph):  # networkx merges vertices with equal labels
@@ -216,10 +254,20 @@ def _parse_pajek(text: str) -> nx.Graph:
     return graph
 
 
+def _parse_graph6(text: str) -> nx.Graph:
+    content = text.encode()
+    # After at most 8 bytes for the number of nodes, each bit that is set stands for a link.
+    pairs = np.frombuffer(content.strip().removeprefix(b">>graph6<<")[8:], np.uint8) - np.uint8(63)
+    _check_size(links=int.from_bytes(pairs.tobytes(), "big").bit_count())
+    return nx.read_graph6(BytesIO(content))
+
+
 def _parse_sparse6(text: str) -> nx.Graph:
     head = text.partition("\n")[0].strip().removeprefix(">>sparse6<<").removeprefix(":")
     # Eight bytes can stand for 2^36 nodes, and networkx would create them all.
-    _check_size(data_to_n([byte - 63 for byte in head[:8].encode()])[0])
+    nodes, _ = data_to_n([byte - 63 for byte in head[:8].encode()])
+    # A byte has 6 bits. An entry is one bit and a node's number: a link, or a jump to that node.
+    _check_size(nodes, links=6 * len(head[8:]) // (1 + nodes.bit_length()) - nodes)
     return nx.read_sparse6(BytesIO(text.encode()))
 
 
@@ -233,20 +281,20 @@ def _check_ends(graph: nx.Graph, nodes: int) -> None:
         raise ValueError(f"a link ends at {unknown!r}, which is none of the {nodes} nodes")
 
 
-PARSE_TABLE = partial(parse_links, spaces=False)
+PARSE_TABLE = partial(_parse_links, spaces=False)
 PARSERS: dict[str, Callable[[str], nx.Graph]] = {
     ".gml": _parse_gml,
     ".graphml": partial(_parse_xml, nx.read_graphml),
     ".gexf": partial(_parse_xml, nx.read_gexf),
     ".json": _parse_json,
-    ".edgelist": parse_links,
-    ".edges": parse_links,
-    ".txt": parse_links,
+    ".edgelist": _parse_links,
+    ".edges": _parse_links,
+    ".txt": _parse_links,
     ".csv": PARSE_TABLE,
     ".tsv": PARSE_TABLE,
     ".adjlist": _parse_adjlist,
     ".net": _parse_pajek,
-    ".graph6": lambda text: nx.read_graph6(BytesIO(text.encode())),
+    ".graph6": _parse_graph6,
     ".sparse6": _parse_sparse6,
 }
 READERS = (*PARSERS,)  # the suffixes of graph files

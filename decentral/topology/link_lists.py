@@ -1,15 +1,15 @@
 """Parses lists of links: networkx edge lists, and tables written by hand or by spreadsheets."""
 
 import ast
-import csv
 import re
-from itertools import dropwhile
+from collections.abc import Iterator
+from itertools import dropwhile, islice
 from typing import Any
 
 import networkx as nx
 import numpy as np
 
-from decentral.config.decoding import NUMBER, check_commas
+from decentral.config.decoding import NUMBER, QUOTED, check_commas, split_cells, split_rows
 from decentral.errors import UserError
 from decentral.topology.link_units import UNITS, column_name, is_amount
 from decentral.topology.own import MAX_ROUNDING, from_matrix
@@ -17,11 +17,14 @@ from decentral.topology.own import MAX_ROUNDING, from_matrix
 ENDPOINT_COLUMNS = (("source", "target"), ("from", "to"), ("src", "dst"), ("node1", "node2"))
 KNOWN_COLUMNS = {*UNITS, "mixing", "weight"}
 MAX_HEADER_ROW = 5  # the header may follow some title rows
+SAMPLE = 2**18  # characters from which `link_ends` detects the separator
+COMMENT = re.compile(r"\s*([#%]|sep=)")  # Excel declares its separator
+SINGLE_LINE = re.compile(COMMENT.pattern + r'|[^"]*(\{|\s#\s)')  # its quotes do not open a cell
 FAILED_FORMULA = re.compile(r"#(N/A|REF!|NAME\?|VALUE!|DIV/0!|NUM!|NULL!)")
 # How networkx writes NumPy's scalars, such as np.float64(0.5) and np.True_.
 NUMPY_SCALAR = re.compile(r"\bnp\.(?:(?:float\d+|u?int\d+|str_)\(([^()]*)\)|(True|False)_)")
 
-Row = tuple[int, list[str], dict[str, Any]]  # line, columns, and attributes in braces
+Row = tuple[int, list[str], str]  # line, columns, and attributes in braces
 
 
 def parse_links(text: str, spaces: bool = True) -> nx.Graph:
@@ -46,7 +49,7 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     Raises:
         ValueError: if a line does not describe a link.
     """
-    rows = _rows(text, spaces)
+    rows = [*_rows(text, _separator(text, spaces))]
     if (graph := _matrix_graph(rows)) is not None:
         return graph
     named, rows = _named_columns(rows)
@@ -65,7 +68,9 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
                 " other columns in the first line, such as source,target,latency_ms"
             )
         data = {name: _value(value) for name, value in link.items() if value}
-        links.append((u, v, data | attributes))
+        if attributes:
+            data |= ast.literal_eval(NUMPY_SCALAR.sub(r"\1\2", attributes))
+        links.append((u, v, data))
     numbers = {name: whole_number(name) for u, v, _ in links for name in (u, v)}
     others = [
         name for name in columns if name and any(is_amount(data.get(name)) for *_, data in links)
@@ -86,6 +91,18 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     if count not in (None, len(graph)):
         raise ValueError(f"its first line declares {count} nodes, but its links have {len(graph)}")
     return graph
+
+
+def link_ends(text: str, spaces: bool) -> Iterator[list[str]]:
+    """Yield the node names of each link below the first rows, to count nodes before parsing."""
+    rows = _rows(text, _separator(text[:SAMPLE], spaces))
+    u, v = 0, 1
+    for _, fields, _ in islice(rows, MAX_HEADER_ROW):
+        names = [*map(column_name, fields)]
+        if pair := _endpoint_columns(names):
+            u, v = map(names.index, pair)
+    for _, fields, _ in rows:
+        yield fields[u : u + 1] + fields[v : v + 1]
 
 
 def _matrix_graph(rows: list[Row]) -> nx.Graph | None:
@@ -224,48 +241,51 @@ def _value(text: str) -> int | float | str:
     return int(text) if text.isdecimal() else float(text.replace(",", "."))
 
 
-def _rows(text: str, spaces: bool) -> list[Row]:
-    """Split an edge list into (line number, fields, attributes in braces) for each row.
-
-    Empty lines and comments are skipped. `spaces` prefers whitespace as the column separator.
-    """
-    lines = []
-    for number, line in enumerate(text.split("\n"), 1):
-        if FAILED_FORMULA.search(line):
-            raise ValueError(f"line {number} has a formula that failed: {line.strip():.80}")
-        if not line.lstrip().startswith(("#", "%", "sep=")):  # Excel declares its separator
-            columns, brace, attributes = line.partition("{")
-            lines.append((number, columns, brace + NUMPY_SCALAR.sub(r"\1\2", attributes)))
-    mark = _separator([columns for _, columns, _ in lines if columns.strip()], spaces)
-    rows = []
-    for number, columns, attributes in lines:
-        if mark == " ":
-            columns = " ".join(columns.partition("#")[0].split())
-        if columns.count('"') % 2:
-            raise ValueError(f"line {number} has a quotation mark too many, or a name of two lines")
-        (fields,) = csv.reader([columns], delimiter=mark, skipinitialspace=True) or [[]]
-        fields = [field.strip() for field in fields]
+def _rows(text: str, mark: str) -> Iterator[Row]:
+    """Yield the rows of `text`, split at the separator `mark`. Skip comments and empty rows."""
+    ends = "{#" if mark == " " else "{"  # outside quotation marks, these end the columns
+    columns_pattern = re.compile(f'(?:[^"{ends}]+|"[^"]*")*')
+    next_line = 1
+    for row in split_rows(text, mark, SINGLE_LINE):
+        line = next_line
+        next_line += row.count("\n") + 1
+        if FAILED_FORMULA.search(row):
+            raise ValueError(f"line {line} has a formula that failed: {row.strip():.80}")
+        if COMMENT.match(row):
+            continue
+        columns = columns_pattern.match(row)
+        assert columns is not None, "the pattern matches an empty text"
+        rest = row[columns.end() :]
+        if rest.startswith('"'):
+            raise ValueError(f"line {line} has a quotation mark too many")
+        fields = split_cells(columns[0], mark)
         if any(fields):
-            rows.append((number, fields, ast.literal_eval(attributes) if attributes else {}))
-    return rows
+            yield line, fields, rest if rest.startswith("{") else ""
 
 
-def _separator(lines: list[str], spaces: bool) -> str:
-    """Detect the column separator of `lines`: a tab, a semicolon, a comma or a space.
+def _separator(text: str, spaces: bool) -> str:
+    """Detect the column separator of `text`: a tab, a semicolon, a comma or a space.
 
     If `spaces` is true, a space is preferred when that splits each line into two names and numbers.
     """
-    words = [line.split() for line in lines[1:] or lines]
+    lines = [line.partition("{")[0] for line in QUOTED.sub("text", text).split("\n")]
+    lines = [line for line in lines if line.strip() and not COMMENT.match(line)]
+    words = (line.split() for line in lines[1:] or lines)
     if spaces and all(len(w) > 1 and all(map(NUMBER.fullmatch, w[2:])) for w in words):
         return " "
     return next((mark for mark in "\t;," if 2 * sum(mark in li for li in lines) > len(lines)), " ")
+
+
+def _endpoint_columns(names: list[str]) -> tuple[str, str] | None:
+    """Return the pair of ENDPOINT_COLUMNS that is among the column `names`, or None."""
+    return next((pair for pair in ENDPOINT_COLUMNS if {*pair} <= {*names}), None)
 
 
 def _named_columns(rows: list[Row]) -> tuple[list[str] | None, list[Row]]:
     """Return the column names in the header, or None without a header, and the data rows."""
     for place, (line, fields, _) in enumerate(rows[:MAX_HEADER_ROW]):
         names = [*map(column_name, fields)]
-        pair = next((pair for pair in ENDPOINT_COLUMNS if {*pair} <= {*names}), None)
+        pair = _endpoint_columns(names)
         if pair is None and place == 0 and len(names) > 1 and _looks_like_header(rows):
             pair = names[0], names[1]
             if KNOWN_COLUMNS.isdisjoint(names):

@@ -76,6 +76,16 @@ SAME = {
     "tabs in UTF-16": CSV.replace(",", "\t").encode("utf-16"),
     "spaces, and the header of NumPy": "# " + CSV.replace(",", "  "),
     "a mark, and spaces after commas": CSV.replace(",", ", ").encode("utf-8-sig"),
+    "a line break in the header": CSV.replace("income", '"income\n2024, net"'),
+    "a line break in the header, with spaces after commas": CSV.replace(",", ", ").replace(
+        "income", '"income\n(net)"'
+    ),
+    "a line break in the header, with spaces": CSV.replace(",", " ").replace("age", '"age\n(y)"'),
+    "a line break in a title": '"Survey\n1,2,3,4\n"\n' + CSV,
+    "line breaks and separators in identifiers": FRAME.set_axis(["a\n\n#b;\n1,2", *"pq", "r;\n;"])
+    .rename_axis("id")
+    .to_csv(),
+    "a quotation mark in a comment": '# in inches, "\n' + CSV,
     "a separator at the end": CSV.replace("\n", ",\n"),
     "with the index of pandas": FRAME.to_csv(),
     "with the row names of R": FRAME.to_csv(index_label=False),
@@ -104,6 +114,7 @@ REFUSED = {
     "line 3 of data: the column label has 'x'": CSV.replace("-1\n", "x\n", 1),
     "line 1 of data: the column 1 has '#REF!'": CSV.partition("\n")[2].replace("34", "#REF!"),
     "line 1 of data: the column 2 has no value": "7,,,\n" + CSV.partition("\n")[2],
+    "row 3 of data: the column b has no value": '"a\n(mg)",b,label\n1,2,0\n3,,1\n',
     "Expected 4 fields in line 4, saw 5": CSV.replace("1.5,", "1.5,7,"),
     "1,250 may have a decimal comma, or one between": "a;label\n1,250;1\n12,000;0\n",
     "line 3 of data: the column a has '1.250,5'": "a;b;label\n0,5;1;1\n1.250,5;2;0\n",
@@ -120,7 +131,7 @@ REFUSED = {
     "ended before the end-of-stream": gzip.compress(CSV.encode())[:-12],
     "it has 2 files": zipped(train=CSV, test=CSV),
     "it is a spreadsheet": zipped(**{"[Content_Types].xml": ""}),
-    "neither Parquet nor text": bytes(range(256)),
+    "bytes that are not text": bytes(range(256)),
     "at most 268,435,456 numbers.* 2 rows or more": "1 1:1\n0 900000000:1\n",
 }
 

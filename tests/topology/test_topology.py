@@ -529,11 +529,11 @@ IN_XML = """<?xml version="1.0" encoding="UTF-8"?>
             "from,to,latency_ms\n0,1,5 ms\n",
             "latency_ms must be a number >= 0, but it is",
         ),
-        ("net.csv", "Zürich,Bern\n".encode("cp1252"), "line 1 has a character that is not UTF-8"),
         ("net.csv", "0,1\n1,\n1,2\n", "line 2 must have two names"),
         ("net.csv", "0,1\n#N/A,2\n", "line 2 has a formula that failed"),
         ("net.csv", "to,latency_ms\nBern,4\n", "line 1 must name the columns of two nodes"),
-        ("net.csv", 'from,to\n"a\nb",c\n', "line 2 has a quotation mark too many"),
+        ("net.csv", 'from,to\n"a,b\nb,c\n', "line 2 has a quotation mark too many"),
+        ("net.csv", 'from,to\n"a\nb",c\nc,\n', "line 4 must have two names"),
         ("net.csv", 'a,b,"1,234"\nb,c,"2,000"\n', "1,234 may have a decimal comma, or one between"),
         ("net.csv", "a;b;1,5\nb;c;1.234\n", "1,5 may have a decimal comma, or one between"),
         ("net.csv", " \n", "it is empty"),
@@ -569,6 +569,9 @@ def test_the_name_of_a_file_is_refused_with_the_key_for_files():
         ("net.json", '{"nodes": [{"id": 0}, {"id": 1}, {"id": 2}], "edges": []}'),
         ("net.net", '*Vertices 3\n1 "a"\n2 "b"\n3 "c"\n*edges\n1 2\n'),
         ("net.sparse6", ":Bc\n"),
+        ("net.adjlist", "a b\nb c\n"),
+        ("net.edges", "a b\n" * 6 + "b c\n"),
+        ("net.csv", "weight,kind,to,from\n" + "1,x,a,b\n" * 6 + "1,x,b,c\n"),
     ],
 )
 def test_a_file_with_too_many_nodes_is_refused_before_networkx_reads_it(
@@ -577,9 +580,22 @@ def test_a_file_with_too_many_nodes_is_refused_before_networkx_reads_it(
     monkeypatch.setattr(files, "MAX_NODES", 2)
     for reader in ("parse_gml", "read_graphml", "node_link_graph", "parse_pajek", "read_sparse6"):
         monkeypatch.delattr(nx, reader)
+    monkeypatch.delattr(nx.Graph, "add_nodes_from")
+    monkeypatch.delattr(nx.MultiGraph, "add_edges_from")
     (tmp_path / name).write_text(text)
     with pytest.raises(UserError, match="it may have 2 nodes, but has 3"):
         build(file=tmp_path / name)
+
+
+@pytest.mark.parametrize("suffix", ["edgelist", "adjlist", "pajek", "graph6", "sparse6"])
+def test_a_file_may_have_as_many_links_as_the_limit(suffix, tmp_path, monkeypatch):
+    path = tmp_path / f"net.{suffix.replace('pajek', 'net')}"
+    getattr(nx, f"write_{suffix}")(nx.complete_graph(30), path)
+    monkeypatch.setattr(files, "MAX_LINKS", 435)
+    assert files.read(path).number_of_edges() == 435
+    monkeypatch.setattr(files, "MAX_LINKS", 300)
+    with pytest.raises(UserError, match="it may have 300 links, but has"):
+        files.read(path)
 
 
 LINKS = [("Genf", "Bern", 4.5), ("Bern", "Zürich", 2.5), ("Zürich", "Genf", 7)]
@@ -599,6 +615,8 @@ AS_PEOPLE_SAVE_THEM = {
     "other order.csv": "latency_ms,to,from\n4.5,Bern,Genf\n2.5,Zürich,Bern\n7.0,Genf,Zürich\n",
     "a title.csv": f"Our network\n\nfrom,to,latency_ms\n{TABLE}",
     "semicolons.csv": "sep=;\nfrom;to;latency_ms;\n" + TABLE.replace(",", ";").replace(".", ","),
+    "line breaks.csv": 'from,to,"latency\n(ms)",note\n'
+    + TABLE.replace("\n", ',"a;b;c {d}\n# e;\n\nf;g"\n'),
     "tabs.txt": "from\tto\tlatency_ms\n" + TABLE.replace(",", "\t"),
     "spaces.edgelist": "from to latency_ms\n" + TABLE.replace(",", " ").replace(".", ","),
     "both ways.edgelist": "\n".join(
@@ -611,7 +629,13 @@ AS_PEOPLE_SAVE_THEM = {
 }
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_an_xml_file_is_read_in_its_declared_encoding(tmp_path):
+    text = IN_XML.replace("UTF-8", "ISO-8859-2").replace("Zürich", "Łódź")
+    (tmp_path / "net.graphml").write_bytes(text.encode("iso-8859-2"))
+    assert files.read(tmp_path / "net.graphml").nodes[2]["label"] == "Łódź"
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
 @pytest.mark.parametrize("name", AS_PEOPLE_SAVE_THEM)
 def test_a_graph_file_is_read_as_people_save_it(name, encoding, tmp_path):
     content = AS_PEOPLE_SAVE_THEM[name]

@@ -24,9 +24,9 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
-from decentral.config.decoding import encoding_of
+from decentral.config.decoding import decode
 from decentral.errors import UserError
-from decentral.tasks.table_reader.text import SAMPLE, Hints, layout_of
+from decentral.tasks.table_reader.text import SAMPLE, SPACES, Hints, Layout, layout_of
 from decentral.utils.imports import install_command
 
 MAX_BYTES = 2**30  # per file, after decompression
@@ -210,25 +210,14 @@ def _read_parquet(file: IO[bytes], table: Table) -> Table:
 def _read_text(file: IO[bytes], table: Table, hints: Hints) -> Table:
     """Return a copy of the empty `table`, filled from a LIBSVM or CSV `file`.
 
-    The encoding and the format are detected. `hints` holds the user's CSV options.
+    The format is detected. `hints` holds the user's CSV options.
     """
-    start = file.read(4)
-    for encoding in (encoding_of(start), "cp1252"):  # Excel's default in Western locales
-        file.seek(0)
-        text = io.TextIOWrapper(file, encoding)  # pyright: ignore[reportArgumentType]
-        try:
-            sample = text.read(SAMPLE) + text.readline()
-            if "\0" in sample:
-                break
-            text.seek(0)
-            if _is_libsvm(sample):
-                return _read_libsvm(text, table)
-            return _read_csv(text, sample, table, hints)
-        except UnicodeError:
-            continue
-        finally:
-            text.detach()
-    raise ValueError("it is neither Parquet nor text; save it as CSV in UTF-8")
+    content = decode(file.read()).encode()  # both parsers read UTF-8
+    stream = io.BytesIO(content)
+    sample = (stream.read(SAMPLE) + stream.readline()).decode()
+    if _is_libsvm(sample):
+        return _read_libsvm(io.BytesIO(content), table)
+    return _read_csv(content, layout_of(sample, hints), table)
 
 
 def _is_libsvm(sample: str) -> bool:
@@ -238,36 +227,36 @@ def _is_libsvm(sample: str) -> bool:
     return 2 * sum(LIBSVM_LINE.match(line) is not None for line in lines) > len(lines)
 
 
-def _read_csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
-    """Return a copy of the empty `table`, filled with the rows of the CSV file `text`.
-
-    The layout is detected from `sample`, the file's first lines, and the user's options `hints`.
-    """
-    layout = layout_of(sample, hints)
+def _read_csv(content: bytes, layout: Layout, table: Table) -> Table:
+    """Return a copy of the empty `table`, filled with the rows of a CSV file in UTF-8."""
     width = len(layout.names)
-    options: dict[str, Any] = {
-        "sep": layout.separator,
-        "decimal": layout.decimal,
-        "header": None,
-        "skiprows": layout.skipped,
-        "skip_blank_lines": False,  # so that the rows are the lines
-        "skipinitialspace": True,
-        "keep_default_na": False,
-        "na_values": [""],
-    }
-    if os.fstat(text.fileno()).st_size > 2 * MAX_NUMBERS:  # a smaller file cannot exceed the limit
-        _check_numbers(
-            sum(block.count("\n") for block in iter(lambda: text.read(BLOCK), "")), width
-        )
-        text.seek(0)
+    lines = content.count(b"\n") + (not content.endswith(b"\n"))
+    if len(content) > 2 * MAX_NUMBERS:  # a smaller file cannot exceed the limit
+        _check_numbers(lines, width)
+    stream = io.BytesIO(content)
+    stream.seek(layout.start)  # `skiprows` would miss a quotation mark that follows a space
     try:
         with warnings.catch_warnings():
             # Text in a column of numbers is reported later, with its line.
             warnings.simplefilter("ignore", pd.errors.DtypeWarning)
-            frame = pd.read_csv(text, **options)
+            frame = pd.read_csv(
+                stream,
+                sep=r"\s+" if layout.separator == SPACES else layout.separator,
+                decimal=layout.decimal,
+                header=None,
+                skip_blank_lines=False,  # so that the rows keep their numbers
+                skipinitialspace=True,
+                keep_default_na=False,
+                na_values=[""],
+            )
     except pd.errors.ParserError as error:
         reason = str(error).rpartition("C error: ")[2].strip()
+        reason = re.sub(r"(?<=line |.row )\d+", lambda n: str(int(n[0]) + layout.skipped), reason)
         raise ValueError(f"{reason}; give all lines the same columns") from None
+    if (
+        layout.skipped + len(frame) < lines
+    ):  # cells have line breaks, so count as a spreadsheet does
+        table = replace(table, row_word="row")
     names = [*layout.names, *[""] * frame.shape[1]][: max(width, frame.shape[1])]
     frame = frame.reindex(columns=range(len(names))) if frame.shape[1] < width else frame
     frame.columns = pd.RangeIndex(len(names))
@@ -285,11 +274,11 @@ def _read_csv(text: IO[str], sample: str, table: Table, hints: Hints) -> Table:
     return replace(table, frame=frame, decimal=layout.decimal, places=places, left_out=left_out)
 
 
-def _read_libsvm(text: IO[str], table: Table) -> Table:
+def _read_libsvm(file: IO[bytes], table: Table) -> Table:
     blocks, labels, queries = [], [], []
     rows = width = 0
     first = 1
-    while lines := text.readlines(BLOCK):
+    while lines := file.readlines(BLOCK):
         block, block_labels, block_queries = _parse_libsvm_lines(lines, first)
         rows += block.shape[0]
         width = max(width, block.shape[1])
@@ -312,7 +301,7 @@ def _read_libsvm(text: IO[str], table: Table) -> Table:
     return replace(table, frame=frame, row_word="sample", is_sparse=True)
 
 
-def _parse_libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarray, np.ndarray]:
+def _parse_libsvm_lines(lines: Sequence[bytes], first: int) -> tuple[Any, np.ndarray, np.ndarray]:
     """Parse LIBSVM lines into (sparse features, labels, query IDs).
 
     `first` is the line number of `lines[0]` in the file, for error messages.
@@ -320,13 +309,13 @@ def _parse_libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarr
     from sklearn.datasets import load_svmlight_file  # slow to import
 
     try:
-        content = io.BytesIO("".join(lines).encode())
+        content = io.BytesIO(b"".join(lines))
         return load_svmlight_file(content, zero_based=True, query_id=True)  # pyright: ignore
     except (ValueError, OverflowError) as error:
         if len(lines) == 1:
             raise ValueError(
                 f"line {first} must be a number and features in ascending order, such as"
-                f" '-1 3:0.5 7:1', but is {lines[0].strip()!r:.80}"
+                f" '-1 3:0.5 7:1', but is {lines[0].decode().strip()!r:.80}"
             ) from None
         half = len(lines) // 2  # bisect, because scikit-learn does not report the line
         _parse_libsvm_lines(lines[:half], first)

@@ -1,17 +1,16 @@
 """Detects the separator, decimal mark and header of a CSV file from its first lines."""
 
-import csv
 import re
 from collections import Counter
 from collections.abc import Sequence
 from itertools import compress
 from typing import NamedTuple
 
-from decentral.config.decoding import NUMBER, check_commas
+from decentral.config.decoding import NUMBER, QUOTED, check_commas, split_cells, split_rows
 from decentral.errors import UserError
 
-SAMPLE = 2**18  # characters examined to detect the layout
-SPACES = r"\s+"  # the separator of a file whose columns are separated by whitespace
+SAMPLE = 2**18  # bytes examined to detect the layout
+SPACES = " "  # the separator of a file whose columns are separated by whitespace
 COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])")  # excludes spreadsheet errors, such as #DIV/0!
 MISSING = ("", "?", "na", "n/a", "#n/a", "nan", "null")
 
@@ -38,15 +37,17 @@ class Layout(NamedTuple):
     Attributes:
         separator: the field separator, or SPACES.
         decimal: the decimal mark.
-        skipped: the number of lines above the first row of data.
+        skipped: the number of rows above the first row of data.
+        start: the position of the first row of data, in bytes of UTF-8.
         names: the column names, or 1, 2, ... without a header. If the first is empty, that column
             names the rows.
-        titles: the number of skipped lines that are neither empty nor the header.
+        titles: the number of skipped rows that are neither empty nor the header.
     """
 
     separator: str
     decimal: str
     skipped: int
+    start: int
     names: list[str]
     titles: int
 
@@ -57,8 +58,8 @@ def layout_of(sample: str, hints: Hints) -> Layout:
     Raise ValueError if the text has no rows of numbers, or has two plausible readings.
     """
     header = hints.header
-    lines = sample.split("\n")
-    separator = _separator(lines)
+    separator = _separator(sample)
+    lines = [*split_rows(sample, separator, COMMENT)]
     rows = [_fields(line, separator) for line in lines]
     has_numbers = [
         _count_numbers(row) > 0 and not COMMENT.match(line)
@@ -108,7 +109,8 @@ def layout_of(sample: str, hints: Hints) -> Layout:
     has_commas = any("," in field and NUMBER.fullmatch(field) for field in fields)
     if has_commas:
         check_commas(fields)
-    return Layout(separator, "," if has_commas else ".", first, names, titles)
+    start = sum(len(line.encode()) + 1 for line in lines[:first])
+    return Layout(separator, "," if has_commas else ".", first, start, names, titles)
 
 
 def label_text(label: str | float) -> str:
@@ -157,7 +159,7 @@ def _quotes_row_names(lines: Sequence[str], separator: str) -> bool:
     This is assumed if every line starts with a quote and some numbers are unquoted.
     """
     filled = [line.strip() for line in lines if line.strip()]
-    unquoted = (_fields(re.sub(r'"[^"]*"', "text", line), separator) for line in filled)
+    unquoted = (_fields(QUOTED.sub("text", line), separator) for line in filled)
     return all(line.startswith('"') for line in filled) and any(map(_count_numbers, unquoted))
 
 
@@ -187,12 +189,13 @@ def _with_index(
     return names if names[0] or are_whole or is_quoted else ["1", *names[1:]]
 
 
-def _separator(lines: Sequence[str]) -> str:
+def _separator(sample: str) -> str:
     """Return the field separator: the first of tab, `;`, `|` and comma that most lines contain.
 
     Commas come last because numbers may contain them. The fallback is SPACES.
     """
-    filled = [re.sub(r'"[^"]*"', "text", line) for line in lines if line.strip()]
+    lines = sample.split("\n")
+    filled = [line for line in QUOTED.sub("text", sample).split("\n") if line.strip()]
     for mark in "\t;|":
         if 2 * sum(mark in line for line in filled) > len(filled):
             # A tab may also be one of the blanks in a file that is aligned with spaces.
@@ -207,13 +210,7 @@ def _separator(lines: Sequence[str]) -> str:
 
 def _fields(line: str, separator: str) -> list[str]:
     line = line[bool(COMMENT.match(line)) :].strip(" ")  # NumPy writes the header as a comment
-    if separator == SPACES:
-        line, separator = " ".join(line.split()), " "
-    try:
-        (fields,) = csv.reader([line], delimiter=separator, skipinitialspace=True)
-    except csv.Error as error:
-        raise ValueError(f"it is no table: {error}") from None
-    return [field.strip() for field in fields]
+    return split_cells(line, separator)
 
 
 def _width(row: Sequence[str]) -> int:
