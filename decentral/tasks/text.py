@@ -132,7 +132,7 @@ def _read(file: str) -> str:
                 content = source.read(MAX_BYTES + 1)  # a pipe or a device has no size
             if len(content) <= MAX_BYTES:
                 return decode(content)
-    except (OSError, ValueError) as error:  # ValueError: no UTF-8, or a null character in the path
+    except (OSError, ValueError) as error:  # ValueError: no text, or a null character in the path
         reason = getattr(error, "strerror", None) or error
         raise UserError(f"cannot read the text {file!r}: {reason}", "task.file") from None
     raise UserError(f"a text has at most 1 GiB; {Path(file).name} is larger", "task.file")

@@ -1,6 +1,5 @@
 """Configs: reading, overriding, checking and writing them. Every shipped config works."""
 
-import codecs
 import copy
 from pathlib import Path
 from types import MappingProxyType
@@ -242,11 +241,9 @@ def test_a_config_is_read_as_windows_saves_it(tmp_path, quick, encoding):
     assert load(tmp_path / "run.yaml") == load(quick)
 
 
-@pytest.mark.parametrize("mark", [b"", codecs.BOM_UTF8])
-def test_a_config_in_another_encoding_is_refused_with_the_line(tmp_path, mark):
-    (tmp_path / "run.yaml").write_bytes(mark + "workers: 4\nÜ: Zürich\n".encode("cp1252"))
-    with pytest.raises(UserError, match="line 2 has a character that is not UTF-8; save"):
-        load(tmp_path / "run.yaml")
+def test_a_config_in_windows_1252_is_read(tmp_path):
+    (tmp_path / "run.yaml").write_bytes("name: Zürich €\n".encode("cp1252"))
+    assert read(tmp_path / "run.yaml") == {"name": "Zürich €"}
 
 
 def test_there_are_configs_to_test():

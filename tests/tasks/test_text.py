@@ -86,7 +86,6 @@ def test_a_relative_file_is_looked_for_beside_the_config(alphabet, tmp_path, mon
     ("content", "changes", "said"),
     [
         (None, {}, "cannot read the text"),
-        ("Zürich\n".encode("cp1252"), {}, "cannot read the text .*line 1 .*not UTF-8; save"),
         ("Zermatt\n".encode("utf-16-le"), {}, "null characters"),
         (b"", {}, "0 characters"),
         (b"abcdefgh" * 3, {}, "has 24 characters, or 2 samples"),
