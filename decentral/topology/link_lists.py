@@ -270,10 +270,17 @@ def _separator(text: str, spaces: bool) -> str:
     """
     lines = [line.partition("{")[0] for line in QUOTED.sub("text", text).split("\n")]
     lines = [line for line in lines if line.strip() and not COMMENT.match(line)]
-    words = (line.split() for line in lines[1:] or lines)
-    if spaces and all(len(w) > 1 and all(map(NUMBER.fullmatch, w[2:])) for w in words):
+    if spaces and all(map(_is_split_by_spaces, lines[1:] or lines)):
         return " "
     return next((mark for mark in "\t;," if 2 * sum(mark in li for li in lines) > len(lines)), " ")
+
+
+def _is_split_by_spaces(line: str) -> bool:
+    """Return whether whitespace alone splits `line` into two names and numbers."""
+    first, *others = line.split()
+    if not others or first.endswith((",", ";")):
+        return False
+    return all(map(NUMBER.fullmatch, others[1:]))
 
 
 def _endpoint_columns(names: list[str]) -> tuple[str, str] | None:

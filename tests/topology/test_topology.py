@@ -617,6 +617,7 @@ AS_PEOPLE_SAVE_THEM = {
     "semicolons.csv": "sep=;\nfrom;to;latency_ms;\n" + TABLE.replace(",", ";").replace(".", ","),
     "line breaks.csv": 'from,to,"latency\n(ms)",note\n'
     + TABLE.replace("\n", ',"a;b;c {d}\n# e;\n\nf;g"\n'),
+    "spaces after commas.txt": f"from,to,latency_ms\n{TABLE}".replace(",", ", "),
     "tabs.txt": "from\tto\tlatency_ms\n" + TABLE.replace(",", "\t"),
     "spaces.edgelist": "from to latency_ms\n" + TABLE.replace(",", " ").replace(".", ","),
     "both ways.edgelist": "\n".join(
