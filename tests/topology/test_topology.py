@@ -581,7 +581,7 @@ def test_a_file_with_too_many_nodes_is_refused_before_networkx_reads_it(
     for reader in ("parse_gml", "read_graphml", "node_link_graph", "parse_pajek", "read_sparse6"):
         monkeypatch.delattr(nx, reader)
     monkeypatch.delattr(nx.Graph, "add_nodes_from")
-    monkeypatch.delattr(nx.MultiGraph, "add_edges_from")
+    monkeypatch.setattr(nx.MultiGraph, "add_edges_from", None)
     (tmp_path / name).write_text(text)
     with pytest.raises(UserError, match="it may have 2 nodes, but has 3"):
         build(file=tmp_path / name)
