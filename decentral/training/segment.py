@@ -25,21 +25,17 @@ class AsyncEvent(NamedTuple):
 
     Attributes:
         kind: "start" or "finish" for a gradient; "meet" to begin an exchange; "part" to end it,
-            which averages both models. With a bucket there is also "exchange", or in format 1
-            "send", "count" and "take".
+            which averages both models. With a bucket there is also "exchange".
         worker: The worker that acts.
         other: For "meet" and "part", the other worker. For "finish", the index of the gradient
-            among those of all workers, counted from 0 in order of completion. For the events of
-            format 1, the fragment.
+            among those of all workers, counted from 0 in order of completion.
         time: The number of gradients started so far, per worker.
-        round: For the events of format 1, the round of the fragment.
     """
 
     kind: str
     worker: int
     other: int
     time: float
-    round: int = 0
 
 
 @dataclass(frozen=True)

@@ -20,6 +20,8 @@ from tests.helpers.released_buckets import METHODS, ROUNDS, STEPS, train
 
 pytestmark = pytest.mark.slow
 SAMPLES = sorted((Path(__file__).parents[2] / "released" / "buckets").glob("*.tar.xz"))
+# Their simulated runs continue with other rules: see compat/test_released_sites.py.
+WITHOUT_LAST_ROUND = "a098c8f", "b5c6b3f", "9772ad1"
 
 
 @pytest.fixture(params=SAMPLES, ids=[path.name.partition(".")[0] for path in SAMPLES])
@@ -70,6 +72,12 @@ def test_a_contribution_to_the_open_round_of_format_1_counts_and_older_sites_are
     assert [(each.site, each.size) for each in Files(store, 0).closed(ROUNDS)] == [(FENCE, size)]
 
 
+@pytest.mark.parametrize(
+    "expected",
+    [path for path in SAMPLES if not path.name.startswith(WITHOUT_LAST_ROUND)],
+    ids=lambda path: path.name.partition(".")[0],
+    indirect=True,
+)
 def test_a_simulated_run_goes_on_as_it_would_have(expected):
     decentral.resume("run", steps=STEPS - 5)
     assert [*decentral.resume("run", steps=STEPS).metrics.loss] == pytest.approx(expected["run"])

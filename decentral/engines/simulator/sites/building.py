@@ -9,8 +9,6 @@ from decentral.algorithms.through_bucket import Alone
 from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.experiment import Experiment
-from decentral.engines.simulator.sites import format_1_queue
-from decentral.engines.simulator.sites.format_1_stacked import SiteReplicas1
 from decentral.engines.simulator.sites.queue import SiteQueue
 from decentral.engines.simulator.sites.stacked import SiteReplicas
 from decentral.training.asynchronous import StackedReplicas
@@ -22,20 +20,21 @@ from decentral.wrapper.bucket.plan import RoundPlan, round_plan_of
 
 def replicas_of(experiment: Experiment, *parts: Any, **options: Any) -> StackedReplicas:
     """Build the sites. `parts` and `options` are the arguments of `StackedReplicas`."""
-    assert experiment.config.over is not None
-    if experiment.config.over.format == 1:
-        return SiteReplicas1(*parts, **options, plan=_round_plan(experiment))
     return SiteReplicas(*parts, **options, plan=_round_plan(experiment), over=_bucket(experiment))
 
 
 def queue_of(experiment: Experiment, replicas: StackedReplicas, clock: Clock) -> EventHeap:
     """Build the queue that drives the sites in `replicas`."""
-    if isinstance(replicas, SiteReplicas):
-        sites, steps = (replicas.sites, replicas.stores), experiment.config.steps
-        seconds = clock.compute_s_of, clock.bucket_s
-        return SiteQueue(*sites, steps, *seconds, replicas.lr_at, clock.timeline)
-    plan, bucket = _round_plan(experiment), _bucket(experiment)
-    return format_1_queue.queue_of(plan, bucket, experiment.dtype, clock)
+    assert isinstance(replicas, SiteReplicas)
+    return SiteQueue(
+        replicas.sites,
+        replicas.stores,
+        experiment.config.steps,
+        clock.compute_s_of,
+        clock.bucket_s,
+        replicas.lr_at,
+        clock.timeline,
+    )
 
 
 def _round_plan(experiment: Experiment) -> RoundPlan:

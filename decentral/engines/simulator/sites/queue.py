@@ -34,7 +34,7 @@ class SiteQueue(EventHeap):
     """
 
     kinds = "start", "finish", "advance", "beat"
-    remembers = "blocked_s", "busy_s", "calls", "rounds", "counted", "has_last_round"
+    remembers = "blocked_s", "busy_s", "calls", "rounds", "counted"
 
     def __init__(
         self,
@@ -59,7 +59,6 @@ class SiteQueue(EventHeap):
         self._calls = [0] * n  # number of scheduled "advance" events; only the latest is run
         self._rounds = [0 for _ in sites[0].rounds]  # number of closed rounds, per fragment
         self._counted = 0  # number of contributions in all closed rounds
-        self._has_last_round = True  # False in a run that a release before 0.6 has begun
 
     def metrics(self) -> dict[str, float]:
         """Return the first fragment's closed rounds, and the mean contributions per round."""
@@ -103,7 +102,7 @@ class SiteQueue(EventHeap):
                 if self._blocked_s[worker] != NEVER and site.has_news:
                     store.now = now
                     yield from self._exchange(worker, now)
-        if stop == self._steps and self._has_last_round:
+        if stop == self._steps:
             yield from self._last_round()
         if stop == self._steps and self.open_steps:
             warn(

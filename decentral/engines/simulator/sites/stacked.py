@@ -6,7 +6,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from decentral.compat import data
 from decentral.engines.simulator.sites.simulated_store import Folders, SimulatedStore, remove
 from decentral.training.asynchronous import StackedReplicas
 from decentral.training.segment import AsyncEvent
@@ -144,15 +143,12 @@ class SiteReplicas(StackedReplicas):
     def load_state_dict(self, state: dict[str, Any]) -> None:
         super().load_state_dict(state)
         saved = _deserialize(state["sites"])
-        if isinstance(saved, list):
-            saved = data.sites_of_0_3(saved, [*self._parts()], len(self.sites))
         self._folders.clear()
         self._folders.update(saved["folders"])
         for key, part in self._parts().items():
             values = saved["parts"][key]
             for name in part.remembers:
-                if name.lstrip("_") in values:  # checkpoints of earlier releases lack some
-                    setattr(part, name, values[name.lstrip("_")])
+                setattr(part, name, values[name.lstrip("_")])
 
 
 def _serialize(value: Any) -> Any:

@@ -5,12 +5,7 @@ from collections.abc import Iterator, Sequence
 import torch
 from torch import Tensor
 
-from decentral.algorithms.fragments import (
-    add_error_,
-    outer_step,
-    pseudo_gradient,
-    with_progress,
-)
+from decentral.algorithms.fragments import outer_step
 from decentral.network.codecs.encoding import Whole
 from decentral.network.comm import is_finite
 from decentral.wrapper.bucket.format_1.files import Contribution
@@ -88,49 +83,3 @@ class OuterModel:
             return Whole(self._plan.wire, self.phi).decode(message)
         except (IndexError, RuntimeError):  # the message has an index outside the fragment
             return None
-
-
-class LocalFragment:
-    """A site's local state for a fragment: the model as it was sent, and the error feedback.
-
-    `plan` is the method's settings. `phi`, the fragment's outer model, gives the shape and dtype.
-    """
-
-    def __init__(self, plan: RoundPlan, phi: Tensor):
-        self._plan = plan
-        self.error = torch.zeros_like(phi) if plan.wire is not None else None
-        self.sent: tuple[Tensor, Tensor | None] | None = None  # theta, and `error` after it
-
-    def encode(self, theta: Tensor, phi: Tensor, key: Tensor) -> Tensor | None:
-        """Encode the pseudo-gradient as uint8 [B]. Return None if it is not finite.
-
-        The pseudo-gradient is the outer model `phi` minus the local model `theta`. `key` seeds the
-        codec.
-        """
-        plan = self._plan
-        gradient = pseudo_gradient(phi, theta)
-        if not is_finite(gradient):
-            return None
-        if plan.wire is None or self.error is None:
-            self.sent = theta.clone(), None
-            return gradient.view(torch.uint8)
-        add_error_(gradient, self.error, plan.decay)
-        codec = Whole(plan.wire, gradient, key)
-        message = codec.encode(gradient)
-        self.sent = theta.clone(), gradient - codec.decode(message)
-        return message
-
-    def follow(self, theta: Tensor, old: Tensor, new: Tensor, counts: bool) -> Tensor:
-        """Return the local model `theta`, updated for a round's outer step.
-
-        `old` and `new` are the outer model before and after the round. `counts` is whether the
-        round included this site's pseudo-gradient.
-        """
-        reference = old
-        sent, self.sent = self.sent, None
-        if counts and sent is not None:
-            reference, error = sent
-            self.error = error if error is not None else self.error
-        if not is_finite(theta):
-            return new.clone()
-        return with_progress(theta, new, reference, self._plan.keep)
