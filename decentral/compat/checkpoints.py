@@ -8,6 +8,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
+from decentral.compat import simulated_sites
+
 State = dict[str, Any]
 # Formats 6 to 14 had these entries, for runs that kept the rules of an earlier release.
 _RULES = "serial_exchanges", "sends_early", "has_sorted_queue", "evaluates_epochs", "saves_epochs"
@@ -45,6 +47,8 @@ class Origin(NamedTuple):
             keys["optimizer.train_loss_module"] = False
         if self.format < 9 and config.engine == "ray" and config.ray.processes_per_worker > 1:
             keys["ray.fragments_per_shard"] = True
+        if self.format < 15 and config.over is not None:
+            keys["over.format"] = 2
         if self.format == 11 and config.steps_per_epoch is not None:
             if config.record.evaluate_every == config.steps_per_epoch:
                 keys["record.evaluate_every"] = "epoch"
@@ -94,7 +98,7 @@ def convert(content: State, latest: int) -> tuple[State, Origin]:
 
 def _differences(content: State) -> tuple[str, ...]:
     """Describe the rules of earlier releases that `content` of format 14 has kept."""
-    differences = []
+    differences = simulated_sites.differences(content["queue"])
     if content["serial_exchanges"] or not content["sends_early"]:
         differences.append("the simulated clock lets more exchanges overlap")
     if content["order"] is None or content["order"]["has_sorted_queue"]:
@@ -113,6 +117,7 @@ def _as_format_15(content: State) -> State:
     return without_rules(content) | {
         "format": 15,
         "order": without_rules(content["order"] or unchanged | {"first_change": -1}),
+        "queue": simulated_sites.queue_state(content["queue"]),
         "progress": without_rules(content["progress"]),
         "option_forms": [each for each in content["option_forms"] if each[1] not in _CHANGED_TYPES],
         "values": [],

@@ -7,7 +7,7 @@ them enter each worker's next contribution. Later releases only lack some fields
 
 import json
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from typing import Any
 
 import torch
@@ -26,12 +26,6 @@ FIELDS_OF_0_3 = {
     "rounds": ("now", "saving", "upload_s", "download_s"),
     "fragment": ("state", "sent", "error", "messages"),
 }
-
-
-def converted_keys(stored: Mapping[str, Any]) -> dict[str, int]:
-    """Return the config overrides that describe a converted checkpoint with the config `stored`."""
-    over = stored.get("over")
-    return {"over.format": 2} if isinstance(over, Mapping) and over.get("format") != 2 else {}
 
 
 def differences(queue: Any) -> list[str]:

@@ -343,7 +343,7 @@ class OverConfig(Keys):
     outlier_factor: Annotated[float, Field(ge=1)] = 10.0
     """A pseudo-gradient is excluded if its norm exceeds that of recent rounds by this factor."""
     format: Literal[1, 2] = 2
-    """The version of the round protocol; a resumed run keeps its version."""
+    """The version of the round protocol. Only stored runs have 1, and a resume converts them."""
 
 
 def _one_error(value: Any, validate: Callable[[Any], Any]) -> Any:

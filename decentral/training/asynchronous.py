@@ -350,7 +350,7 @@ class StackedReplicas(AsynchronousReplica):
 
         A "meet" event stores the difference of their models. A "part" event averages with it.
         """
-        _, worker, other, time, _ = event
+        _, worker, other, time = event
         own = self._local_models[worker]
         if event.kind == "meet":
             pair = self.message(own), self.message(self._local_models[other])

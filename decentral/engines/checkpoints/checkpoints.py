@@ -20,12 +20,13 @@ the resume, because going back would repeat steps, and later delete an intact ch
 
 import json
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from decentral.compat import simulated_sites
 from decentral.compat.checkpoints import Origin, convert
 from decentral.config.schema import CheckpointConfig
 from decentral.engines.coordinator.coordinator import Coordinator
@@ -235,6 +236,17 @@ class Checkpoints:
             raise StorageError(NO_STATE)
         state = {key: content[key] for key in content.keys() - {"format", "version", "config"}}
         return Checkpoint(folder, files, content["config"], state, origin, run)
+
+
+def with_current_sites(
+    state: dict[str, Any], storage: Storage, folder: str, files: Mapping[str, Written]
+) -> dict[str, Any]:
+    """Return the simulator's `state` from the checkpoint `folder`, with sites in today's form."""
+
+    def read_queue() -> dict[str, Any]:
+        return _json(storage.read(f"{folder}/{COORDINATOR}", files[COORDINATOR]))["queue"]
+
+    return simulated_sites.workers_state(state, read_queue)
 
 
 def folder_of(step: int) -> str:

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from decentral.algorithms.selection import choose_algorithm
-from decentral.compat import clipping, data
+from decentral.compat import clipping
 from decentral.compat.runs import is_same_object_name
 from decentral.config.changes import (
     adjustable_values,
@@ -282,7 +282,6 @@ def _resumed_from(
     config = _with_stored_epoch(before, config, Epoch(**newest.state["progress"]["epoch"]))
     config = with_stored_keys(before, config, _initial_workers(newest, before))
     changes = newest.origin.added_keys(config, lambda: bool(earlier_links(config)))
-    changes |= data.kept_rounds(stored)
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
     changes |= _kept_ddp_warmup(before, config)
     if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from decentral.engines.checkpoints.checkpoints import with_current_sites
 from decentral.engines.checkpoints.state_files import (
     CHANGED,
     apply_state,
@@ -317,7 +318,10 @@ class Simulator(Engine):
         files: Mapping[str, Written],
         sources: Mapping[int, int],
     ) -> None:
-        apply_state(FILE, storage.load(folder, FILE, files), partial(self._load, sources))
+        def apply(state: dict[str, Any]) -> None:
+            self._load(sources, with_current_sites(state, storage, folder, files))
+
+        apply_state(FILE, storage.load(folder, FILE, files), apply)
 
     def _load(self, sources: Mapping[int, int], state: dict[str, Any]) -> None:
         """Load a checkpoint's `state`, keeping only the rows of the workers' `sources`."""
