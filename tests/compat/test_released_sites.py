@@ -1,7 +1,6 @@
 """Runs of simulated sites that earlier releases have stored. released/sites/make.py made them."""
 
 import copy
-import json
 from pathlib import Path
 
 import pytest
@@ -26,13 +25,13 @@ def assert_equal(found, right):
 
 @pytest.fixture
 def loaded(monkeypatch):
-    """Receives copies of the workers' tensors, as a resume has loaded them."""
+    """Receives the sites of a resume, and copies of their tensors as it has loaded them."""
     found = {}
     load = SiteReplicas.load_state_dict
 
     def load_and_copy(replicas, state):
         load(replicas, state)
-        sites = replicas.sites
+        found["sites"] = sites = replicas.sites
         found["x"] = replicas.x.clone()
         found["optimizers"] = copy.deepcopy(replicas.state_dict()["optimizers"])
         found["outer"] = copy.deepcopy([[r.fragment.state for r in s.rounds] for s in sites])
@@ -75,7 +74,7 @@ def test_a_run_of_format_1_keeps_its_tensors_and_its_open_steps(name, loaded, tm
     ],
 )
 def test_an_old_run_continues_with_a_last_round_and_says_so_once(
-    release, difference, name, tmp_path, capsys
+    release, difference, name, loaded, tmp_path, capsys
 ):
     run = stored_run(release, name, tmp_path)
     before = (run / "metrics.jsonl").read_text()
@@ -87,14 +86,11 @@ def test_an_old_run_continues_with_a_last_round_and_says_so_once(
     assert metrics.sim_time_s.is_monotonic_increasing
     assert metrics.rounds_closed.is_monotonic_increasing
     assert metrics.rounds_closed.iloc[-1] > metrics.rounds_closed.iloc[make.SAVED - 1]
-    if name == "diloco":  # in the other run, the last round lacks its quorum
-        state = torch.load(run / f"checkpoints/step-{STEPS + 1:08}/workers.pt")
-        _, parts = state["sites"][1]["parts"]
-        counted = []
-        for worker in range(4):
-            _, (_, current_round) = parts[f"{worker}/rounds/0"][1]["now"]
-            counted.append(json.loads(current_round["head"][1])["steps"])
-        assert max(counted) == 4 * (STEPS + 1)
+    # Every step is in the outer model, unless a late site lacks a quorum for its last step.
+    site = loaded["sites"][0]
+    open_steps = [each.unsent[0].steps + each.offered[0].steps for each in loaded["sites"]]
+    assert max(open_steps) <= 1
+    assert site.rounds[0].now.head.steps + sum(open_steps) == 4 * (STEPS + 1)
 
 
 def test_only_a_stored_run_may_have_format_1(tmp_path):
