@@ -9,11 +9,14 @@ from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 
 from decentral.compat import simulated_sites
+from decentral.compat.module_paths import FIRST_DIRICHLET
 
 State = dict[str, Any]
 # Formats 6 to 14 had these entries, for runs that kept the rules of an earlier release.
 _RULES = "serial_exchanges", "sends_early", "has_sorted_queue", "evaluates_epochs", "saves_epochs"
 _CHANGED_TYPES = "a float", "an integer"  # forms of options that releases 0.11 and 0.12 passed
+_OTHER_TYPES = "your functions may get their options as other types"
+_OTHER_SPLIT = "the Dirichlet split gives the workers other samples"
 
 
 class Origin(NamedTuple):
@@ -34,6 +37,11 @@ class Origin(NamedTuple):
         """Whether a finished run has got a checkpoint of its last step."""
         return self.format >= 7
 
+    @property
+    def trained_loss_modules(self) -> bool:
+        """Whether the parameters of a loss were part of the stored weights."""
+        return self.format >= 7
+
     def added_keys(self, config: Any, has_one_way_links: Callable[[], bool]) -> State:
         """Return the keys that today's `Config` needs to describe the stored run `config`.
 
@@ -43,8 +51,6 @@ class Origin(NamedTuple):
         task = config.task
         if self.format < 7 and task.name == "table" and task.options.get("file") is not None:
             keys["task.reading"] = 1 if self.format <= 4 else task.options.get("reading", 2)
-        if self.format < 7 and ":" in task.name:
-            keys["optimizer.train_loss_module"] = False
         if self.format < 9 and config.engine == "ray" and config.ray.processes_per_worker > 1:
             keys["ray.fragments_per_shard"] = True
         if self.format < 15 and config.over is not None:
@@ -65,11 +71,11 @@ class Origin(NamedTuple):
         differences = [*self.differences]
         partition = config.task.partition
         if self.format == 0 and partition is not None and partition.kind == "dirichlet":
-            differences.append("the Dirichlet split gives the workers other samples")
+            differences.append(_OTHER_SPLIT)
         if self.format < 8:
             differences.append("evaluations of a large model use fewer samples")
-        if self.format < 14 and ":" in config.task.name:
-            differences.append("your functions may get their options as other types")
+        if self.format < 14 and ":" in config.task.name and _OTHER_TYPES not in differences:
+            differences.append(_OTHER_TYPES)
         if self.version.startswith("0.13.") and config.algorithm.options.get("ddp_recipe"):
             differences.append("ddp_recipe counts only the workers that mix")
         return (
@@ -103,6 +109,10 @@ def _differences(content: State) -> tuple[str, ...]:
         differences.append("the simulated clock lets more exchanges overlap")
     if content["order"] is None or content["order"]["has_sorted_queue"]:
         differences.append("samples are dealt out in another order if workers leave or join")
+    if any(form in _CHANGED_TYPES for _, form in content["option_forms"]):
+        differences.append(_OTHER_TYPES)
+    if FIRST_DIRICHLET in repr(content["config"].get("task")):
+        differences.append(_OTHER_SPLIT)
     return tuple(differences)
 
 

@@ -17,6 +17,8 @@ OLDER = {
     "decentral.training.lr_schedules": "decentral.training.optim.lr_schedules",
     "decentral.training.optimizers": "decentral.training.optim.optimizers",
 }
+# The Dirichlet split of the first release, which releases up to 0.14 kept for its runs.
+FIRST_DIRICHLET = "dirichlet_5bfc166"
 
 
 def with_current_paths(stored: Any) -> Any:
@@ -25,7 +27,9 @@ def with_current_paths(stored: Any) -> Any:
         return {key: with_current_paths(value) for key, value in stored.items()}
     if isinstance(stored, list):
         return [with_current_paths(item) for item in stored]
-    return _translate(stored, STORED | OLDER) if isinstance(stored, str) else stored
+    if not isinstance(stored, str):
+        return stored
+    return "dirichlet" if stored == FIRST_DIRICHLET else _translate(stored, STORED | OLDER)
 
 
 def with_earlier_paths(text: str) -> str:

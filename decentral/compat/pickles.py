@@ -1,7 +1,8 @@
 """Lets `pickle.load` and `torch.load` find the classes that users' files of earlier releases name.
 
-These files hold a wrapped model with its hooks, a `Result` or a `Comparison`. A pickle names each
-class with its module, so `sys.modules` gets a stand-in for each of these modules that has moved.
+These files hold a wrapped model with its hooks, or a `Result` or a `Comparison` with the objects in
+its config. A pickle names each class with its module, so `sys.modules` gets a stand-in for each of
+these modules that has moved.
 """
 
 import sys
@@ -11,6 +12,13 @@ from typing import Any
 
 # The module that now has the classes of an earlier one. Both are relative to `decentral`.
 MOVED = {
+    "algorithms.adapt_then_combine": "algorithms.rules.adapt_then_combine",
+    "algorithms.compression": "network.codecs.compression",
+    "codecs.compression": "network.codecs.compression",
+    "codecs.quantization": "network.codecs.quantization",
+    "optim.lamb": "training.optim.lamb",
+    "optim.lion": "training.optim.lion",
+    "optim.muon": "training.optim.muon",
     "results.runs": "analysis.results.runs",
     "results.stored_sweep": "analysis.results.stored_sweep",
     "results.sweep_config": "analysis.results.sweep_config",
@@ -18,6 +26,7 @@ MOVED = {
     "sweeps.comparison": "analysis.sweeps.comparison",
     "sweeps.pick": "analysis.sweeps.pick",
     "sweeps.spec": "analysis.sweeps.spec",
+    "tasks.collation": "tasks.batches.collation",
     "tools.compare.comparison": "analysis.sweeps.comparison",
     "tools.compare.driver": "analysis.sweeps.comparison",
     "tools.compare.pick": "analysis.sweeps.pick",
@@ -44,7 +53,7 @@ DISCARDED = (
     "tools.report.tables",
     "tools.report.transient",
 )
-PACKAGES = "results", "sweeps", "tools", "tools.compare", "tools.report"
+PACKAGES = "codecs", "optim", "results", "sweeps", "tools", "tools.compare", "tools.report"
 
 
 def add_earlier_modules() -> None:

@@ -24,9 +24,6 @@ def with_earlier_defaults(config: Config) -> Config:
         return config
     for section, options in _omitted(config).items():
         config = with_options(config, section, options)
-    if (partition := config.task.partition) and partition.kind == "dirichlet_5bfc166":
-        partition = partition.model_copy(update={"kind": "dirichlet"})
-        config = with_options(config, "task", {"partition": partition})
     return config.model_copy(update={"dtype": config.dtype})
 
 

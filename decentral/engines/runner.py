@@ -158,7 +158,7 @@ def run(
             return _run_interruptibly(start, watcher, callbacks)
     if auto_resume:
         raise UserError("requires the run's directory; pass out=DIR", "auto_resume")
-    return execute(checked, None, watcher or default_watcher(), callbacks, warnings=warnings)
+    return execute(checked, None, _checked(watcher), callbacks, warnings=warnings)
 
 
 def resume(
@@ -194,6 +194,14 @@ def resume(
     )
 
 
+def _checked(watcher: Watcher | None) -> Watcher:
+    """Return `watcher`, or else the default one. Raise UserError if it has another class."""
+    if not isinstance(watcher, Watcher | None):
+        kind = type(watcher).__name__
+        raise UserError(f"must be a decentral.Watcher; got a {kind}. Subclass it", "watcher")
+    return watcher or default_watcher()
+
+
 def _run_interruptibly(
     start: Callable[[Watcher, Sequence[Callback]], Result],
     watcher: Watcher | None,
@@ -201,7 +209,7 @@ def _run_interruptibly(
 ) -> Result:
     """Call `start`. A signal stops the run with a checkpoint, and then reaches the caller."""
     check_callbacks(callbacks)
-    with Interruptible(watcher or default_watcher(), in_script=True) as guarded:
+    with Interruptible(_checked(watcher), in_script=True) as guarded:
         if callbacks:
             callbacks = [*callbacks, guarded.last_callback()]
         return start(guarded, callbacks)

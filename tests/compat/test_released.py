@@ -15,8 +15,9 @@ import decentral
 from decentral.algorithms import PRESETS
 from decentral.compat.runs import is_same_object_name
 from decentral.config.objects import name_of
+from tests.helpers.layered import as_format
 from tests.helpers.processes import run_on_ranks
-from tests.helpers.runs import contents
+from tests.helpers.runs import Diary, contents
 from tests.released.elastic import make as elastic
 from tests.released.machines import make as machines
 from tests.released.make import OPTIONS, SAVED, STEPS, WRAPPED, train, wrapped
@@ -231,3 +232,20 @@ def test_objects_match_the_names_that_0_5_stored():
     for model, is_same in (torch.nn.Linear(1, 1), True), (torch.nn.PReLU(), False):
         task = decentral.Task(model, lambda model, batch: 0, [namedtuple("P", "x y")(1.0, 1)])
         assert is_same_object_name(stored, name_of(task)) == is_same
+
+
+@pytest.mark.slow
+def test_a_run_with_the_first_dirichlet_split_continues_with_todays(quick, tmp_path):
+    config = quick | {"task": quick["task"] | {"partition": {"kind": "dirichlet", "alpha": 1.0}}}
+    decentral.run(config, steps=2, checkpoint={"every": 2}, out=tmp_path)
+    for file in tmp_path / "config.yaml", *tmp_path.glob("checkpoints/*/coordinator.json"):
+        file.write_text(file.read_text().replace("dirichlet", "dirichlet_5bfc166"))
+    as_format(tmp_path, 14)
+    watcher = Diary()
+    assert decentral.resume(tmp_path, steps=4, watcher=watcher).summary["final"]["step"] == 4
+    assert any("Dirichlet split gives the workers other samples" in each for each in watcher.said)
+
+
+def test_a_watcher_that_is_no_subclass_is_refused_before_the_run(quick):
+    with pytest.raises(decentral.UserError, match=r"must be a decentral\.Watcher"):
+        decentral.run(quick, watcher=object())

@@ -34,11 +34,11 @@ from decentral.config.storing import ObjectChanged, options_of, to_json, with_fo
 from decentral.engines.checkpoints import run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import FORMAT, Checkpoint, Checkpoints, NotResumable
 from decentral.engines.coordinator.progress import Epoch, RunProgress, in_batches_of
-from decentral.engines.experiment import Experiment, split_task
+from decentral.engines.experiment import Experiment, build, split_task
 from decentral.errors import UserError
 from decentral.records import data_files, run_directory
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.tasks.task import order_of
+from decentral.tasks.task import WithLoss, order_of
 from decentral.topology import read
 from decentral.training.optim.elastic_schedule import shortened_options
 from decentral.training.optim.lr_schedules import check_schedule, length_option, warmup_length
@@ -78,6 +78,10 @@ class Resumed(NamedTuple):
 
     def adopt(self, experiment: Experiment) -> Experiment:
         """Verify the rebuilt `experiment`, and return it with what the run has stored."""
+        has_loss_module = isinstance(experiment.task.model, WithLoss)
+        if has_loss_module and not self.checkpoint.origin.trained_loss_modules:
+            config = load(self.config, {"optimizer.train_loss_module": False})
+            experiment = build(config, resumes=True, count_workers=self.count_workers)
         self._check_workers(experiment)
         self._check_remaining_steps()
         with _as_not_resumable():
@@ -285,7 +289,7 @@ def _resumed_from(
     changes |= _kept_warmup(before, config) | _longer_schedule(before, config)
     changes |= _kept_ddp_warmup(before, config)
     if config.optimizer.train_loss_module and before.optimizer.train_loss_module is None:
-        changes.setdefault("optimizer.train_loss_module", True)  # this only confirms the default
+        changes["optimizer.train_loss_module"] = True  # this only confirms the default
     if changes:
         config = load(config, changes)
     if is_explicit and is_scaled_again and "optimizer.lr" in changed_values(before, config):
