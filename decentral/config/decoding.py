@@ -1,12 +1,17 @@
 """Decodes text, cells and numbers as editors and spreadsheets save them."""
 
+import codecs
 import csv
+import io
 import re
 from collections.abc import Iterable, Iterator
-from itertools import chain, islice, tee
+from functools import partial
+from typing import IO
 
+BLOCK = 2**20  # bytes that are decoded at a time
 LINE = re.compile(r".*\n|.+")
-QUOTED = re.compile(r'(?<![^\s,;|])("[^"]*")+')  # a cell in quotation marks, with any separator
+# A whole cell in quotation marks, with any separator, or a quotation in one line (but not 5").
+QUOTED = re.compile(r'(?<![^\s,;|])("[^"]*")+(?![^\s,;|])|(?<!\d)"[^"\n]*"')
 NUMBER = re.compile(r"[+-]?(\d+([.,]\d*)?|[.,]\d+)(e[+-]?\d+)?", re.IGNORECASE)
 MAY_BE_THOUSANDS = re.compile(r"[+-]?[1-9]\d{0,2},\d{3}")
 
@@ -25,46 +30,62 @@ def check_commas(fields: Iterable[str]) -> None:
 
 def decode(content: bytes) -> str:
     """Decode a user's file, and normalise its line endings. Raise ValueError if it is not text."""
-    from bs4.dammit import EncodingDetector, UnicodeDammit  # slow to import
+    with as_text(io.BytesIO(content)) as text:
+        return text.read()
 
-    if not content:  # UnicodeDammit would log a warning
-        return ""
-    declared = EncodingDetector.find_declared_encoding(content)  # by an XML file
-    decoded = UnicodeDammit(content, user_encodings=["utf-8", declared or "utf-8", "windows-1252"])
-    text = decoded.unicode_markup
-    if text is None or decoded.contains_replacement_characters or "\0" in text:
-        raise ValueError(
-            "it has null characters or other bytes that are not text; save it as UTF-8"
-        )
-    return text.replace("\r\n", "\n").replace("\r", "\n")
+
+def as_text(file: IO[bytes]) -> IO[str]:
+    """Wrap a user's `file` in a stream of text, positioned after any byte order mark.
+
+    Line endings are normalised. Raise ValueError if the file is not text.
+    """
+    from bs4.dammit import EncodingDetector  # slow to import
+
+    start = file.read(1024).ljust(4)  # the detector needs four bytes
+    rest, marked = EncodingDetector.strip_byte_order_mark(start)
+    declared = EncodingDetector.find_declared_encoding(start)  # by an XML file
+    if declared and declared.startswith("utf"):  # it is stale if an editor saved the file again
+        declared = None
+    for encoding in filter(None, (marked, declared, "utf-8", "cp1252")):
+        file.seek(len(start) - len(rest))
+        if _is_text(file, encoding):
+            file.seek(len(start) - len(rest))
+            return io.TextIOWrapper(file, encoding)  # pyright: ignore[reportArgumentType]
+    raise ValueError("it has null characters or other bytes that are not text; save it as UTF-8")
+
+
+def _is_text(file: IO[bytes], encoding: str) -> bool:
+    """Return whether the rest of `file` is valid in `encoding`, and has no null characters."""
+    blocks = codecs.iterdecode(iter(partial(file.read, BLOCK), b""), encoding)
+    try:
+        return not any("\0" in block for block in blocks)
+    except (UnicodeError, LookupError):
+        return False
 
 
 def split_rows(text: str, separator: str, single: re.Pattern[str]) -> Iterator[str]:
     """Yield the rows of a CSV text. A row has several lines if a quoted cell has line breaks.
 
     A line that matches `single`, such as a comment, is a whole row despite any quotation marks.
+    A quotation mark opens a cell only if another one closes it at the end of a cell.
     """
-    lines = (match[0] for match in LINE.finditer(text))
-    for row in lines:
-        if '"' in row and not single.match(row):
-            for_parser, following = tee(lines)
-            _, line_count = _parse_row(chain([row], for_parser), separator)
-            row += "".join(islice(following, line_count - 1))
-        yield row.removesuffix("\n")
+    mark, padding = (r"[^\S\n]", "") if separator == " " else (re.escape(separator), " *")
+    cell = rf'(?:{padding}(?:"[^"]*")+{padding}(?={mark}|\n|\Z)|(?:(?!{mark}).)*)'
+    cells = re.compile(rf"{cell}(?:{mark}{cell})*\n?")
+    start = 0
+    while row := LINE.match(text, start):
+        if '"' in row[0] and not single.match(row[0]):
+            row = cells.match(text, start) or row
+        start = row.end()
+        yield row[0].removesuffix("\n")
 
 
 def split_cells(row: str, separator: str) -> list[str]:
     """Return the cells of a CSV row. The separator " " stands for any whitespace."""
-    cells, _ = _parse_row([row], separator)
-    return [cell.strip() for cell in cells]
-
-
-def _parse_row(lines: Iterable[str], separator: str) -> tuple[list[str], int]:
-    """Parse the first row in `lines`, and return its cells and its number of lines."""
     if separator == " ":
-        lines = (" ".join(line.split()) for line in lines)
-    reader = csv.reader(lines, delimiter=separator, skipinitialspace=True)
+        row = " ".join(row.split())
     try:
-        return next(reader), reader.line_num
+        cells = next(csv.reader([row], delimiter=separator, skipinitialspace=True))
     except csv.Error as error:
         raise ValueError(f"it is no table, or a quotation mark is not closed: {error}") from None
+    return [cell.strip() for cell in cells]

@@ -19,7 +19,6 @@ KNOWN_COLUMNS = {*UNITS, "mixing", "weight"}
 MAX_HEADER_ROW = 5  # the header may follow some title rows
 SAMPLE = 2**18  # characters from which `link_ends` detects the separator
 COMMENT = re.compile(r"\s*([#%]|sep=)")  # Excel declares its separator
-SINGLE_LINE = re.compile(COMMENT.pattern + r'|[^"]*(\{|\s#\s)')  # its quotes do not open a cell
 FAILED_FORMULA = re.compile(r"#(N/A|REF!|NAME\?|VALUE!|DIV/0!|NUM!|NULL!)")
 # How networkx writes NumPy's scalars, such as np.float64(0.5) and np.True_.
 NUMPY_SCALAR = re.compile(r"\bnp\.(?:(?:float\d+|u?int\d+|str_)\(([^()]*)\)|(True|False)_)")
@@ -245,8 +244,10 @@ def _rows(text: str, mark: str) -> Iterator[Row]:
     """Yield the rows of `text`, split at the separator `mark`. Skip comments and empty rows."""
     ends = "{#" if mark == " " else "{"  # outside quotation marks, these end the columns
     columns_pattern = re.compile(f'(?:[^"{ends}]+|"[^"]*")*')
+    # Quotation marks in a comment or among the attributes do not open a cell.
+    single = re.compile(f'{COMMENT.pattern}|(?:[^"{ends}]|"[^"]*")*[{ends}]')
     next_line = 1
-    for row in split_rows(text, mark, SINGLE_LINE):
+    for row in split_rows(text, mark, single):
         line = next_line
         next_line += row.count("\n") + 1
         if FAILED_FORMULA.search(row):
@@ -268,8 +269,9 @@ def _separator(text: str, spaces: bool) -> str:
 
     If `spaces` is true, a space is preferred when that splits each line into two names and numbers.
     """
-    lines = [line.partition("{")[0] for line in QUOTED.sub("text", text).split("\n")]
-    lines = [line for line in lines if line.strip() and not COMMENT.match(line)]
+    text = "\n".join(line for line in text.split("\n") if not COMMENT.match(line))
+    lines = [line.partition("{")[0] for line in QUOTED.sub('""', text).split("\n")]
+    lines = [line for line in lines if line.strip()]
     if spaces and all(map(_is_split_by_spaces, lines[1:] or lines)):
         return " "
     return next((mark for mark in "\t;," if 2 * sum(mark in li for li in lines) > len(lines)), " ")
@@ -278,7 +280,7 @@ def _separator(text: str, spaces: bool) -> str:
 def _is_split_by_spaces(line: str) -> bool:
     """Return whether whitespace alone splits `line` into two names and numbers."""
     first, *others = line.split()
-    if not others or first.endswith((",", ";")):
+    if not others or first.endswith((",", ";")) or re.search('"[,;]|[,;]"', line):
         return False
     return all(map(NUMBER.fullmatch, others[1:]))
 

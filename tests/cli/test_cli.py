@@ -503,3 +503,16 @@ def test_a_failed_worker_exits_with_1(capsys, place, monkeypatch):
     monkeypatch.setattr("decentral.engines.runner.execute", fail)
     said = call(capsys, "run", "good.yaml", code=1)
     assert said == "error: worker 2 [on node a] died at step 7\n"  # brackets are no markup
+
+
+def test_compare_reads_a_config_from_a_pipe(capsys, tmp_path):
+    output, given = os.pipe()
+    with open(given, "w") as pipe:
+        pipe.write(
+            "{task: {name: quadratic}, optimizer: {name: sgd, lr: 0.1}, workers: 2, steps: 2,"
+            " algorithm: {name: local_sgd, period: 1}, engine: sim, compare: {seeds: 1},"
+            " network: {compute_ms: 2}}"
+        )
+    with open(output):
+        said = call(capsys, "compare", f"/dev/fd/{output}", "--out", str(tmp_path), "--no-figures")
+    assert "written to" in said

@@ -4,6 +4,7 @@ import bz2
 import gzip
 import io
 import lzma
+import tracemalloc
 import zipfile
 
 import numpy as np
@@ -86,6 +87,9 @@ SAME = {
     .rename_axis("id")
     .to_csv(),
     "a quotation mark in a comment": '# in inches, "\n' + CSV,
+    "a quotation mark in a comment, and in a cell": '# a "raw export\n' + GERMAN[:-3] + '"-1"\n',
+    "a quotation mark in a title": 'Size in inch, "\n' + CSV,
+    "a quotation mark in a title, and in a cell": 'Size in inch, "\n' + CSV[:-3] + '"-1"\n',
     "a separator at the end": CSV.replace("\n", ",\n"),
     "with the index of pandas": FRAME.to_csv(),
     "with the row names of R": FRAME.to_csv(index_label=False),
@@ -548,3 +552,24 @@ def test_a_damaged_first_row_is_read_like_a_damaged_later_row(row):
     )
     assert first == later
     assert (first.skipped, first.names) == (1, ["ratio", "size", "label"])
+
+
+@pytest.mark.parametrize("cell", ['="a;b"', 'tags:"a;b"', '["a|b"]'])
+def test_a_quotation_within_a_cell_has_no_separator(cell, tmp_path):
+    (file := tmp_path / "x.csv").write_text("a,name,y\n" + f"0.5,{cell},1\n" * 4)
+    frame = table_files.read(str(file), "task.file", Hints()).frame
+    assert frame.to_numpy().tolist() == [[0.5, cell, 1]] * 4
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1252"])
+def test_a_file_is_not_held_in_memory(encoding, tmp_path):
+    text = "name,y €\r\n" + f"{'x' * 1000},1\r\n" * 20_000
+    (file := tmp_path / "x.csv").write_bytes(text.encode(encoding))
+    tracemalloc.start()
+    try:
+        frame = table_files.read(str(file), "task.file", Hints()).frame
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert ([*frame], len(frame)) == (["name", "y €"], 20_000)
+    assert peak < len(text)

@@ -1,9 +1,12 @@
 """Slips in tables of links: names that are written in two ways, and a column without a name."""
 
+import html
+
 import networkx as nx
 import pytest
 
 from decentral import topology as topologies
+from decentral.config.decoding import decode
 
 CITIES = "source,target\nBern,Zurich\nBasel,zurich \nBasel,Bern\n"
 
@@ -64,3 +67,48 @@ def test_the_advised_formats_keep_the_direction(suffix, tmp_path):
     ring = nx.cycle_graph(3, nx.DiGraph)
     getattr(nx, f"write_{suffix}")(ring, file := tmp_path / f"ring.{suffix}")
     assert {*topologies.read(file).to_directed().edges} == {*ring.edges}
+
+
+PORTLAND = '"Portland, OR",San Jose\n"Austin, TX",San Jose\n'
+TO_SAN_JOSE = [("Portland, OR", "San Jose"), ("Austin, TX", "San Jose")]
+
+
+@pytest.mark.parametrize(
+    ("name", "text", "links"),
+    [
+        (
+            "x.txt",
+            'a b\nb c\nc d\nd a #old "backup line\na c\nb d\n',
+            ["ab", "bc", "cd", "da", "ac", "bd"],
+        ),
+        ("x.txt", 'a b\nb c #rack 19 "\nc a\n', ["ab", "bc", "ca"]),
+        ("x.txt", 'a b #see "doc\nb c\nc d #end" x\nd a\n', ["ab", "bc", "cd", "da"]),
+        ("x.txt", '"a 1" b # the "old link\nb c\nc d\n', [("a 1", "b"), "bc", "cd"]),
+        ("x.txt", PORTLAND, TO_SAN_JOSE),
+        ("x.txt", "source,target\n" + PORTLAND, TO_SAN_JOSE),
+        ("x.txt", "a, b\nb, c\n", ["ab", "bc"]),
+        (
+            "x.csv",
+            '# a "raw export\nsource;target\na;b\nb;c\nc;d\nd;"e"\n',
+            ["ab", "bc", "cd", "de"],
+        ),
+    ],
+)
+def test_quotation_marks_in_names_and_comments(name, text, links, tmp_path):
+    (tmp_path / name).write_text(text)
+    graph = topologies.read(tmp_path / name)
+    named = nx.relabel_nodes(graph, dict(graph.nodes(data="label")))
+    assert {*map(frozenset, named.edges())} == {*map(frozenset, links)}
+
+
+@pytest.mark.parametrize(("encoding", "name"), [("GBK", "路"), ("ISO-2022-JP", "東京")])
+def test_xml_is_read_in_its_declared_encoding(encoding, name, tmp_path):
+    lines = nx.generate_graphml(nx.Graph([(name, "b")]))
+    text = f'<?xml version="1.0" encoding="{encoding}"?>' + html.unescape("".join(lines))
+    (file := tmp_path / "x.graphml").write_bytes(text.encode(encoding))
+    assert topologies.read(file).nodes[0]["label"] == name
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
+def test_a_byte_order_mark_alone_is_an_empty_text(encoding):
+    assert decode("".encode(encoding)) == ""

@@ -68,8 +68,10 @@ def compare(
     if ray is not None:
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
     assert config is not None
-    with muted():  # refuse an oversized sweep before the slow imports; `read_sweep` warns
-        override_sweep(open_config(config)[0], changes)
+    path = expand_home(config)
+    if path.is_file() or not path.exists():  # a pipe can be read only once
+        with muted():  # refuse an oversized sweep before the slow imports; `read_sweep` warns
+            override_sweep(open_config(config)[0], changes)
     with without_garbage_collection():
         from decentral.analysis.sweeps import driver, show_sweep
         from decentral.analysis.sweeps.places import OtherSweepError

@@ -24,7 +24,7 @@ from typing import IO, Any
 import numpy as np
 import pandas as pd
 
-from decentral.config.decoding import decode
+from decentral.config.decoding import as_text
 from decentral.errors import UserError
 from decentral.tasks.table_reader.text import SAMPLE, SPACES, Hints, Layout, layout_of
 from decentral.utils.imports import install_command
@@ -212,12 +212,13 @@ def _read_text(file: IO[bytes], table: Table, hints: Hints) -> Table:
 
     The format is detected. `hints` holds the user's CSV options.
     """
-    content = decode(file.read()).encode()  # both parsers read UTF-8
-    stream = io.BytesIO(content)
-    sample = (stream.read(SAMPLE) + stream.readline()).decode()
-    if _is_libsvm(sample):
-        return _read_libsvm(io.BytesIO(content), table)
-    return _read_csv(content, layout_of(sample, hints), table)
+    with as_text(file) as text:
+        start = text.tell()
+        sample = text.read(SAMPLE) + text.readline()
+        text.seek(start)
+        if _is_libsvm(sample):
+            return _read_libsvm(text, table)
+        return _read_csv(text, layout_of(sample, hints), table)
 
 
 def _is_libsvm(sample: str) -> bool:
@@ -227,20 +228,21 @@ def _is_libsvm(sample: str) -> bool:
     return 2 * sum(LIBSVM_LINE.match(line) is not None for line in lines) > len(lines)
 
 
-def _read_csv(content: bytes, layout: Layout, table: Table) -> Table:
-    """Return a copy of the empty `table`, filled with the rows of a CSV file in UTF-8."""
+def _read_csv(text: IO[str], layout: Layout, table: Table) -> Table:
+    """Return a copy of the empty `table`, filled with the rows of the CSV file `text`."""
     width = len(layout.names)
-    lines = content.count(b"\n") + (not content.endswith(b"\n"))
-    if len(content) > 2 * MAX_NUMBERS:  # a smaller file cannot exceed the limit
+    above = text.read(layout.start)  # `skiprows` would miss a quotation mark that follows a space
+    start = text.tell()
+    lines = above.count("\n") + sum(1 for _ in text)
+    if os.fstat(text.fileno()).st_size > 2 * MAX_NUMBERS:  # a smaller file cannot exceed the limit
         _check_numbers(lines, width)
-    stream = io.BytesIO(content)
-    stream.seek(layout.start)  # `skiprows` would miss a quotation mark that follows a space
+    text.seek(start)
     try:
         with warnings.catch_warnings():
             # Text in a column of numbers is reported later, with its line.
             warnings.simplefilter("ignore", pd.errors.DtypeWarning)
             frame = pd.read_csv(
-                stream,
+                text,
                 sep=r"\s+" if layout.separator == SPACES else layout.separator,
                 decimal=layout.decimal,
                 header=None,
@@ -253,9 +255,7 @@ def _read_csv(content: bytes, layout: Layout, table: Table) -> Table:
         reason = str(error).rpartition("C error: ")[2].strip()
         reason = re.sub(r"(?<=line |.row )\d+", lambda n: str(int(n[0]) + layout.skipped), reason)
         raise ValueError(f"{reason}; give all lines the same columns") from None
-    if (
-        layout.skipped + len(frame) < lines
-    ):  # cells have line breaks, so count as a spreadsheet does
+    if layout.skipped + len(frame) < lines:  # cells have line breaks; count as a spreadsheet does
         table = replace(table, row_word="row")
     names = [*layout.names, *[""] * frame.shape[1]][: max(width, frame.shape[1])]
     frame = frame.reindex(columns=range(len(names))) if frame.shape[1] < width else frame
@@ -274,11 +274,11 @@ def _read_csv(content: bytes, layout: Layout, table: Table) -> Table:
     return replace(table, frame=frame, decimal=layout.decimal, places=places, left_out=left_out)
 
 
-def _read_libsvm(file: IO[bytes], table: Table) -> Table:
+def _read_libsvm(text: IO[str], table: Table) -> Table:
     blocks, labels, queries = [], [], []
     rows = width = 0
     first = 1
-    while lines := file.readlines(BLOCK):
+    while lines := text.readlines(BLOCK):
         block, block_labels, block_queries = _parse_libsvm_lines(lines, first)
         rows += block.shape[0]
         width = max(width, block.shape[1])
@@ -301,7 +301,7 @@ def _read_libsvm(file: IO[bytes], table: Table) -> Table:
     return replace(table, frame=frame, row_word="sample", is_sparse=True)
 
 
-def _parse_libsvm_lines(lines: Sequence[bytes], first: int) -> tuple[Any, np.ndarray, np.ndarray]:
+def _parse_libsvm_lines(lines: Sequence[str], first: int) -> tuple[Any, np.ndarray, np.ndarray]:
     """Parse LIBSVM lines into (sparse features, labels, query IDs).
 
     `first` is the line number of `lines[0]` in the file, for error messages.
@@ -309,13 +309,13 @@ def _parse_libsvm_lines(lines: Sequence[bytes], first: int) -> tuple[Any, np.nda
     from sklearn.datasets import load_svmlight_file  # slow to import
 
     try:
-        content = io.BytesIO(b"".join(lines))
+        content = io.BytesIO("".join(lines).encode())
         return load_svmlight_file(content, zero_based=True, query_id=True)  # pyright: ignore
     except (ValueError, OverflowError) as error:
         if len(lines) == 1:
             raise ValueError(
                 f"line {first} must be a number and features in ascending order, such as"
-                f" '-1 3:0.5 7:1', but is {lines[0].decode().strip()!r:.80}"
+                f" '-1 3:0.5 7:1', but is {lines[0].strip()!r:.80}"
             ) from None
         half = len(lines) // 2  # bisect, because scikit-learn does not report the line
         _parse_libsvm_lines(lines[:half], first)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from decentral.config.decoding import NUMBER, QUOTED, check_commas, split_cells, split_rows
 from decentral.errors import UserError
 
-SAMPLE = 2**18  # bytes examined to detect the layout
+SAMPLE = 2**18  # characters examined to detect the layout
 SPACES = " "  # the separator of a file whose columns are separated by whitespace
 COMMENT = re.compile(r"#(?!N/A|[A-Z/0]+[!?])")  # excludes spreadsheet errors, such as #DIV/0!
 MISSING = ("", "?", "na", "n/a", "#n/a", "nan", "null")
@@ -38,7 +38,7 @@ class Layout(NamedTuple):
         separator: the field separator, or SPACES.
         decimal: the decimal mark.
         skipped: the number of rows above the first row of data.
-        start: the position of the first row of data, in bytes of UTF-8.
+        start: the position of the first row of data, in characters.
         names: the column names, or 1, 2, ... without a header. If the first is empty, that column
             names the rows.
         titles: the number of skipped rows that are neither empty nor the header.
@@ -109,7 +109,7 @@ def layout_of(sample: str, hints: Hints) -> Layout:
     has_commas = any("," in field and NUMBER.fullmatch(field) for field in fields)
     if has_commas:
         check_commas(fields)
-    start = sum(len(line.encode()) + 1 for line in lines[:first])
+    start = sum(len(line) + 1 for line in lines[:first])
     return Layout(separator, "," if has_commas else ".", first, start, names, titles)
 
 
@@ -194,8 +194,8 @@ def _separator(sample: str) -> str:
 
     Commas come last because numbers may contain them. The fallback is SPACES.
     """
-    lines = sample.split("\n")
-    filled = [line for line in QUOTED.sub("text", sample).split("\n") if line.strip()]
+    lines = [line for line in sample.split("\n") if not COMMENT.match(line)]
+    filled = [line for line in QUOTED.sub("text", "\n".join(lines)).split("\n") if line.strip()]
     for mark in "\t;|":
         if 2 * sum(mark in line for line in filled) > len(filled):
             # A tab may also be one of the blanks in a file that is aligned with spaces.
