@@ -1,14 +1,12 @@
 """Decodes text, cells and numbers as editors and spreadsheets save them."""
 
-import codecs
 import csv
 import io
 import re
 from collections.abc import Iterable, Iterator
-from functools import partial
 from typing import IO
 
-BLOCK = 2**20  # bytes that are decoded at a time
+BLOCK = 2**20  # bytes from which the encoding is chosen
 LINE = re.compile(r".*\n|.+")
 # A whole cell in quotation marks, with any separator, or a quotation in one line (but not 5").
 QUOTED = re.compile(r'(?<![^\s,;|])("[^"]*")+(?![^\s,;|])|(?<!\d)"[^"\n]*"')
@@ -39,28 +37,29 @@ def as_text(file: IO[bytes]) -> IO[str]:
 
     Line endings are normalised. Raise ValueError if the file is not text.
     """
-    from bs4.dammit import EncodingDetector  # slow to import
+    from bs4.dammit import EncodingDetector, UnicodeDammit  # slow to import
 
-    start = file.read(1024).ljust(4)  # the detector needs four bytes
-    rest, marked = EncodingDetector.strip_byte_order_mark(start)
-    declared = EncodingDetector.find_declared_encoding(start)  # by an XML file
-    if declared and declared.startswith("utf"):  # it is stale if an editor saved the file again
-        declared = None
-    for encoding in filter(None, (marked, declared, "utf-8", "cp1252")):
-        file.seek(len(start) - len(rest))
-        if _is_text(file, encoding):
-            file.seek(len(start) - len(rest))
-            return io.TextIOWrapper(file, encoding)  # pyright: ignore[reportArgumentType]
-    raise ValueError("it has null characters or other bytes that are not text; save it as UTF-8")
+    sample = _sample(file)
+    declared = EncodingDetector.find_declared_encoding(sample) or "utf"  # by an XML file
+    # A declared UTF is stale if an editor has saved the file again.
+    definite = [] if declared.startswith("utf") else [declared]
+    found = UnicodeDammit(sample, definite, user_encodings=["utf-8", "windows-1252"])
+    text = found.unicode_markup
+    if text is None or found.contains_replacement_characters or "\0" in text.rstrip("\0"):
+        raise ValueError(
+            "it has null characters or other bytes that are not text; save it as UTF-8"
+        )
+    file.seek(len(sample) - len(found.markup))
+    return io.TextIOWrapper(file, found.original_encoding)  # pyright: ignore[reportArgumentType]
 
 
-def _is_text(file: IO[bytes], encoding: str) -> bool:
-    """Return whether the rest of `file` is valid in `encoding`, and has no null characters."""
-    blocks = codecs.iterdecode(iter(partial(file.read, BLOCK), b""), encoding)
-    try:
-        return not any("\0" in block for block in blocks)
-    except (UnicodeError, LookupError):
-        return False
+def _sample(file: IO[bytes]) -> bytes:
+    """Return the first block of `file`, and the first one that is not ASCII, in whole lines."""
+    blocks = iter(lambda: file.read(BLOCK) + file.readline(BLOCK), b"")
+    sample = next(blocks, b"")
+    if sample.isascii():
+        sample += next((block for block in blocks if not block.isascii()), b"")
+    return sample + bytes(8 - len(sample) % 4)  # completes a line break of UTF-16 or UTF-32
 
 
 def split_rows(text: str, separator: str, single: re.Pattern[str]) -> Iterator[str]:

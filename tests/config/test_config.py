@@ -206,7 +206,7 @@ def test_a_file_must_hold_a_mapping(tmp_path, text, got):
     assert got in refused.value.message
 
 
-@pytest.mark.parametrize("content", [b"a: [1\n", b"\xff\xfe\x00", b"!!python/object:os.system {}"])
+@pytest.mark.parametrize("content", [b"a: [1\n", b"a\x00\x01b", b"!!python/object:os.system {}"])
 def test_what_is_not_plain_yaml_is_refused(tmp_path, content):
     (tmp_path / "bad.yaml").write_bytes(content)
     with pytest.raises(UserError, match=r"bad\.yaml is not YAML"):
