@@ -31,6 +31,7 @@ from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.experiment import build
 from decentral.network import copy_queue
 from decentral.network.averaging.encoded import average_in_stages
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.averaging.models import Models, QuantizedGossip, QuantizedMean
 from decentral.network.codecs import chunks
 from decentral.network.codecs import quantization_kernels as kernels
@@ -471,7 +472,9 @@ def launches_with_bits(rank):
         flag = torch.tensor(False, device="cuda")
         averages = [QuantizedGossip(4), QuantizedMean(4, False)]
         for step, average in enumerate(averages * 2):
-            models = Models(x, x * 0.9, {}, flag, tuple(shapes), None, comm, step, None, None)
+            models = Models(
+                x, x * 0.9, {}, flag, tuple(shapes), None, comm, step, None, None, ErrorFeedback()
+            )
             launches.count = 0
             with launches:
                 average.run(models)

@@ -265,7 +265,7 @@ def blank_state(replica: SynchronousReplica) -> dict[str, Any]:
     scalars, step counts and buffers keep their values, because a mean cannot restore integers, and
     does not reproduce constants exactly.
     """
-    state = replica.state_dict() | {"bytes_sent": 0, "overlap": {}}
+    state = replica.state_dict() | {"bytes_sent": 0, "overlap": {}, "errors": {}}
     kept = state.keys() & {"buffers", "ema_buffers", "counters", "parameter_steps"}
     return _without_values(state) | {name: state[name] for name in kept}
 

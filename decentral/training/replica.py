@@ -17,6 +17,7 @@ from torch import Tensor
 from decentral.errors import UserError
 from decentral.network.averaging.buffers import BufferAverages, with_change
 from decentral.network.averaging.encoded import start_change
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.averaging.models import ModelAverage, Models, make_equal_
 from decentral.network.averaging.overlap import Overlap
 from decentral.network.codecs.encoding import Compressor
@@ -134,6 +135,7 @@ class Replica:
         self.anchors_may_differ = True
         self.is_replaced = self.x.new_zeros(self.x.shape[:-1], dtype=torch.bool)  # see `Models`
         self.quantizes = options.quantizes
+        self.errors = ErrorFeedback()
         self.lr_of_all: float | None = None  # set while workers may have different rates
         self._local_optimizer = optimizer
         self._started: PendingAverage | None = None  # from `local_step` until `average`
@@ -305,6 +307,7 @@ class Replica:
             self.step,
             self.key,
             self.start_exact,
+            self.errors,
         )
 
     def start_average(self) -> Callable[[], None]:

@@ -150,6 +150,7 @@ class SynchronousReplica(Replica):
         self.in_flight.clear()
         self._started = None
         self.anchors_may_differ = True
+        self.errors.clear()
         if self.overlap is not None:
             self.overlap.clear()
 
@@ -231,6 +232,8 @@ class SynchronousReplica(Replica):
         self._repair(self)
         if has_averaged or self.ends_warmup(step):
             self._set_anchor()
+        if self.ends_warmup(step):  # these errors are gradients, and later ones are not
+            self.errors.clear()
 
     @contextmanager
     def following_recipe(self, step: int) -> Iterator[None]:
@@ -387,6 +390,8 @@ class SynchronousReplica(Replica):
         }
         if self.overlap is not None:
             state["overlap"] = self.overlap.state_dict(self.x)
+        if errors := self.errors.state_dict():
+            state["errors"] = errors
         if self.weighting is not None:
             state["step"] = self.step  # determines which workers are drawn
         if self._local_optimizer.steps_taken is not None:
@@ -418,6 +423,7 @@ class SynchronousReplica(Replica):
             self.overlap.load_state_dict(state["overlap"], self.x)
         self.step = state.get("step", self.step)
         device = self.x.device
+        self.errors.load_state_dict(state.get("errors", {}), device)
         self.state = {name: t.to(device, copy=True) for name, t in state["state"].items()}
         load_optimizer(self.optimizer, state["optimizer"])
         self.parameter_steps.load_state_dict(state.get("parameter_steps", {}))
@@ -447,6 +453,7 @@ class SynchronousReplica(Replica):
         if self.scaling is not None:  # as in DDP, all skip the update if one worker has overflowed
             self.mean_(share := self.scaling.overflowed.unsqueeze(-1).float())
             self.scaling.overflowed = share.squeeze(-1) > 0
+            self.errors.clear_if(self.scaling.overflowed.any())
         self.has_mean_gradient = False
 
     def _start_average(

@@ -7,9 +7,11 @@ from decentral.network.averaging.encoded import (
     finite_means,
     is_unsound,
     marked_,
+    means_with_feedback,
 )
 from decentral.network.codecs.chunks import model_encoding
-from decentral.network.codecs.quantization import MessageBits
+from decentral.network.codecs.encoding import Encoding
+from decentral.network.codecs.quantization import MessageBits, has_feedback
 from decentral.training.replica import Replica
 from decentral.training.rule import StepRule
 
@@ -42,8 +44,8 @@ class QuantizedParallel(Parallel):
 
         x^{k+1} = x^k - gamma * (1/n) sum_j Q(g_j(x^k))
 
-    With more than two workers, the mean is quantized again before it is sent back. Q is nearly
-    unbiased (quantization.py), so there is no error feedback, and the rule has no state.
+    With more than two workers, the mean is quantized again before it is sent back. With 1 or 2
+    bits, both stages use error feedback (error_feedback.py). With more, Q is nearly unbiased.
     """
 
     equation = "x <- x - gamma (1/n) sum_j Q(g_j(x))"
@@ -60,8 +62,18 @@ class QuantizedParallel(Parallel):
         if comm.n == 1 or not gradient.numel():
             return
         replica.weigh_(gradient)
+
+        def encode(encoding: Encoding) -> Tensor:
+            return marked_(encoding.encode(gradient), is_unsound(gradient), NOT_FINITE)
+
+        means = None
+        if has_feedback(self.bits):
+            contracting = model_encoding(self.bits, replica.shapes, False, gradient, comm.n)
+            means = means_with_feedback(contracting, encode, comm, replica.step, replica.errors)
         encoding = model_encoding(self.bits, replica.shapes, True, gradient, comm.n)
-        message = marked_(encoding.encode(gradient), is_unsound(gradient), NOT_FINITE)
-        means = finite_means(encoding, message, comm, replica.step)
+        if means is None:
+            means = finite_means(encoding, encode(encoding), comm, replica.step)
         if comm.failure is None:
             encoding.write(means, gradient)
+            if has_feedback(self.bits):
+                replica.errors.check_gradient(gradient)

@@ -13,6 +13,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import PeerError
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.encoding import (
     Codec,
     Compressor,
@@ -97,14 +98,18 @@ def mean_stages(
     return Stages(messages, start, None if encoding.pieces is None else reduce)
 
 
-def average_in_stages(flat: Tensor, parts: Sequence[Codec], comm: Exchanges) -> Iterator[None]:
+def average_in_stages(
+    flat: Tensor, parts: Sequence[Codec], comm: Exchanges, errors: ErrorFeedback | None = None
+) -> Iterator[None]:
     """Replace the `parts` of `flat`, [..., D], by their encoded mean, unless an exchange fails.
 
     This generator yields after it has started each stage, so that the caller can compute.
     """
-    encoding = encoding_for_mean(parts, comm.n)
-    reduce = partial(encoding.reduce, mean=ordered_mean)
-    stages = mean_stages(encoding, [encoding.encode(flat)], comm, reduce).send(0)
+    encoding = first = second = encoding_for_mean(parts, comm.n)
+    if errors is not None:
+        first, second = errors.feeding(encoding, "own"), errors.feeding(encoding, "mean")
+    reduce = partial(second.reduce, mean=ordered_mean)
+    stages = mean_stages(encoding, [first.encode(flat)], comm, reduce).send(0)
     yield
     stages.advance().send(0)
     yield
@@ -125,6 +130,41 @@ def finite_means(
         step
     )
     return encoding.means(received, ordered_mean if encoding.pieces else mean(received))
+
+
+def means_with_feedback(
+    encoding: Encoding,
+    encode: Callable[[Encoding], Tensor],
+    comm: Comm,
+    step: int,
+    errors: ErrorFeedback,
+    weights: Tensor | None = None,
+) -> Iterator[Tensor] | None:
+    """Average the messages that `encode` returns, with error feedback. Yield each part's mean.
+
+    If a worker sends a marker, or the exchange fails, all drop their `errors` and return None.
+    The caller then takes the mean without error feedback, as it does while `errors` are paused.
+    """
+    if errors.is_paused:
+        return None
+    mean = weighted_mean(comm, weights, masks=False)
+    reduce = partial(keeping_marker, partial(errors.feeding(encoding, "mean").reduce, mean=mean))
+    message = encode(errors.feeding(encoding, "own"))
+    received = mean_stages(encoding, [message], comm, reduce).run(step)
+    if comm.failure is not None or _any_marker(received):
+        errors.clear()
+        return None
+    errors.finish()
+    return encoding.means(received, mean)
+
+
+def keeping_marker(reduce: Callable[[Tensor], Tensor], received: Tensor) -> Tensor:
+    """Return `reduce(received)`, or the marker NOT_FINITE if any of `received` is a marker."""
+    return marked_(reduce(received), _any_marker(received), NOT_FINITE)
+
+
+def _any_marker(messages: Tensor) -> Tensor:
+    return (has_marker(messages, NOT_FINITE) | has_marker(messages, REPLACED)).any()
 
 
 def weighted_mean(comm: Comm, weights: Tensor | None, masks: bool) -> Mean:

@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import accumulate, chain
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -21,14 +22,15 @@ from decentral.network.averaging.encoded import (
     Stages,
     has_marker,
     is_unsound,
+    keeping_marker,
     marked_,
     mean_stages,
     weighted_mean,
 )
-from decentral.network.averaging.models import Models, QuantizedGossip
+from decentral.network.averaging.models import Models, QuantizedGossip, add_to_anchor_
 from decentral.network.codecs.chunks import Chunk, model_encoding, split_model
 from decentral.network.codecs.encoding import Encoding, count_pieces, ordered_mean
-from decentral.network.codecs.quantization import MessageBits
+from decentral.network.codecs.quantization import MessageBits, has_feedback
 from decentral.network.collectives import DirectExchange
 from decentral.network.gossip import NeighbourExchange
 from decentral.network.peer import PeerComm
@@ -75,6 +77,7 @@ class _Parts:
         scratch: The memory of a gradient whose range may be overwritten once it is encoded.
 
     Attributes:
+        errors: The error feedback of a mean that has it.
         memory: Holds the messages.
         encodings: The encoding of each part, by the start of its range.
         whole: The encoding of the messages that `join` returns.
@@ -88,7 +91,9 @@ class _Parts:
         workers: int,
         scratch: Tensor | None,
     ):
-        x, unbiased = models.x, workers > 1
+        x = models.x
+        self.errors = models.errors if workers > 1 and has_feedback(bits) else None
+        unbiased = workers > 1 and self.errors is None
         self.memory = _MessageMemory(scratch, x)
         self._x, self._anchor, self._pieces = x, models.anchor, count_pieces(workers)
         self.whole = model_encoding(bits, models.shapes, unbiased, x)
@@ -101,9 +106,14 @@ class _Parts:
             self.encodings[start] = model_encoding(bits, shapes, unbiased, x, workers, start)
             self._chunks.append(split_model(bits, shapes, unbiased, start))
 
+    def encoding(self, place: slice, stage: Literal["own", "mean"]) -> Encoding:
+        """Return the encoding of the range `place` in one `stage` of the exchange."""
+        encoding = self.encodings[place.start]
+        return encoding if self.errors is None else self.errors.feeding(encoding, stage)
+
     def encode(self, place: slice) -> Tensor:
         """Return the message for the range `place`."""
-        encoding = self.encodings[place.start]
+        encoding = self.encoding(place, "own")
         values = (encoding.read(chunk, self._x) for chunk in encoding.parts)
         if self._anchor.numel():
             pairs = zip(values, encoding.parts, strict=True)
@@ -200,9 +210,9 @@ class MeanInParts:
 
         This order keeps the link busy while the worker waits for the previous part.
         """
-        encoding, step = self._parts.encodings[place.start], self._models.step
+        encoding, step = self._parts.encoding(place, "mean"), self._models.step
         reduce = partial(encoding.reduce, mean=ordered_mean)
-        reduce = reduce if place.start else partial(_keeping_marker, reduce)
+        reduce = reduce if place.start else partial(keeping_marker, reduce)
         stages = mean_stages(encoding, [self._parts.encode(place)], self._exchange, reduce)
         self._stages.append(stages.send(step))
         if len(self._stages) > 1:
@@ -215,23 +225,29 @@ class MeanInParts:
         received = [stages() for stages in self._stages]
         self._stages.clear()
         if not self._exchange.confirm(models.step):
+            models.errors.clear()
             return
         if has_marker(received[-1], NOT_FINITE).any():
-            self._average_whole()
+            if self._parts.errors is not None:  # the simulator sends twice too
+                self._count()
+            models.errors.clear()
+            with models.errors.paused():
+                self._average_whole()
             return
         self._count()
+        models.errors.finish()
         message = self._parts.join(received)
         del received
         if count_pieces(self._exchange.n) > 1:
             means = whole.decode(message)
         else:
             means = whole.means(message, weighted_mean(models.comm, None, masks=False))
-        if not models.anchor.numel():
+        if models.anchor.numel():
+            add_to_anchor_(models, whole, means)
+        else:
             whole.write(means, models.x)
-            return
-        for chunk, mean in zip(whole.parts, means, strict=True):
-            chunk.write(whole.read(chunk, models.anchor) + mean, models.anchor)
-        models.x.copy_(models.anchor)
+            if self._parts.errors is not None:
+                self._parts.errors.check_gradient(models.x)
 
     def _count(self) -> None:
         """Count the traffic as the simulator does. The parts have a little more padding."""
@@ -239,8 +255,3 @@ class MeanInParts:
         encoding = model_encoding(self._bits, models.shapes, True, models.x, self._exchange.n)
         for _ in range(1 if encoding.pieces is None else 2):
             self._exchange.count(encoding.message_shape[-1], models.step)
-
-
-def _keeping_marker(reduce: Callable[[Tensor], Tensor], received: Tensor) -> Tensor:
-    """Return `reduce(received)`, or the marker NOT_FINITE if any of `received` is that marker."""
-    return marked_(reduce(received), has_marker(received, NOT_FINITE).any(), NOT_FINITE)

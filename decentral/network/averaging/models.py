@@ -17,7 +17,7 @@ workers see the marker in the next global average, and take an exact one instead
 """
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
 from operator import itemgetter
@@ -35,12 +35,14 @@ from decentral.network.averaging.encoded import (
     is_unsound,
     marked_,
     mean_stages,
+    means_with_feedback,
     weighted_mean,
 )
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.checksums import is_equal
 from decentral.network.codecs.chunks import model_encoding, split_model
 from decentral.network.codecs.encoding import Compressor, Encoding, Whole, encoding_for_mean
-from decentral.network.codecs.quantization import MessageBits
+from decentral.network.codecs.quantization import MessageBits, has_feedback
 from decentral.network.comm import Averaging, Comm, Mix, Pending, identity, is_finite, nbytes
 from decentral.network.gossip import block_size
 
@@ -61,6 +63,7 @@ class Models(NamedTuple):
     step: int
     key: Callable[[], Tensor]  # returns random bits for a codec
     start_exact: Callable[[Tensor, Averaging, int], Pending]  # an average without a codec
+    errors: ErrorFeedback  # of the last quantized global average
 
 
 class ModelAverage(ABC):
@@ -171,11 +174,25 @@ class QuantizedMean(ModelAverage):
     """A global average of quantized differences from the anchor.
 
     If it `is_late`, each worker keeps its newer steps and its quantization error. Otherwise all
-    workers adopt the new anchor, which discards that error, so the codec must be unbiased.
+    workers adopt the new anchor. With 1 or 2 bits, error feedback then adds the errors to the next
+    mean. With more bits they are discarded, so the codec must be unbiased.
     """
 
     bits: MessageBits
     is_late: bool
+
+    def run(self, models: Models) -> None:
+        comm, anchor = models.comm, models.anchor
+        if has_feedback(self.bits) and not self.is_late and comm.n > 1 and anchor.numel():
+            encoding = self._encoding(models, unbiased=False)
+            encode = partial(_encode_difference, models)
+            means = means_with_feedback(
+                encoding, encode, comm, models.step, models.errors, models.weights
+            )
+            if means is not None:
+                add_to_anchor_(models, encoding, means)
+                return
+        super().run(models)
 
     def encode(self, models: Models) -> Tensor:
         return _encode_difference(models, self._encoding(models, unbiased=not self.is_late))
@@ -187,9 +204,15 @@ class QuantizedMean(ModelAverage):
 
     def _reduce(self, models: Models, received: Tensor) -> Tensor:
         masks, is_exact = _any(has_marker(received, NOT_FINITE), has_marker(received, REPLACED))
+        mean = weighted_mean(models.comm, models.weights, masks)
+        if self.is_late and has_feedback(self.bits) and not (masks or is_exact):
+            encoding = models.errors.feeding(self._encoding(models, unbiased=False), "mean")
+            message = encoding.reduce(received, mean)
+            models.errors.finish()
+            return message
+        models.errors.clear()
         if is_exact:
             return torch.full_like(received[..., 0, :], REPLACED)
-        mean = weighted_mean(models.comm, models.weights, masks)
         return self._encoding(models).reduce(received, mean)
 
     def apply(self, models: Models, sent: Tensor, received: Tensor) -> None:
@@ -214,6 +237,13 @@ class QuantizedMean(ModelAverage):
 
     def _encoding(self, models: Models, unbiased: bool = True) -> Encoding:
         return model_encoding(self.bits, models.shapes, unbiased, models.x, models.comm.n)
+
+
+def add_to_anchor_(models: Models, encoding: Encoding, means: Iterable[Tensor]) -> None:
+    """Add the decoded mean of each part to the anchor, and make that the model."""
+    for part, mean in zip(encoding.parts, means, strict=True):
+        part.write(encoding.read(part, models.anchor) + mean, models.anchor)
+    models.x.copy_(models.anchor)
 
 
 def mean_model(models: Models, bits: MessageBits, step: int) -> Tensor:

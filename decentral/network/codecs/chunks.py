@@ -20,7 +20,13 @@ from decentral.network.codecs.encoding import (
     encoding_for_mean,
     ordered_mean,
 )
-from decentral.network.codecs.quantization import BFLOAT16_BITS, MessageBits, Quantizer, round_up
+from decentral.network.codecs.quantization import (
+    BFLOAT16_BITS,
+    MessageBits,
+    Quantizer,
+    has_feedback,
+    round_up,
+)
 
 # Biases and the gains of norms are a tiny part of a model, and their numbers differ widely in size.
 # They are sent in bfloat16. A longer vector is quantized, like one row of a matrix.
@@ -75,6 +81,11 @@ class Chunk:
         self.groups = 0
         self._rows: list[_Rows] = []
         self._sizes: list[int] = []  # of each entry of `_rows`, with its padding
+
+    @property
+    def start(self) -> int:
+        """The position of its first row in the flat gradient."""
+        return self._rows[0].start
 
     def add(self, rows: _Rows) -> None:
         """Append `rows` to the chunk, each padded to a multiple of the codec's group size."""
@@ -206,22 +217,25 @@ def merge_chunks(chunks: tuple[Chunk, ...], pieces: int, device: torch.device) -
 
 @lru_cache(maxsize=1024)
 def split_into_chunks(
-    shapes: tuple[tuple[int, ...], ...], bits: MessageBits, is_cpu: bool = True
+    shapes: tuple[tuple[int, ...], ...],
+    bits: MessageBits,
+    is_cpu: bool = True,
+    unbiased: bool = True,
 ) -> tuple[Chunk, ...]:
     """Divide a flat gradient into chunks: sets of rows that one codec encodes together.
 
     `shapes` lists the gradient's tensors in order. `bits` is the number of bits per quantized
     value. `is_cpu` selects smaller chunks, which fit into a CPU's cache.
     """
-    return _split(shapes, bits, CPU_CHUNK_SIZE if is_cpu else GPU_CHUNK_SIZE, unbiased=True)
+    return _split(shapes, bits, CPU_CHUNK_SIZE if is_cpu else GPU_CHUNK_SIZE, unbiased)
 
 
 @lru_cache(maxsize=1024)
 def split_into_messages(
     shapes: tuple[tuple[int, ...], ...], bits: MessageBits, is_cpu: bool
 ) -> list[list[Chunk]]:
-    """Return the chunks of `split_into_chunks`, grouped so that small chunks share a message."""
-    chunks = split_into_chunks(shapes, bits, is_cpu)
+    """Return the chunks of the hook's mean, grouped so that small chunks share a message."""
+    chunks = split_into_chunks(shapes, bits, is_cpu, unbiased=not has_feedback(bits))
     large = [[chunk] for chunk in chunks if chunk.piece_bytes(1) >= MIN_MESSAGE_BYTES]
     small = [chunk for chunk in chunks if chunk.piece_bytes(1) < MIN_MESSAGE_BYTES]
     return [*large, small] if small else large

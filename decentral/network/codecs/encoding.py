@@ -120,10 +120,13 @@ class Encoding(NamedTuple):
     With `pieces`, the number of workers, a message is [..., pieces, B], and a mean has two stages.
     First worker j receives and averages piece j of all messages. Then it sends the encoded mean to
     everyone. So no worker sends more than two messages' size, and all decode the same bytes.
+
+    `encoder` encodes the values of one part. Error feedback replaces it.
     """
 
     parts: Sequence[Codec]
     pieces: int | None = None
+    encoder: Callable[[Codec, Tensor], Tensor] = lambda part, values: part.encode(values)
 
     @property
     def message_shape(self) -> tuple[int, ...]:
@@ -149,7 +152,7 @@ class Encoding(NamedTuple):
         if out is None:
             return self._encode(values)
         for (part, place), each in zip(self._places(), values, strict=True):
-            out[..., place] = part.encode(each)
+            out[..., place] = self.encoder(part, each)
         return out
 
     def decode(self, message: Tensor) -> Iterator[Tensor]:
@@ -176,7 +179,7 @@ class Encoding(NamedTuple):
 
     def _encode(self, values: Iterable[Tensor]) -> Tensor:
         pairs = zip(self.parts, values, strict=True)
-        return concatenate([part.encode(each) for part, each in pairs])
+        return concatenate([self.encoder(part, each) for part, each in pairs])
 
     def _decode(self, messages: Tensor) -> Iterator[Tensor]:
         return (decode(messages) for decode in self.decoders())

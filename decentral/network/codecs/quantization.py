@@ -7,8 +7,8 @@ Hadamard matrix H that mixes each block of up to 32 numbers:
     q    = floor(y / step) + 1/2            clamped to 2^bits levels
     Q(x) = scale * s * H^T q                scale = |x|^2 / <y, q>
 
-The rotation and this scale make Q(x) a nearly unbiased estimate of x, so it needs no error
-feedback. The idea is that of DRIVE and EDEN (Vargaftik et al., arXiv 2105.08339 and 2108.08842).
+The rotation and this scale make Q(x) a nearly unbiased estimate of x, as in DRIVE and EDEN
+(Vargaftik et al., arXiv 2105.08339 and 2108.08842). Error feedback needs a smaller scale.
 
 A group is encoded as one *record*: its levels, the scale in bfloat16, and one byte that selects the
 signs. That byte comes from the lowest bits of |x|. So the codec has no state, and a record does not
@@ -31,6 +31,7 @@ Bits = Literal[1, 2, 4, 8]
 BITS: tuple[Bits, ...] = get_args(Bits)
 MessageBits = Literal[1, 2, 4, 8, 16]  # the option `bits` of a method
 BFLOAT16_BITS: Final = 16  # chunks.py then rounds to bfloat16, instead of using this codec
+MAX_FEEDBACK_BITS = 2  # with more, the error is too small to pay for its memory and time
 
 # Numbers that are rotated together. 16 are a tenth faster than 32, but leave more bias.
 BLOCK_SIZES = (32, 16, 8)
@@ -119,6 +120,11 @@ class Quantizer(NamedTuple):
         return norm, norms.amax(dim=-1, keepdim=True) / self.block_size**0.5
 
 
+def has_feedback(bits: int) -> bool:
+    """Return whether global means with these `bits` use error feedback, and a contracting codec."""
+    return bits <= MAX_FEEDBACK_BITS
+
+
 def is_worth_compiling(size: int, steps: int | None = None) -> bool:
     """Return whether to compile for `size` numbers in each of `steps` steps (None: unknown)."""
     return size >= MIN_COMPILED_SIZE and (steps is None or size * steps >= MIN_COMPILED_TOTAL)
@@ -136,14 +142,14 @@ def compile_codec(
     Args:
         bits: Bits for each number.
         device: The device of the tensors to encode.
-        contracting: Whether to compile for `unbiased=False` too.
+        contracting: Whether to compile for `unbiased=False` too, as error feedback always does.
         pairs: Whether to compile `decode_mean` for two messages instead of `decode`.
     """
     # Dimensions of equal size in this example would have to be equal in all later calls.
     example = torch.ones(4099, 5 * BLOCK_SIZES[0], dtype=torch.float32, device=device)
     try:
         with compiling(f"the {bits}-bit codec"):
-            for unbiased in (True, False) if contracting else (True,):
+            for unbiased in (True, False) if contracting or has_feedback(bits) else (True,):
                 codec = Quantizer(bits, example.shape[1], BLOCK_SIZES[0], unbiased)
                 records = codec.encode(example)
                 codec.decode_mean(*[records.clone() for _ in range(2 if pairs else 1)])

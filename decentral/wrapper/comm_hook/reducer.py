@@ -19,8 +19,9 @@ from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
 from decentral.network.averaging.encoded import average_in_stages
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import split_into_messages
-from decentral.network.codecs.quantization import Bits
+from decentral.network.codecs.quantization import Bits, has_feedback
 from decentral.wrapper.comm_hook.exact_parts import EarlierMeans, find_pruned, start_keeping_zeros
 from decentral.wrapper.comm_hook.exchanges import LocalExchanges, MachineExchanges
 
@@ -56,6 +57,8 @@ class Reducer:
             if parameter.requires_grad and name not in ddp.parameters_to_ignore
         ]
         self._pruned: set[Tensor] | None = None  # found in the first backward pass
+        # By the ids of a bucket's parameters, because DDP builds its buckets twice.
+        self._errors: dict[tuple[int, ...], ErrorFeedback] = {}
         self._weight = 1.0  # of this machine, relative to the average machine
         self._machines = 1
         self._buckets: list[_Bucket] = []
@@ -136,7 +139,11 @@ class Reducer:
                     bucket.corrections.insert(0, partial(gradient.add_, self._bases[parameter]))
         # Several messages, so that one is on the link while the next is encoded or decoded.
         messages = split_into_messages(shapes, self._bits, buffer.is_cpu)
-        bucket.means.extend(average_in_stages(buffer, each, self.exchanges) for each in messages)
+        errors = None
+        if has_feedback(self._bits):
+            errors = self._errors.setdefault(_ids(bucket), ErrorFeedback())
+        for chunks in messages:
+            bucket.means.append(average_in_stages(buffer, chunks, self.exchanges, errors))
         _advance(bucket.means)
 
     def _finish(self, local: LocalExchanges) -> None:
@@ -144,12 +151,17 @@ class Reducer:
         buckets, self._buckets = self._buckets, []
         if buckets:
             _advance(buckets[-1].means)
-        for buffer, _, means, corrections, future in buckets:
+        for bucket in buckets:
+            buffer, _, means, corrections, future = bucket
             _advance(means)
+            if (errors := self._errors.get(_ids(bucket))) is not None:
+                errors.check_gradient(buffer)
             for correct in corrections:
                 correct()
             local.broadcast_(buffer)
             future.set_result(buffer)  # DDP's stream waits for this stream when it uses the result
+        for earlier in self._errors.keys() - {*map(_ids, buckets)}:
+            del self._errors[earlier]
         if self._earlier_means is not None:
             self._earlier_means.finish_average({p for each in buckets for p in each.parameters})
         for base in self._bases.values():
@@ -162,6 +174,10 @@ def _advance(means: list[Iterator[None]]) -> None:
     """Run the next stage (send, average or write back) of each quantized average in `means`."""
     for mean in means:
         next(mean, None)
+
+
+def _ids(bucket: _Bucket) -> tuple[int, ...]:
+    return tuple(map(id, bucket.parameters))
 
 
 def _real_shape(parameter: Tensor) -> tuple[int, ...]:

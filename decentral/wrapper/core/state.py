@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from decentral.errors import UserError
-from decentral.network.averaging import overlap
+from decentral.network.averaging import error_feedback, overlap
 from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.model import UserModel, shaped_like
 from decentral.wrapper.core.position import has_begun, survives_rounding
@@ -204,6 +204,8 @@ def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel)
     unfinished = {name: replica.state.pop(name) for name in overlap.NAMES if name in replica.state}
     if replica.overlap is not None:
         replica.overlap.load_state_dict(unfinished, x)
+    names = [name for name in replica.state if name.startswith(error_feedback.PREFIX)]
+    replica.errors.load_state_dict({name: replica.state.pop(name) for name in names}, x.device)
     anchor = replica.state.pop(ANCHOR, replica.state.get("outer_model"))
     if anchor is not None and replica.anchor is not None:
         replica.anchor.copy_(anchor)

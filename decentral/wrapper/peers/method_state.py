@@ -147,11 +147,12 @@ class MethodState:
             remembered[ANCHOR] = replica.anchor
         if replica.overlap is not None:
             remembered |= replica.overlap.state_dict(replica.x)
+        remembered |= (errors := replica.errors.state_dict())
         progress = self.position.tensor(comm.n, comm.rank, comm.bytes_sent)
         states = by_parameter(remembered, progress, self._model)
         if not is_new:  # or torch.distributed.checkpoint would miss them in older files
             numbers = {} if self.pace is None else self.pace.numbers()
-            if replica.overlap is not None:
+            if replica.overlap is not None or errors:
                 numbers["settings"] = self._settings
             if self._first_workers != comm.n:
                 numbers["first_workers"] = self._first_workers

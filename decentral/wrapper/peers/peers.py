@@ -230,7 +230,9 @@ class Peers(Strategy):
         # `launch` deals out the batches, and compares those instead of the gradients.
         may_be_equal = self.gradients.may_be_equal or not self.has_one_group
         check_first_step(self.model, self.comm, may_be_equal)
+        errors = self.replica.errors.state_dict()  # of this step's mean gradient
         self._reset_method()
+        self.replica.errors.load_state_dict(errors, self.replica.x.device)
 
     def _take_step(self, loss: float | Tensor | None, tokens: float | Tensor) -> None:
         if loss is not None:

@@ -79,15 +79,32 @@ def by_hand(n, matrices, period, bits=None, overlap=False, outer_lr=1.0):
         groups = v.float().unflatten(-1, (ROWS, WIDTH))
         return codec.decode(codec.encode(groups)).flatten(-2) if bits else v
 
+    errors = {}
+
+    def with_feedback(u, stage):
+        u = u.float().unflatten(-1, (ROWS, WIDTH))
+        error = errors.get(stage, torch.zeros_like(u)).float()
+        is_kept = u.any(dim=-1, keepdim=True)
+        v = (u + is_kept * error).flatten(-2)
+        q = quantize(v, unbiased=False)
+        errors[stage] = (v - q).bfloat16().view_as(u)
+        return q
+
+    feeds = bits in (1, 2)
     anchor = Point().x.detach().double().flatten()
     x = anchor.repeat(n, 1)
     arrivals = {}
     for step in range(14):
         x = x - LR * (x - targets(n)) + arrivals.pop(step, 0)
         if (step + 1) % period == 0:
-            q = quantize(x - anchor, unbiased=not overlap)
+            if feeds and not overlap:
+                q = with_feedback(x - anchor, "own")
+            else:
+                q = quantize(x - anchor, unbiased=not overlap)
             mean = sum(q) * (1 / n)
-            mean = (quantize(mean, unbiased=True) if n > 2 else mean).double()
+            if n > 2:
+                mean = with_feedback(mean, "mean") if feeds else quantize(mean, unbiased=True)
+            mean = mean.double()
             anchor = anchor + outer_lr * mean
             if overlap:
                 arrivals[step + min(2, period)] = mean - q

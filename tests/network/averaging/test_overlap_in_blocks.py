@@ -24,7 +24,7 @@ def equals_the_whole_correction(rank, dtype, has_nan):
     average = comm.mix(sent, 0)
     expected = average if sent.isnan().any() else x.to(average.dtype) - sent + average
 
-    models = Models(x, x[:0], {}, torch.tensor(False), (x.shape,), None, comm, 1, None, None)
+    models = Models(x, x[:0], {}, torch.tensor(False), (x.shape,), None, comm, 1, None, None, None)
     gossip = ExactGossip()
     gossip.apply(models, sent, gossip.exchange(models, [sent]).run(1))
     return torch.equal(x, expected.to(dtype))

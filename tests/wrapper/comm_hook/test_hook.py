@@ -18,6 +18,7 @@ from decentral import UserError
 from decentral.config.reading import load
 from decentral.engines.experiment import build
 from decentral.network.averaging.encoded import average_in_stages
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import split_into_chunks
 from decentral.network.stacked import StackedComm
 from decentral.tasks.data import fetch
@@ -78,11 +79,15 @@ def local_gradient(model, *batches, scale=1.0, **options):
     return flat_gradient(alone)
 
 
-def simulated_mean(model, gradients, bits=2):
+def simulated_mean(model, gradients, bits=2, errors=None):
+    """Return the mean, with the `errors` of the earlier ones."""
     flat, shapes = torch.stack(gradients), tuple(p.shape for p in model.parameters())
     comm = StackedComm(len(flat), None, flat.dtype)
-    for _ in average_in_stages(flat, split_into_chunks(shapes, bits), comm):
+    errors = (errors or ErrorFeedback()) if bits <= 2 else None
+    for _ in average_in_stages(flat, split_into_chunks(shapes, bits, True, bits > 2), comm, errors):
         pass
+    if errors is not None:
+        errors.check_gradient(flat)
     return flat[0]
 
 
@@ -92,11 +97,15 @@ def check_steps(rank, dtype=torch.float32, bits=2, wrap=lambda ddp: ddp, **optio
     forward = wrap(DistributedDataParallel(model, **(SMALL_BUCKETS | options)))
     decentral.compress_gradients(forward, bits, machine=rank)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    errors = ErrorFeedback()
     for step in range(4):
+        if step == (2 if options.get("static_graph") else 1):  # DDP has rebuilt its buckets
+            errors = ErrorFeedback()
         gradients = [local_gradient(model, batch(step, other)) for other in ranks]
         optimizer.zero_grad()
         forward(batch(step, rank)).backward()
-        assert torch.equal(flat_gradient(model), simulated_mean(model, gradients, bits)), options
+        expected = simulated_mean(model, gradients, bits, errors)
+        assert torch.equal(flat_gradient(model), expected), (options, step)
         assert not torch.equal(flat_gradient(model), torch.stack(gradients).mean(dim=0))
         assert not model.embed.weight.grad[20:].any(), "these rows have no gradient"
         optimizer.step()
@@ -174,11 +183,12 @@ def test_no_sync_sends_nothing_and_the_sum_is_quantized_once():
 def with_unused(rank):
     model = net()
     ddp = hooked(model, find_unused_parameters=True)
+    errors = ErrorFeedback()
     for step, users in enumerate([{0}, set(), {1, 2}]):
         gradients = [local_gradient(model, batch(step, r), uses_side=r in users) for r in range(3)]
         model.zero_grad()
         ddp(batch(step, rank), uses_side=rank in users).backward()
-        assert torch.equal(flat_gradient(model), simulated_mean(model, gradients))
+        assert torch.equal(flat_gradient(model), simulated_mean(model, gradients, 2, errors))
         assert (model.side.weight.grad is None) == (not users)
 
 
@@ -222,13 +232,16 @@ def joining(rank, machines):
     ddp, optimizer = hooked(model, machine=machines[rank]), torch.optim.SGD(model.parameters(), 0.1)
     with ddp.join():
         for step in range(steps[rank]):
+            if step < 2:  # DDP rebuilds its buckets once
+                errors = ErrorFeedback()
             gradients = [
                 local_gradient(model, batch(step, r)) * (step < steps[r]) for r in range(3)
             ]
             optimizer.zero_grad()
             ddp(batch(step, rank)).backward()
             if len({*machines}) == 3:
-                assert torch.equal(flat_gradient(model), simulated_mean(model, gradients))
+                expected = simulated_mean(model, gradients, 2, errors)
+                assert torch.equal(flat_gradient(model), expected)
             optimizer.step()
     return flat_weights(model).tolist()
 
@@ -244,12 +257,16 @@ def on_machines(rank, machines):
     ddp = DistributedDataParallel(model, **SMALL_BUCKETS)
     compression = decentral.compress_gradients(ddp, machine=machines[rank])
     for step in range(3):
+        if step < 2:  # DDP rebuilds its buckets once
+            errors = ErrorFeedback()
         sums = dict.fromkeys(machines, 0)
         for other, name in enumerate(machines):
             sums[name] += local_gradient(model, batch(step, other)) * (len(sums) / len(machines))
         model.zero_grad()
         ddp(batch(step, rank)).backward()
-        expected = simulated_mean(model, [*sums.values()]) if len(sums) > 1 else sums["a"]
+        expected = (
+            simulated_mean(model, [*sums.values()], 2, errors) if len(sums) > 1 else sums["a"]
+        )
         torch.testing.assert_close(flat_gradient(model), expected, rtol=0, atol=1e-15)
     return compression.bytes_sent
 
@@ -308,8 +325,8 @@ def trained(rank, stop_after=None, zero=False):
             from torch.distributed.optim import ZeroRedundancyOptimizer  # warns when imported
 
             optimizer = ZeroRedundancyOptimizer(model.parameters(), torch.optim.Adam, **adam)
-            return model, hooked(model), optimizer
-        return model, hooked(model), torch.optim.Adam(model.parameters(), **adam)
+            return model, hooked(model, bits=4), optimizer
+        return model, hooked(model, bits=4), torch.optim.Adam(model.parameters(), **adam)
 
     model, ddp, optimizer = start()
     for step in range(6):
@@ -336,7 +353,7 @@ def like_a_run(rank, config, uses_hook):
     model = forward = task.model.double()
     optimizer = torch.optim.SGD(model.parameters(), 0.1, momentum=0.9)
     if uses_hook:
-        forward = hooked(model)
+        forward = hooked(model, find_unused_parameters=True)  # DDP then keeps its buckets
     else:
         optimizer = decentral.wrap(model, optimizer, "parallel_sgd", bits=2)
     for step in range(config["steps"]):

@@ -59,8 +59,8 @@ def result(model, compression):
     return nn.utils.parameters_to_vector(model.parameters()).tolist(), compression.bytes_sent
 
 
-def plain(rank):
-    return loop(DistributedDataParallel(Regression()))
+def plain(rank, finds_unused=False):
+    return loop(DistributedDataParallel(Regression(), find_unused_parameters=finds_unused))
 
 
 @pytest.fixture(scope="module")
@@ -110,7 +110,8 @@ def in_transformers(folder):
 
 
 @needs("transformers")
-def test_the_trainer_of_transformers_trains_as_a_plain_loop(expected, tmp_path):
+def test_the_trainer_of_transformers_trains_as_a_plain_loop(tmp_path):
+    expected = run_on_ranks(2, plain, True)
     assert run_on_ranks(2, with_accelerate, in_transformers, tmp_path) == expected
 
 

@@ -11,9 +11,15 @@ from decentral.cli.tools.plan.advice import Codec
 from decentral.cli.tools.profile.link import now
 from decentral.errors import PeerError
 from decentral.network.averaging.encoded import average_in_stages
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import encoded_size, split_into_chunks, split_into_messages
 from decentral.network.codecs.encoding import count_pieces
-from decentral.network.codecs.quantization import BITS, compile_codec, is_worth_compiling
+from decentral.network.codecs.quantization import (
+    BITS,
+    compile_codec,
+    has_feedback,
+    is_worth_compiling,
+)
 from decentral.network.comm import Pending
 
 MAX_SAMPLE_SIZE = 2**23  # gradient elements to time; the script may leave little memory free
@@ -50,11 +56,12 @@ def measure_codecs(shapes: Sequence[Shape], machines: int, device: torch.device)
         if is_worth_compiling(sum(map(math.prod, shapes))):
             compile_codec(bits, device, pairs=count_pieces(machines) == 1)
         seconds = []
+        errors = ErrorFeedback() if has_feedback(bits) else None
         for _ in range(TRIES):
             gradient.fill_(1.0)
             began = now(device)
             for chunks in split_into_messages(sample, bits, is_cpu):
-                for _ in average_in_stages(gradient, chunks, _Echo(machines)):
+                for _ in average_in_stages(gradient, chunks, _Echo(machines), errors):
                     pass
             seconds.append(now(device) - began)
         size = encoded_size(split_into_chunks(tuple(shapes), bits, is_cpu), machines)

@@ -1,0 +1,100 @@
+"""Error feedback for the global means with 1 or 2 bits: what a message loses goes into the next.
+
+    v = u + e,    send Q(v),    e <- v - Q(v)
+
+u is a worker's gradient, or its change since the last global average. With more than two workers,
+it is also the mean of the worker's piece, in the second stage. Q is the contracting codec. See Tang
+et al. 2019, arXiv 1905.05957.
+
+A group of the codec whose u is zero drops its e, so a row without a gradient sends zeros. Any other
+group keeps it, however small its u is: dropping those of rare words would undo the whole gain.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import partial
+from typing import Literal
+
+import torch
+from torch import Tensor
+
+from decentral.network.codecs.chunks import Chunk
+from decentral.network.codecs.encoding import Codec, Encoding
+from decentral.network.codecs.quantization import Quantizer
+
+MAX_GROWTH = 10.0  # of the mean gradient's norm in one step; more is a spike
+PREFIX = "feedback_"  # of the names in `state_dict`
+NORM = f"{PREFIX}norm"  # of the last mean gradient
+DTYPE = torch.bfloat16
+
+
+class ErrorFeedback:
+    """The errors of a worker's last mean, or of all simulated workers, by stage and chunk."""
+
+    def __init__(self) -> None:
+        self.is_paused = False
+        self._errors: dict[str, Tensor] = {}
+        self._used = {NORM}  # the names that are used in the current mean
+
+    def feeding(self, encoding: Encoding, stage: Literal["own", "mean"]) -> Encoding:
+        """Return the contracting `encoding` with error feedback, for one `stage` of a mean."""
+        return encoding._replace(encoder=partial(self._encode, stage))
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Within the context, means leave workers out that are not finite, without feedback."""
+        self.is_paused = True
+        try:
+            yield
+        finally:
+            self.is_paused = False
+
+    def finish(self) -> None:
+        """End a mean. This drops the errors of chunks that a resumed run no longer has."""
+        self._errors = {name: e for name, e in self._errors.items() if name in self._used}
+        self._used = {NORM}
+
+    def check_gradient(self, mean: Tensor) -> None:
+        """Drop the errors of the `mean` gradient, [..., D], if it is a spike, or is the first one.
+
+        A loop clips or discards such a gradient, so its error must not enter the next one.
+        """
+        dtype = torch.promote_types(mean.dtype, torch.float32)
+        norm = torch.linalg.vector_norm(mean, dim=-1, keepdim=True, dtype=dtype)
+        self.clear_if(~(norm <= MAX_GROWTH * self._errors.pop(NORM, 0)).all())
+        self._errors[NORM] = norm.nan_to_num_(0.0, 0.0).to(DTYPE)
+
+    def clear(self) -> None:
+        """Drop all errors, because the workers, their weights or the kind of message change."""
+        self._errors = {}
+
+    def clear_if(self, flag: Tensor) -> None:
+        """Set all errors to zero if the bool scalar `flag` is true, without waiting for the GPU."""
+        for error in self._errors.values():
+            error.masked_fill_(flag, 0)
+
+    def state_dict(self) -> dict[str, Tensor]:
+        """Return the errors, without copying them."""
+        return dict(self._errors)
+
+    def load_state_dict(self, state: Mapping[str, Tensor], device: torch.device) -> None:
+        """Load a copy of a `state_dict`."""
+        self._errors = {name: error.to(device, copy=True) for name, error in state.items()}
+
+    def _encode(self, stage: str, chunk: Codec, values: Tensor) -> Tensor:
+        """Encode the `values` of `chunk`, [..., M], with its last error, and keep the new one."""
+        assert isinstance(chunk, Chunk), "bits encodes in chunks"
+        if not isinstance(chunk.codec, Quantizer):
+            return chunk.encode(values)
+        name = f"{PREFIX}{stage}_{chunk.start}_{chunk.groups}"
+        groups = values.float().reshape(-1, chunk.codec.size)
+        error = self._errors.get(name)
+        if error is not None and error.numel() == groups.numel():
+            is_used = groups.any(dim=-1, keepdim=True)
+            groups = error.view_as(groups).float().mul_(is_used).add_(groups)
+        message = chunk.encode(groups.view(values.shape))
+        lost = chunk.decode(message).view_as(groups).neg_().add_(groups)
+        # An axis after that of the workers, so that no error has the shape of the model.
+        self._errors[name] = lost.to(DTYPE).nan_to_num_(0.0, 0.0, 0.0).view(*values.shape, 1)
+        self._used.add(name)
+        return message

@@ -1,0 +1,162 @@
+"""With 1 or 2 bits, what a global mean loses goes into the next one."""
+
+import pytest
+import torch
+from torch import nn
+
+import decentral
+from decentral.network.averaging.encoded import average_in_stages
+from decentral.network.averaging.error_feedback import ErrorFeedback
+from decentral.network.codecs.chunks import split_into_chunks
+from decentral.network.codecs.quantization import Quantizer
+from decentral.network.stacked import StackedComm
+from tests.helpers.processes import run_on_ranks
+
+SHAPES = (7, 96), (5,), (3, 200)
+SIZE = 7 * 96 + 5 + 600
+
+
+def normal(*shape, seed=0):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
+
+
+def mean_of(gradients, errors, bits=2, shapes=SHAPES):
+    flat, comm = gradients.clone(), StackedComm(len(gradients), None, gradients.dtype)
+    chunks = split_into_chunks(shapes, bits, unbiased=errors is None)
+    for _ in average_in_stages(flat, chunks, comm, errors):
+        pass
+    assert (flat == flat[0]).all()
+    return flat[0]
+
+
+@pytest.mark.parametrize("bits", [1, 2])
+def test_both_stages_follow_the_equations(bits):
+    quantizer, errors = Quantizer(bits, 96, 32, unbiased=False), ErrorFeedback()
+    own, of_mean = torch.zeros(3, 7, 96), torch.zeros(7, 96)
+    for step in range(4):
+        gradients = normal(3, 7, 96, seed=step)
+        sent = quantizer.decode(quantizer.encode(gradients + own))
+        mean = (sent[0] + sent[1] + sent[2]) * (1 / 3) + of_mean
+        result = quantizer.decode(quantizer.encode(mean))
+        own, of_mean = (gradients + own - sent).bfloat16(), (mean - result).bfloat16()
+        assert mean_of(gradients.flatten(1), errors, bits, SHAPES[:1]).equal(result.flatten())
+
+
+@pytest.mark.parametrize(("workers", "bits"), [(2, 1), (2, 2), (5, 1), (5, 2)])
+def test_the_error_of_a_sum_of_means_does_not_grow(workers, bits):
+    gradients = normal(100, workers, SIZE)
+    exact = gradients.mean(1).sum(0)
+    errors = ErrorFeedback()
+    lost = sum(mean_of(each, errors, bits) for each in gradients) - exact
+    lost_without = sum(mean_of(each, None, bits) for each in gradients) - exact
+    assert lost.norm() < 0.15 * lost_without.norm()  # 1 / sqrt(100), and a margin
+
+
+def test_rows_that_no_worker_uses_any_more_have_no_gradient():
+    errors, gradients = ErrorFeedback(), normal(3, SIZE)
+    mean_of(gradients, errors)
+    gradients[:, :96] = 0
+    mean = mean_of(gradients, errors)
+    assert not mean[:96].any()
+    assert mean[96:192].any()
+
+
+@pytest.mark.parametrize(("growth", "is_dropped"), [(3, False), (30, True)])
+def test_the_error_of_a_spike_is_dropped(growth, is_dropped):
+    errors, gradients = ErrorFeedback(), normal(3, SIZE)
+    for scale in 1, 1, growth:
+        errors.check_gradient(mean_of(scale * gradients, errors))
+    assert mean_of(gradients, errors).equal(mean_of(gradients, ErrorFeedback())) == is_dropped
+
+
+def test_a_row_whose_gradient_is_rarely_large_keeps_its_errors():
+    gradients = normal(100, 3, SIZE)
+    gradients[1::2] *= 1e-3
+    errors = ErrorFeedback()
+    total, exact = sum(mean_of(each, errors) for each in gradients), gradients.mean(1).sum(0)
+    assert total.dist(exact) < 0.1 * exact.norm()
+
+
+def test_a_gradient_that_is_not_finite_leaves_no_trace():
+    errors, gradients = ErrorFeedback(), normal(3, SIZE)
+    comm = StackedComm(3, None, torch.float32)
+    chunks = split_into_chunks(SHAPES, 2, unbiased=False)
+    for _ in average_in_stages(gradients * torch.inf, chunks, comm, errors):
+        pass
+    assert mean_of(gradients, errors).equal(mean_of(gradients, ErrorFeedback()))
+
+
+class Linear(nn.Module):
+    """Its gradient is the input, whatever its weights are."""
+
+    def __init__(self):
+        super().__init__()
+        self.weight = nn.Parameter(torch.zeros(8, 64))
+
+    def forward(self, x):
+        return (self.weight * x).sum((-1, -2))
+
+
+METHODS = {
+    "gradients": {"name": "parallel_sgd"},
+    "models": {"name": "local_sgd", "period": 1},
+    "late models": {"name": "local_sgd", "period": 2, "overlap": True},
+    "after a warm-up": {"name": "local_sgd", "period": 1, "ddp_recipe": True, "ddp_warmup": 50},
+}
+INPUTS = normal(300, 8, 64)
+
+
+def relative_error(weight):
+    """Without feedback, it is 0.37 at 2 bits for each stage, however long the run is."""
+    exact = -INPUTS.sum(0) / 3
+    return float(weight.detach().dist(exact) / exact.norm())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", METHODS)
+def test_a_run_ends_at_the_sum_of_its_gradients(method, tmp_path):
+    config = {
+        "workers": 3,
+        "steps": 100,
+        "optimizer": {"name": "sgd", "lr": 1.0},
+        "algorithm": METHODS[method] | {"bits": 2},
+        "network": {"compute_ms": 1},
+        "checkpoint": {"every": 25},
+    }
+    task = decentral.Task(Linear(), lambda output, _: output.mean(), (INPUTS, torch.zeros(300)))
+    config["task"] = {"name": task, "batch_size": 1}
+    weight = decentral.run(config).model.weight
+    assert relative_error(weight) < 0.12
+    decentral.run(config, steps=75, out=tmp_path)
+    assert decentral.run(config, out=tmp_path, auto_resume=True).model.weight.equal(weight)
+
+
+def trained_under_wrap(rank, method):
+    def start():
+        model = Linear()
+        own = torch.optim.SGD(model.parameters(), lr=1.0)
+        return model, decentral.wrap(model, own, METHODS[method] | {"bits": 2})
+
+    weights = []
+    for resumes in False, True:
+        model, optimizer = start()
+        for step, x in enumerate(INPUTS[rank::3]):
+            if resumes and step == 75:
+                states = model.state_dict(), optimizer.state_dict()
+                model, optimizer = start()
+                model.load_state_dict(states[0])
+                optimizer.load_state_dict(states[1])
+            optimizer.zero_grad()
+            model(x).backward()
+            optimizer.step()
+        optimizer.average()
+        weights.append(model.weight.detach())
+    return weights
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("method", ["gradients", "models"])
+def test_a_loop_ends_at_the_sum_of_its_gradients_also_after_a_resume(method):
+    for weight, resumed in run_on_ranks(3, trained_under_wrap, method):
+        assert relative_error(weight) < 0.12
+        assert resumed.equal(weight)
