@@ -1,9 +1,11 @@
 """Decodes text, cells and numbers as editors and spreadsheets save them."""
 
+import codecs
 import csv
 import io
 import re
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import IO
 
 BLOCK = 2**20  # bytes from which the encoding is chosen
@@ -54,12 +56,15 @@ def as_text(file: IO[bytes]) -> IO[str]:
 
 
 def _sample(file: IO[bytes]) -> bytes:
-    """Return the first block of `file`, and the first one that is not ASCII, in whole lines."""
-    blocks = iter(lambda: file.read(BLOCK) + file.readline(BLOCK), b"")
+    """Return the first block of `file`, and the first one that is not ASCII."""
+    blocks = iter(partial(file.read, BLOCK), b"")
     sample = next(blocks, b"")
     if sample.isascii():
         sample += next((block for block in blocks if not block.isascii()), b"")
-    return sample + bytes(8 - len(sample) % 4)  # completes a line break of UTF-16 or UTF-32
+    if file.read(1):  # the sample may end within a character
+        is_wide = sample.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+        sample = sample[:4] if is_wide else sample.rstrip(bytes(range(128, 256)))
+    return sample + bytes(8 - len(sample) % 4)  # UnicodeDammit refuses a text without characters
 
 
 def split_rows(text: str, separator: str, single: re.Pattern[str]) -> Iterator[str]:

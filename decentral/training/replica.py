@@ -108,6 +108,7 @@ class Replica:
         step: Number of the current step, starting at 0.
         averaging: With whom the schedule averages in the current step: `Averaging.NOBODY`,
             `NEIGHBOURS`, `GROUP` or `EVERYONE`.
+        errors: The error feedback of global means with `bits`.
         outer_device: Device on which an outer model belongs.
         outer_threads: Number of threads for outer steps, or None for torch's current setting.
     """

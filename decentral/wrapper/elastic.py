@@ -374,6 +374,7 @@ class ElasticPeers(Peers):
         workers must call this. `is_new` says whether this worker is joining.
         """
         blank = None
+        self.replica.errors.clear()  # a join drops them, so they need not be sent
         if self.comm.rank == root:
             tensors, rest = state_of(module, self)
             rest["others"] = {name: other.state_dict() for name, other in self._others.items()}

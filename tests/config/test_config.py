@@ -13,6 +13,7 @@ import yaml
 import decentral
 from decentral import UserError
 from decentral.analysis.sweeps.spec import read_sweep
+from decentral.config import decoding
 from decentral.config.reading import dump, load, parse_overrides, read
 from decentral.engines.experiment import build
 from decentral.tasks import image_data
@@ -298,3 +299,11 @@ def test_non_breaking_spaces_count_as_spaces_outside_names_and_quotes(tmp_path):
     (file := tmp_path / "copied.yaml").write_text(text.replace("~", "\xa0"), encoding="utf-8")
     expected = {"a": 1, "b": {"c": {"d": 2, "e": [3, 4]}, "f": [5]}, "g": "x\xa0y", "h": "x,\xa0y"}
     assert read(file) == expected
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "utf-32"])
+@pytest.mark.parametrize("start", ["", "a", "ab"])
+def test_a_long_text_is_decoded_wherever_its_sample_ends(encoding, start, monkeypatch):
+    monkeypatch.setattr(decoding, "BLOCK", 16)
+    text = f"{start}x é 😊😊😊😊 €€€ " * 9
+    assert decoding.decode(text.encode(encoding)) == text

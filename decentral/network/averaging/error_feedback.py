@@ -1,13 +1,13 @@
 """Error feedback for the global means with 1 or 2 bits: what a message loses goes into the next.
 
-    v = u + e,    send Q(v),    e <- v - Q(v)
+    v = u + beta e,    send Q(v),    e <- v - Q(v)
 
 u is a worker's gradient, or its change since the last global average. With more than two workers,
 it is also the mean of the worker's piece, in the second stage. Q is the contracting codec. See Tang
 et al. 2019, arXiv 1905.05957.
 
-A group of the codec whose u is zero drops its e, so a row without a gradient sends zeros. Any other
-group keeps it, however small its u is: dropping those of rare words would undo the whole gain.
+A group of the codec whose u is zero sends zeros, and keeps its e for later. So a row without a
+gradient stays still. Any other group sends its e, however small its u is.
 """
 
 from collections.abc import Iterator, Mapping
@@ -22,6 +22,9 @@ from decentral.network.codecs.chunks import Chunk
 from decentral.network.codecs.encoding import Codec, Encoding
 from decentral.network.codecs.quantization import Quantizer
 
+# beta, by bits. Local steps that reach an optimum undo the last error themselves. Adding all of it
+# again would then make the errors grow.
+SHARES = {1: 0.6, 2: 0.9}
 MAX_GROWTH = 10.0  # of the mean gradient's norm in one step; more is a spike
 PREFIX = "feedback_"  # of the names in `state_dict`
 NORM = f"{PREFIX}norm"  # of the last mean gradient
@@ -89,12 +92,15 @@ class ErrorFeedback:
         name = f"{PREFIX}{stage}_{chunk.start}_{chunk.groups}"
         groups = values.float().reshape(-1, chunk.codec.size)
         error = self._errors.get(name)
-        if error is not None and error.numel() == groups.numel():
-            is_used = groups.any(dim=-1, keepdim=True)
-            groups = error.view_as(groups).float().mul_(is_used).add_(groups)
+        if error is None or error.numel() != groups.numel():
+            error = torch.zeros_like(groups, dtype=DTYPE)
+        error = error.view_as(groups)
+        is_used = groups.any(dim=-1, keepdim=True)
+        groups = error.float().mul_(is_used * SHARES[chunk.codec.bits]).add_(groups)
         message = chunk.encode(groups.view(values.shape))
-        lost = chunk.decode(message).view_as(groups).neg_().add_(groups)
+        lost = chunk.decode(message).view_as(groups).neg_().add_(groups).to(DTYPE)
+        lost = lost.nan_to_num_(0.0, 0.0, 0.0).where(is_used, error)
         # An axis after that of the workers, so that no error has the shape of the model.
-        self._errors[name] = lost.to(DTYPE).nan_to_num_(0.0, 0.0, 0.0).view(*values.shape, 1)
+        self._errors[name] = lost.view(*values.shape, 1)
         self._used.add(name)
         return message

@@ -13,6 +13,7 @@ from operator import itemgetter
 from typing import Any
 
 import torch
+import torch.distributed as dist
 from torch import Tensor
 
 from decentral.errors import UserError
@@ -185,6 +186,14 @@ def split(state_dict: State, groups: Sequence[State]) -> tuple[State, dict[Tenso
     return state_dict | {"state": states}, method_states
 
 
+def process_suffix(model: UserModel) -> str:
+    """Return the end of the name of a tensor that differs between the processes of a worker.
+
+    `torch.distributed.checkpoint` would take tensors with one name for copies of each other.
+    """
+    return f"_of_{model.replica_groups.local_ranks.index(dist.get_rank())}"
+
+
 def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel) -> None:
     """Load the method's per-parameter `states` into `replica`.
 
@@ -205,7 +214,9 @@ def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel)
     if replica.overlap is not None:
         replica.overlap.load_state_dict(unfinished, x)
     names = [name for name in replica.state if name.startswith(error_feedback.PREFIX)]
-    replica.errors.load_state_dict({name: replica.state.pop(name) for name in names}, x.device)
+    errors, suffix = {name: replica.state.pop(name) for name in names}, process_suffix(model)
+    own = {name.removesuffix(suffix): e for name, e in errors.items() if name.endswith(suffix)}
+    replica.errors.load_state_dict(own, x.device)
     anchor = replica.state.pop(ANCHOR, replica.state.get("outer_model"))
     if anchor is not None and replica.anchor is not None:
         replica.anchor.copy_(anchor)

@@ -114,6 +114,8 @@ class GradientSync:
     def reset(self) -> None:
         """Record that the loop has discarded the gradients."""
         self._worker.replica.has_mean_gradient = False
+        if self._mean.averages:  # no step has taken the mean
+            self._worker.replica.errors.clear()
         self._mean.forget()
         if self.is_due:
             self._worker.comm.take_not_finite()

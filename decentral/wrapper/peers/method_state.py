@@ -27,6 +27,7 @@ from decentral.wrapper.core.state import (
     by_parameter,
     exact_numbers,
     load,
+    process_suffix,
     restore_dtypes,
     split,
 )
@@ -147,7 +148,8 @@ class MethodState:
             remembered[ANCHOR] = replica.anchor
         if replica.overlap is not None:
             remembered |= replica.overlap.state_dict(replica.x)
-        remembered |= (errors := replica.errors.state_dict())
+        errors = replica.errors.state_dict()
+        remembered |= {name + process_suffix(self._model): e for name, e in errors.items()}
         progress = self.position.tensor(comm.n, comm.rank, comm.bytes_sent)
         states = by_parameter(remembered, progress, self._model)
         if not is_new:  # or torch.distributed.checkpoint would miss them in older files

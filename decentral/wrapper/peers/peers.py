@@ -360,6 +360,7 @@ class Peers(Strategy):
         self.comm.start_deferred()
         if self.replica.overlap is not None:
             self.replica.overlap.discard()
+            self.replica.errors.clear()
 
     def _update_schedule(self, step: int, moved: np.ndarray, square: np.ndarray | None) -> None:
         """Average two measurements over all workers, and pass them to the adaptive schedule.

@@ -85,7 +85,7 @@ def by_hand(n, matrices, period, bits=None, overlap=False, outer_lr=1.0):
         u = u.float().unflatten(-1, (ROWS, WIDTH))
         error = errors.get(stage, torch.zeros_like(u)).float()
         is_kept = u.any(dim=-1, keepdim=True)
-        v = (u + is_kept * error).flatten(-2)
+        v = (u + is_kept * {1: 0.6, 2: 0.9}[bits] * error).flatten(-2)
         q = quantize(v, unbiased=False)
         errors[stage] = (v - q).bfloat16().view_as(u)
         return q

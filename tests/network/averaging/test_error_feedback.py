@@ -6,7 +6,7 @@ from torch import nn
 
 import decentral
 from decentral.network.averaging.encoded import average_in_stages
-from decentral.network.averaging.error_feedback import ErrorFeedback
+from decentral.network.averaging.error_feedback import SHARES, ErrorFeedback
 from decentral.network.codecs.chunks import split_into_chunks
 from decentral.network.codecs.quantization import Quantizer
 from decentral.network.stacked import StackedComm
@@ -35,6 +35,7 @@ def test_both_stages_follow_the_equations(bits):
     own, of_mean = torch.zeros(3, 7, 96), torch.zeros(7, 96)
     for step in range(4):
         gradients = normal(3, 7, 96, seed=step)
+        own, of_mean = (SHARES[bits] * error.float() for error in (own, of_mean))
         sent = quantizer.decode(quantizer.encode(gradients + own))
         mean = (sent[0] + sent[1] + sent[2]) * (1 / 3) + of_mean
         result = quantizer.decode(quantizer.encode(mean))
@@ -42,14 +43,23 @@ def test_both_stages_follow_the_equations(bits):
         assert mean_of(gradients.flatten(1), errors, bits, SHAPES[:1]).equal(result.flatten())
 
 
-@pytest.mark.parametrize(("workers", "bits"), [(2, 1), (2, 2), (5, 1), (5, 2)])
-def test_the_error_of_a_sum_of_means_does_not_grow(workers, bits):
+@pytest.mark.parametrize("bits", [1, 2])
+@pytest.mark.parametrize("workers", [2, 4])
+def test_workers_that_reach_one_optimum_in_each_period_converge(workers, bits):
+    errors, anchor = ErrorFeedback(), normal(SIZE)
+    for _ in range(100):
+        anchor += mean_of(-anchor.expand(workers, -1), errors, bits)
+    assert anchor.norm() < 1e-3
+
+
+@pytest.mark.parametrize("workers", [2, 5])
+def test_the_errors_of_successive_means_cancel(workers):
     gradients = normal(100, workers, SIZE)
     exact = gradients.mean(1).sum(0)
     errors = ErrorFeedback()
-    lost = sum(mean_of(each, errors, bits) for each in gradients) - exact
-    lost_without = sum(mean_of(each, None, bits) for each in gradients) - exact
-    assert lost.norm() < 0.15 * lost_without.norm()  # 1 / sqrt(100), and a margin
+    lost = sum(mean_of(each, errors) for each in gradients) - exact
+    lost_without = sum(mean_of(each, None) for each in gradients) - exact
+    assert lost.norm() < 0.2 * lost_without.norm()  # 1 - beta, 1 / sqrt(100), and a margin
 
 
 def test_rows_that_no_worker_uses_any_more_have_no_gradient():
@@ -59,6 +69,8 @@ def test_rows_that_no_worker_uses_any_more_have_no_gradient():
     mean = mean_of(gradients, errors)
     assert not mean[:96].any()
     assert mean[96:192].any()
+    gradients[:, :96] = 1e-9
+    assert mean_of(gradients, errors)[:96].norm() > 0.1, "the error has waited for this"
 
 
 @pytest.mark.parametrize(("growth", "is_dropped"), [(3, False), (30, True)])
@@ -160,3 +172,21 @@ def test_a_loop_ends_at_the_sum_of_its_gradients_also_after_a_resume(method):
     for weight, resumed in run_on_ranks(3, trained_under_wrap, method):
         assert relative_error(weight) < 0.12
         assert resumed.equal(weight)
+
+
+def discarding(rank):
+    model = Linear()
+    own = torch.optim.SGD(model.parameters(), lr=1.0)
+    optimizer = decentral.wrap(model, own, "parallel_sgd", bits=1)
+    for x in INPUTS[rank:40:2]:
+        model(torch.ones(8, 64) + x).backward()
+        optimizer.zero_grad()
+        model(1e-3 * x).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+    return model.weight.detach()
+
+
+@pytest.mark.slow
+def test_a_discarded_gradient_leaves_no_error():
+    assert run_on_ranks(2, discarding)[0].abs().max() < 0.05
