@@ -243,7 +243,7 @@ FILES = {
     "an_object.yaml": "name: !!python/object/apply:os.system ['exit 3']",
     "a_long_text.yaml": f"topology: {{file: {'a' * 5000}}}",
     "too_many_bytes.yaml": "#" * (2**24 + 1),
-    "null_bytes.yaml": "\0\0\0",
+    "null_bytes.yaml": "\0\0\0a",
     "mine.py": """
 import torch
 from decentral import Task

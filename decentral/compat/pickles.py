@@ -6,6 +6,7 @@ these modules that has moved.
 """
 
 import sys
+from functools import partial
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -59,22 +60,21 @@ PACKAGES = "codecs", "optim", "results", "sweeps", "tools", "tools.compare", "to
 def add_earlier_modules() -> None:
     """Add the stand-ins to `sys.modules`. They import nothing until a class is requested."""
     for name in (*PACKAGES, *MOVED, *DISCARDED):
-        sys.modules[f"decentral.{name}"] = _EarlierModule(f"decentral.{name}")
+        module = ModuleType(f"decentral.{name}")  # cloudpickle refuses a subclass
+        vars(module)["__getattr__"] = partial(_find_class, name)
+        sys.modules[module.__name__] = module
 
 
-class _EarlierModule(ModuleType):
-    """A stand-in for a module of an earlier release, which provides only its classes."""
-
-    def __getattr__(self, name: str) -> Any:
-        module = self.__name__.removeprefix("decentral.")
-        if module == "tools.compare.spec" and name.endswith("Config"):  # they were there up to 0.7
-            module = "tools.compare.schema"
-        if name.lstrip("_")[:1].isupper():
-            if module in MOVED:
-                return getattr(import_module(f"decentral.{MOVED[module]}"), name)
-            if module in DISCARDED:
-                return _Discarded
-        raise AttributeError(f"module {self.__name__!r} has no attribute {name!r}")
+def _find_class(module: str, name: str) -> Any:
+    """Return the class `name` of an earlier `module`. A stand-in provides nothing else."""
+    if module == "tools.compare.spec" and name.endswith("Config"):  # they were there up to 0.7
+        module = "tools.compare.schema"
+    if name.lstrip("_")[:1].isupper():
+        if module in MOVED:
+            return getattr(import_module(f"decentral.{MOVED[module]}"), name)
+        if module in DISCARDED:
+            return _Discarded
+    raise AttributeError(f"module 'decentral.{module}' has no attribute {name!r}")
 
 
 class _Discarded:

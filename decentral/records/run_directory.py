@@ -78,7 +78,7 @@ LOSS_PART = "loss_part_"  # the prefix of a loss's other scalars in training, wh
 INITIAL = "initial.json"
 INCIDENTS = "incidents.json"
 
-# Increase this when the files change in a way that requires a conversion in compat/data.py. The
+# Increase this when the files change in a way that requires a conversion in compat/runs.py. The
 # releases 5bfc166 and da9c37b wrote no format number.
 FORMAT = 1
 LOCK = ".lock"

@@ -17,7 +17,7 @@ def test_a_used_directory_gets_the_advice_that_fits_the_caller(tmp_path):
     decentral.run(small_config(), out=out, callbacks=stop_at(3))
     with pytest.raises(UserError, match=r"^out: .* continue it with auto_resume=True$"):
         decentral.run(small_config(), out=out)
-    assert f"with --resume {out}" in command("run", out / "config.yaml", "--out", out)[1]
+    assert f"with --resume '{out}'" in command("run", out / "config.yaml", "--out", out)[1]
     with pytest.raises(UserError, match=r"^directory: .* repeat the run with auto_resume=True$"):
         decentral.resume(tmp_path)
     with pytest.raises(UserError, match=r"^out: .* is the directory of a run"):

@@ -178,7 +178,6 @@ class Peers(Strategy):
 
     def _find_pruned(self) -> None:
         """Find the pruned weights, whose zeros a quantized average would fill."""
-        self.method.replaced.has_new_zeros.zero_()
         if self.algorithm.quantized_bits:
             self._pruned.find()
 
@@ -281,10 +280,7 @@ class Peers(Strategy):
         else:
             # The local step gathers the parameters itself, unless this worker skips it.
             self.model.gather(parameters=skips or not rule.plain_average)
-            if self.algorithm.quantized_bits and self.method.replaced.has_new_zeros:
-                self._find_pruned()
-            with self._pruned.kept():
-                self._exchange(segment)
+            self._exchange(segment)
             self.optimizers.average_remembered(replica.mix_)
         if replica.ends_warmup(step):
             self.model.free_gradient()
@@ -312,7 +308,10 @@ class Peers(Strategy):
                 self._update_schedule(segment.start, report.moved, report.gradient_square)
         else:
             self.replica.run_step(segment, segment.start)
-        self.model.scatter()
+        if self.method.replaced.take_new_zeros():
+            self._find_pruned()
+        with self._pruned.kept():
+            self.model.scatter()
 
     def _step_with_mean_gradient(self, step: int) -> None:
         """Take the step of `Parallel` on the model itself, which needs no flat copy of it."""

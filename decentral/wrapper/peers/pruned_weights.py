@@ -29,7 +29,7 @@ class PrunedWeights:
 
     @contextmanager
     def kept(self) -> Iterator[None]:
-        """Restore the zeros after an exchange in the block, if the loop trains only other weights.
+        """Restore the zeros after the block writes a mean, if the loop trains only other weights.
 
         A matrix that this worker has never trained may have no mask, and be trained by others.
         """

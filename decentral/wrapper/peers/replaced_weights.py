@@ -24,14 +24,14 @@ class ReplacedWeights:
 
     Attributes:
         found: A bool scalar that `before_step` sets. The code that reacts to it clears it.
-        has_new_zeros: The same, for whether the script has set a weight to zero.
     """
 
     def __init__(self, model: UserModel):
         self._model = model
         self.found = torch.zeros((), dtype=torch.bool, device=model.parameters.device)
-        self.has_new_zeros = self.found.clone()
+        self._has_new_zeros = self.found.clone()
         self._on_host = torch.zeros((), dtype=torch.bool, pin_memory=self.found.is_cuda)
+        self._zeros_on_host = torch.zeros((), dtype=torch.bool, pin_memory=self.found.is_cuda)
         self._step_size = torch.zeros((), device=model.parameters.device)
         # SAM adds and subtracts a perturbation, which leaves rounding errors in 16-bit weights.
         self._rounding = max(1e-5, *(4 * torch.finfo(p.dtype).eps for p in model.named.values()))
@@ -44,7 +44,8 @@ class ReplacedWeights:
     def before_step(self) -> None:
         """Set `found` if the weights have been replaced since `after_step`."""
         last, now = self._sample()
-        self.has_new_zeros |= last.logical_and(now == 0).any()
+        self._has_new_zeros |= last.logical_and(now == 0).any()
+        self._zeros_on_host.copy_(self._has_new_zeros, non_blocking=True)
         is_changed = ~torch.isclose(now, last, rtol=self._rounding)
         counts = torch.zeros_like(self._sizes).index_add_(0, self._owners, is_changed.long())
         change = ((now - last) * (counts > MIN_CHANGED * self._sizes)[self._owners]).norm()
@@ -68,6 +69,17 @@ class ReplacedWeights:
     def peek(self) -> bool:
         """Return `found`. On a GPU it is that of an earlier call, so the host need not wait."""
         return bool(self._on_host.copy_(self.found, non_blocking=True))
+
+    def take_new_zeros(self) -> bool:
+        """Return whether the script has set a weight to zero since this last returned True.
+
+        On a GPU, this covers the calls of `before_step` that the host has since waited for.
+        """
+        if not self._zeros_on_host:
+            return False
+        self._has_new_zeros.zero_()
+        self._zeros_on_host.zero_()
+        return True
 
     def pruned(self) -> list[bool]:
         """Return whether each parameter looks pruned. Only those with sampled zeros are read."""

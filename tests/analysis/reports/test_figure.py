@@ -415,9 +415,9 @@ def test_a_legend_has_the_curves_of_a_method_in_one_column(quick, tmp_path):
         for period in own:
             algorithm = {"name": name, "period": period}
             write_run(tmp_path / f"{name}{period}", quick, [record(10, 1.0)], algorithm=algorithm)
-    figure = decentral.figure(tmp_path, y="loss", size="page", labels={"training loss": "f"})
+    figure = decentral.figure(tmp_path, y="loss", size="page", labels={"loss": "f"})
     figure.draw_without_rendering()
-    assert figure.axes[0].get_ylabel() == "f"  # by the title of earlier releases
+    assert figure.axes[0].get_ylabel() == "f"  # by the name of its column
     for name, own in periods.items():
         texts = [text for text in figure.legends[0].get_texts() if name in text.get_text()]
         assert len(texts) == len(own)
