@@ -421,8 +421,10 @@ def waits_with_bits(rank):
     return seen
 
 
-def test_a_step_with_bits_waits_for_the_gpu_at_most_twice():
-    assert max(map(max, run_on_gpus(3, waits_with_bits))) <= 2
+def test_a_step_with_bits_waits_for_the_gpu_at_most_twice_and_once_to_find_pruned_weights():
+    for *of_models, of_gradients in run_on_gpus(3, waits_with_bits):
+        assert max(of_models) <= 2
+        assert of_gradients <= 3
 
 
 @pytest.mark.parametrize("workers", [1, 2, 3, 7])
