@@ -41,7 +41,8 @@ def test_its_headline_has_the_measured_times():
     for column, link in enumerate(headline.SLOWDOWNS):
         best = [(method, link) for method in headline.best_methods(runs, link)]
         measured = []
-        for method, own in [*best, (headline.DDP, headline.UNLIMITED)]:
+        alone, bound = ((name, headline.UNLIMITED) for name in (headline.ONE_MACHINE, headline.DDP))
+        for method, own in [alone, *best, bound]:
             seconds = headline.training_s(runs, method, own)
             speedup = headline.training_s(runs, headline.FP16, link) / seconds
             bits = re.search(r"\d bits", method)

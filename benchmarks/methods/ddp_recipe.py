@@ -67,18 +67,18 @@ ROWS = {
 }
 
 
-def with_rule(optimizer: dict[str, Any], workers: int) -> dict[str, Any]:
+def with_rule(row: Row) -> Row:
     """Multiply AdamW's rates by sqrt(workers), and divide its weight decay by that."""
-    factor = workers**0.5
+    optimizer, factor = row.job.optimizer, row.workers**0.5
     scaled = {"lr": optimizer["lr"] * factor, "weight_decay": optimizer["weight_decay"] / factor}
     if groups := optimizer.get("param_groups"):
         scaled["param_groups"] = {k: g | {"lr": g["lr"] * factor} for k, g in groups.items()}
-    return optimizer | scaled
+    return row._replace(job=row.job._replace(optimizer=optimizer | scaled))
 
 
-def final_loss(row: Row, method: str, seed: int, steps: int, folder: str) -> float:
+def final_loss(row: Row, algorithm: dict[str, Any], seed: int, steps: int, folder: str) -> float:
     """Simulate one run, and return its test loss."""
-    job, algorithm = row.job, METHODS[method]
+    job = row.job
     if "period" in algorithm:
         algorithm = algorithm | {"period": row.period}
     task = {"name": recipe_jobs.task, "model": job.model, "folder": folder}
@@ -89,7 +89,7 @@ def final_loss(row: Row, method: str, seed: int, steps: int, folder: str) -> flo
         "task": task | {"batch_size": job.batch_size // row.workers, "partition": row.partition},
         "algorithm": algorithm,
         "topology": "one_peer_exponential" if algorithm["name"] == "gossip_pga" else None,
-        "optimizer": with_rule(job.optimizer, row.workers) if method == RULE else job.optimizer,
+        "optimizer": job.optimizer,
         "gradient": {"clip_norm": job.clip_norm},
         "lr_schedule": {"name": "linear_to_zero", "warmup": steps // 10},
         "record": RECORD,
@@ -155,7 +155,8 @@ def main(
             is_done = any(key.items() <= run.items() for run in done.runs)
             if not is_done and (chosen.has_rule or method != RULE):
                 folder = data_of(chosen.job.model)
-                loss = final_loss(chosen, method, seed, steps or chosen.job.steps, folder)
+                chosen = with_rule(chosen) if method == RULE else chosen
+                loss = final_loss(chosen, METHODS[method], seed, steps or chosen.job.steps, folder)
                 done.add(key | {"loss": loss})
     print_table(done.runs)
 

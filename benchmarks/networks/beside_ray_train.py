@@ -55,7 +55,9 @@ def time_job(
 
     `changes` replace keys of the config. `step_s` in the result omits the first steps.
     """
-    config = jobs.config(job, method, recipe, steps, folder=folder, step_s=STEP_S) | (changes or {})
+    padded_s = STEP_S * jobs.HOSTS / method.hosts  # fewer hosts have larger batches
+    config = jobs.config(job, method, recipe, steps, folder=folder, step_s=padded_s)
+    config |= changes or {}
     options = None
     if method.algorithm is None:
         # DDP gets the batches and the buckets of the other rows. Its default bucket would hold

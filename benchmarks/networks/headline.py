@@ -3,8 +3,8 @@
     python -m benchmarks.networks.headline --books books.jsonl \
         --out benchmarks/results/networks/headline.json
 
-Simulated runs find the number of steps. Short runs on hosts measure the time of a step, and one
-whole job checks their product. For each link, the seed 0 chooses between 2 and 4 bits, and the
+Simulated runs find the number of steps. Short runs on hosts measure the time of a step, and two
+whole jobs check their product. For each link, the seed 0 chooses between 2 and 4 bits, and the
 other seeds give the result. Runs that are already in the file are not repeated. Hosts are network
 namespaces, so the last two parts need root and iproute2.
 """
@@ -48,6 +48,8 @@ PERCENTS = [100 + 2.5 * index for index in range(41)]
 FIRST_PERCENT = dict(zip(METHODS, (100, 115, 105, 122.5, 110, 115, 125, 132.5), strict=True))
 SLOWDOWNS = 1, 4  # of the link
 UNLIMITED = 0  # stands for a link too fast to matter, on which plain DDP gives the bound
+ONE_MACHINE = "one machine"  # with the batches of all hosts
+WITHOUT_LINK = {DDP: Method(), ONE_MACHINE: Method(hosts=1)}
 TIMED_STEPS = 16  # after `FIRST_STEPS`; whole periods
 
 Runs = list[dict[str, Any]]
@@ -67,9 +69,9 @@ def select(runs: Runs, **keys: Any) -> Runs:
 def mean_losses(runs: Runs, method: str, part: Part = Part.STEPS) -> dict[int, float]:
     """Return the mean test loss of the simulated runs of `method`, by their number of steps.
 
-    Plain DDP shares the runs of the fp16 hook, because the simulation ignores the hook's rounding.
+    Plain DDP and one machine share the runs of the fp16 hook, whose rounding is not simulated.
     """
-    own = select(runs, part=part, method=FP16 if method == DDP else method)
+    own = select(runs, part=part, method=FP16 if method in WITHOUT_LINK else method)
     lengths = sorted({run["steps"] for run in own})
     losses = {steps: [run["loss"] for run in select(own, steps=steps)] for steps in lengths}
     # Rounding keeps floating-point errors from deciding between equal means.
@@ -153,11 +155,11 @@ def print_table(runs: Runs, methods: list[str]) -> None:
     links = [each for each in SLOWDOWNS if select(runs, part=Part.TIMES, slowdown=each)]
     print("| method | steps | test loss |" + " ms per step | seconds | speed-up |" * len(links))
     print("|---" * (3 + 3 * len(links)) + "|")
-    for method in [*methods, DDP] if links else methods:
+    for method in [*methods, *WITHOUT_LINK] if links else methods:
         steps = needed_steps(runs, method)
         cells = [method, steps, f"{mean_losses(runs, method)[steps]:.3f}"]
         for link in links:
-            own = UNLIMITED if method == DDP else link
+            own = UNLIMITED if method in WITHOUT_LINK else link
             seconds, step_s = training_s(runs, method, own), measured(runs, method, own, "step_s")
             speedup = f"{training_s(runs, FP16, link) / seconds:.2f}"
             if method in best_methods(runs, link) and METHODS[method].algorithm:
@@ -173,7 +175,7 @@ def print_table(runs: Runs, methods: list[str]) -> None:
 def time_on_hosts(
     done: machine.FinishedRuns, folder: str, parts: list[Part], methods: list[str], turns: int
 ) -> None:
-    """Take the short runs in turns, and then the whole job, as far as they are among `parts`."""
+    """Take the short runs in turns, and then the whole jobs, as far as they are among `parts`."""
     with hosts.ray_hosts(jobs.HOSTS) as (made, environment):
         on_head = partial(made.run, 0, timeout_s=3600, environment=environment)
 
@@ -187,17 +189,17 @@ def time_on_hosts(
                 done.add(key | {"steps": steps} | result)
 
         if Part.TIMES in parts:
-            rows = [(UNLIMITED, DDP, Method())]
+            rows = [(UNLIMITED, *each) for each in WITHOUT_LINK.items()]
             rows += [(link, m, without_warmup(m)) for link, m in product(SLOWDOWNS, methods)]
             for turn, (slowdown, name, method) in product(range(turns), rows):
                 key = {"part": Part.TIMES, "method": name, "slowdown": slowdown, "turn": turn}
                 run(key, method, FIRST_STEPS + TIMED_STEPS, record={"every": FIRST_STEPS})
         if Part.WHOLE in parts:
-            slowest = SLOWDOWNS[-1]
-            for name in best_methods(done.runs, slowest):
-                if name.startswith(GOSSIP):
-                    key = {"part": Part.WHOLE, "method": name, "slowdown": slowest}
-                    run(key, METHODS[name], needed_steps(done.runs, name), seed=1)
+            for slowdown, prefix in zip(SLOWDOWNS, (FP16, GOSSIP), strict=True):
+                for name in best_methods(done.runs, slowdown):
+                    if name.startswith(prefix):
+                        key = {"part": Part.WHOLE, "method": name, "slowdown": slowdown}
+                        run(key, METHODS[name], needed_steps(done.runs, name), seed=1)
 
 
 def main(

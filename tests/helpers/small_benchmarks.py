@@ -49,6 +49,7 @@ SMALL = {
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
     "ddp_recipe": ["--steps", "1", "--seeds", "1", "--row", "MiniLM", "--row", "ResNet, SGD"],
+    "error_feedback": ["--steps", "2", "--seeds", "1", "--row", "digits, non-iid"],
     "headline": [
         "--steps",
         "2",
@@ -184,6 +185,7 @@ DATA = {
         "--cifar",
         write_images(folder)[1],
     ],
+    "error_feedback": lambda folder: ["--cifar", write_images(folder)[1]],
     "headline": lambda folder: ["--books", write_books(folder)[1]],
     "lora": write_pretrained,
     "outer_settings": write_text_and_books,

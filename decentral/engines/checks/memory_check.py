@@ -7,6 +7,8 @@ from torch import Tensor
 
 from decentral.engines.experiment import DTYPES, Experiment
 from decentral.errors import UserError
+from decentral.network.averaging import error_feedback
+from decentral.network.codecs.quantization import has_feedback
 from decentral.tasks.batches.nests import tensors_in
 from decentral.training.optim.optimizers import factories
 from decentral.utils.messages import warn
@@ -54,7 +56,18 @@ def copies_per_worker(experiment: Experiment) -> float:
     anchor = algorithm.bits is not None
     gradient_point = algorithm.rule.asynchronous  # the model at which a gradient was begun
     ema = experiment.config.ema is not None
-    return 2 + _optimizer_copies(experiment) + remembered + anchor + gradient_point + ema
+    others = remembered + anchor + gradient_point + ema + _error_copies(experiment)
+    return 2 + _optimizer_copies(experiment) + others
+
+
+def _error_copies(experiment: Experiment) -> float:
+    """Return the size of a worker's own errors of error feedback, in models."""
+    algorithm = experiment.algorithm
+    bits = algorithm.quantized_bits if algorithm.rule.averages_gradients else algorithm.bits
+    has_means = algorithm.rule.averages_gradients or algorithm.averaging_pattern.period
+    if bits is None or not has_feedback(bits) or not has_means or algorithm.overlap:
+        return 0
+    return error_feedback.DTYPE.itemsize / DTYPES[experiment.config.dtype].itemsize
 
 
 def _optimizer_copies(experiment: Experiment) -> float:

@@ -45,7 +45,7 @@ class ErrorFeedback:
 
     @contextmanager
     def paused(self) -> Iterator[None]:
-        """Within the context, means leave workers out that are not finite, without feedback."""
+        """Turn feedback off within the context, to repeat a mean without a non-finite worker."""
         self.is_paused = True
         try:
             yield
@@ -57,13 +57,22 @@ class ErrorFeedback:
         self._errors = {name: e for name, e in self._errors.items() if name in self._used}
         self._used = {NORM}
 
+    def check_scale(self, gradient: Tensor) -> None:
+        """Drop the errors if this worker's next `gradient` is far shorter than the last mean.
+
+        A user's loop may have lowered its loss scale, or gone back to earlier weights. The errors
+        would then outweigh the gradient. A gradient of zero sends no errors anyway.
+        """
+        if NORM in self._errors:
+            norm = _norm(gradient)
+            self.clear_if(((norm > 0) & (MAX_GROWTH * norm < self._errors[NORM])).all())
+
     def check_gradient(self, mean: Tensor) -> None:
         """Drop the errors of the `mean` gradient, [..., D], if it is a spike, or is the first one.
 
         A loop clips or discards such a gradient, so its error must not enter the next one.
         """
-        dtype = torch.promote_types(mean.dtype, torch.float32)
-        norm = torch.linalg.vector_norm(mean, dim=-1, keepdim=True, dtype=dtype)
+        norm = _norm(mean)
         self.clear_if(~(norm <= MAX_GROWTH * self._errors.pop(NORM, 0)).all())
         self._errors[NORM] = norm.nan_to_num_(0.0, 0.0).to(DTYPE)
 
@@ -73,8 +82,9 @@ class ErrorFeedback:
 
     def clear_if(self, flag: Tensor) -> None:
         """Set all errors to zero if the bool scalar `flag` is true, without waiting for the GPU."""
-        for error in self._errors.values():
-            error.masked_fill_(flag, 0)
+        if not flag.is_cpu or flag:
+            for error in self._errors.values():
+                error.masked_fill_(flag, 0)
 
     def state_dict(self) -> dict[str, Tensor]:
         """Return the errors, without copying them."""
@@ -104,3 +114,8 @@ class ErrorFeedback:
         self._errors[name] = lost.view(*values.shape, 1)
         self._used.add(name)
         return message
+
+
+def _norm(gradient: Tensor) -> Tensor:
+    dtype = torch.promote_types(gradient.dtype, torch.float32)
+    return torch.linalg.vector_norm(gradient, dim=-1, keepdim=True, dtype=dtype)

@@ -365,6 +365,12 @@ def local(tensor: Tensor) -> Tensor:
     return shard.detach() if shard is tensor else shard
 
 
+def evenly_spaced(tensor: Tensor, count: int = 256) -> Tensor:
+    """Return a view of about `count` elements. An odd stride reaches many different columns."""
+    stride = tensor.numel() // count | 1
+    return tensor.as_strided((tensor.numel() // stride,), (stride,))
+
+
 def _shard(tensor: Tensor) -> Tensor:
     """Return the local shard of a DTensor, or a plain tensor itself."""
     # Only a DTensor has this attribute. Importing DTensor for isinstance takes over a second.

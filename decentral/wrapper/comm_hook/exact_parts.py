@@ -78,12 +78,15 @@ class EarlierMeans:
 
     A base is that mean after any change by the script, such as clipping. The reducer quantizes only
     the difference from it, because each quantization of a running sum would add to its error.
+
+    Attributes:
+        has_new_gradients: False during the backward passes of a process that waits in DDP's `join`.
     """
 
     def __init__(self, parameters: list[Tensor], exchanges: MachineExchanges):
         self._exchanges = exchanges
         self._bases = {parameter: _Base(parameter) for parameter in parameters}
-        self._has_new_gradients = False  # never in a process that waits in DDP's `join`
+        self.has_new_gradients = False
         self._comparison: Callable[[], Tensor] | None = None
         # DDP keeps these autograd nodes alive. Unlike a tensor's hooks, theirs are never pickled.
         before_adding: Any = torch.compiler.disable(self._before_adding)
@@ -96,7 +99,7 @@ class EarlierMeans:
         """Return the flat base of each parameter that has one. They are equal on all machines."""
         taken = {parameter: base.take() for parameter, base in self._bases.items()}
         bases = {p: base for p, base in taken.items() if base is not None}
-        if not self._has_new_gradients:
+        if not self.has_new_gradients:
             bases.clear()
         self._comparison = _start_comparison(bases.values(), self._exchanges, device)
         if bases:
@@ -110,12 +113,12 @@ class EarlierMeans:
         """Record that the gradients of `parameters` hold their mean."""
         if self._comparison is not None:
             self._comparison()  # completes the message, which only other machines may need
-        self._has_new_gradients = False
+        self.has_new_gradients = False
         for parameter in self._bases.keys() & parameters:
             self._bases[parameter].is_averaged = True
 
     def _before_adding(self, base: _Base, _: Any) -> None:
-        self._has_new_gradients = True
+        self.has_new_gradients = True
         with torch.no_grad():  # it is enabled with `create_graph`
             base.update()
 

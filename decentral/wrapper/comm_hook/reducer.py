@@ -17,11 +17,13 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import get_total_norm
 
 from decentral.network.averaging.encoded import average_in_stages
 from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import split_into_messages
 from decentral.network.codecs.quantization import Bits, has_feedback
+from decentral.training.model.flat_model import evenly_spaced
 from decentral.wrapper.comm_hook.exact_parts import EarlierMeans, find_pruned, start_keeping_zeros
 from decentral.wrapper.comm_hook.exchanges import LocalExchanges, MachineExchanges
 
@@ -59,6 +61,7 @@ class Reducer:
         self._pruned: set[Tensor] | None = None  # found in the first backward pass
         # By the ids of a bucket's parameters, because DDP builds its buckets twice.
         self._errors: dict[tuple[int, ...], ErrorFeedback] = {}
+        self._sample: Tensor | None = None  # of the weights, in the last backward pass
         self._weight = 1.0  # of this machine, relative to the average machine
         self._machines = 1
         self._buckets: list[_Bucket] = []
@@ -118,6 +121,18 @@ class Reducer:
         if self._pruned is None:
             self._pruned = find_pruned(self._parameters, self.exchanges)
         self._bases = self._earlier_means.start_average(device)
+        if has_feedback(self._bits) and self._earlier_means.has_new_gradients:
+            self._drop_errors_if_discarded()
+
+    def _drop_errors_if_discarded(self) -> None:
+        """Drop the errors if the loop has neither stepped with the last mean nor added to it."""
+        last, self._sample = self._sample, torch.cat([*map(evenly_spaced, self._parameters)])
+        if last is not None:
+            is_discarded = (last == self._sample).all()
+            if self._bases:
+                is_discarded &= get_total_norm(self._bases.values()) == 0
+            for errors in self._errors.values():
+                errors.clear_if(is_discarded)
 
     def _start(self, bucket: _Bucket, local: LocalExchanges) -> None:
         """Sum a gradient bucket within the machine, and start averaging it between machines."""
@@ -142,6 +157,7 @@ class Reducer:
         errors = None
         if has_feedback(self._bits):
             errors = self._errors.setdefault(_ids(bucket), ErrorFeedback())
+            errors.check_scale(buffer)
         for chunks in messages:
             bucket.means.append(average_in_stages(buffer, chunks, self.exchanges, errors))
         _advance(bucket.means)

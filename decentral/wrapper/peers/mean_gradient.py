@@ -110,13 +110,12 @@ class MeanGradient:
         last = None if self._last_mean is None else self._last_mean.clone()
         self._model.begin_step()
         gradient = self._model.value
-        if last is None:
-            replica.clip_(gradient)
-            replica.rule.average_gradient_(replica, gradient)
-        else:  # quantizing an accumulated mean again would multiply its error
-            common = self._common_part(gradient, last, replica)
-            replica.clip_(gradient.sub_(common))
-            replica.rule.average_gradient_(replica, gradient)
+        # Quantizing an accumulated mean again would multiply its error.
+        common = None if last is None else self._common_part(gradient, last, replica)
+        replica.clip_(gradient if common is None else gradient.sub_(common))
+        replica.errors.check_scale(gradient)
+        replica.rule.average_gradient_(replica, gradient)
+        if common is not None:
             gradient += common
         self._last_mean = gradient if self._is_quantized else None
         return gradient

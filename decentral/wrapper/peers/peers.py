@@ -110,6 +110,8 @@ class Peers(Strategy):
         # A loop may freeze layers for a single pass, as GANs do, so only `step` reacts to that.
         if self.gradients.has_new_parameters():
             self._follow_changes()
+        if self._loaded_weights.have_changed():
+            self.replica.errors.clear()
         if self._announce_batch is not None:
             self._announce_batch()
 

@@ -9,10 +9,9 @@ import torch
 from torch import Tensor
 
 from decentral.network.codecs.chunks import looks_pruned
-from decentral.training.model.flat_model import local
+from decentral.training.model.flat_model import evenly_spaced, local
 from decentral.wrapper.core.model import UserModel
 
-SAMPLES = 256  # of each parameter
 # A change is a replacement if it exceeds that many recent steps, or that share of the norm.
 MAX_STEPS, MAX_SHARE = 4.0, 0.5
 MIN_CHANGED = 0.25  # the share of a parameter's elements that a replacement changes
@@ -102,14 +101,8 @@ class ReplacedWeights:
         """Return a sample of the current weights."""
         shards = [*map(local, self._model.named.values())]
         if (addresses := [shard.data_ptr() for shard in shards]) != self._addresses:
-            self._addresses, self._views = addresses, [*map(_evenly_spaced, shards)]
+            self._addresses, self._views = addresses, [*map(evenly_spaced, shards)]
             if (lengths := [*map(len, self._views)]) != self._lengths:
                 self._lengths, self._sizes = lengths, torch.tensor(lengths, device=shards[0].device)
                 self._owners = torch.repeat_interleave(self._sizes)
         return torch.cat(self._views).float().nan_to_num_(0.0).clamp_(-1e15, 1e15)
-
-
-def _evenly_spaced(tensor: Tensor) -> Tensor:
-    """Return a view of about SAMPLES elements. An odd stride reaches many different columns."""
-    stride = tensor.numel() // SAMPLES | 1
-    return tensor.as_strided((tensor.numel() // stride,), (stride,))

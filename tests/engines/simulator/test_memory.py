@@ -59,6 +59,19 @@ def test_the_estimate_equals_the_count_of_tensors(keys, copies):
     assert estimate == pytest.approx(copies, abs=0.01)
 
 
+@pytest.mark.parametrize(
+    ("algorithm", "copies"),
+    [
+        ({"name": "parallel_sgd", "bits": 2}, 4.5),
+        ({"name": "local_sgd", "period": 2, "bits": 1}, 5.5),
+        ({"name": "local_sgd", "period": 2, "bits": 2, "overlap": True}, 5),
+    ],
+)
+def test_the_estimate_has_half_a_model_for_error_feedback(algorithm, copies):
+    experiment = build(load(CONFIG | {"algorithm": algorithm}, {}))
+    assert memory_check.copies_per_worker(experiment) == pytest.approx(copies, abs=0.01)
+
+
 @pytest.mark.parametrize(("room", "warnings"), [(3.9, 1), (4.1, 0)])
 def test_a_run_warns_if_the_optimizer_does_not_fit(monkeypatch, room, warnings):
     monkeypatch.setattr(memory_check, "allowed_memory", lambda: room * WORKERS * MODEL_BYTES)

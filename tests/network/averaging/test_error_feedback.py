@@ -1,8 +1,11 @@
 """With 1 or 2 bits, what a global mean loses goes into the next one."""
 
+from itertools import product
+
 import pytest
 import torch
 from torch import nn
+from torch.nn.parallel import DistributedDataParallel
 
 import decentral
 from decentral.network.averaging.encoded import average_in_stages
@@ -174,19 +177,59 @@ def test_a_loop_ends_at_the_sum_of_its_gradients_also_after_a_resume(method):
         assert resumed.equal(weight)
 
 
-def discarding(rank):
+def in_a_loop(rank, interface):
+    """Return a model, the module to call, and an optimizer that leaves no trace in `_version`."""
     model = Linear()
-    own = torch.optim.SGD(model.parameters(), lr=1.0)
-    optimizer = decentral.wrap(model, own, "parallel_sgd", bits=1)
-    for x in INPUTS[rank:40:2]:
-        model(torch.ones(8, 64) + x).backward()
+    optimizer = torch.optim.SGD(model.parameters(), lr=1.0, fused=True)
+    if interface == "wrap":
+        return model, model, decentral.wrap(model, optimizer, "parallel_sgd", bits=2)
+    ddp = DistributedDataParallel(model)
+    decentral.compress_gradients(ddp, bits=2, machine=rank)
+    return model, ddp, optimizer
+
+
+def last_gradient(rank, interface, event):
+    """Return the mean of a gradient after `event`, in units of its loss scale."""
+    model, forward, optimizer = in_a_loop(rank, interface)
+    for step, x in enumerate(INPUTS[rank:15:3]):
+        optimizer.zero_grad(set_to_none=event != "zeroed")
+        forward(x).backward()
+        if step < 4 or event not in ("discarded", "zeroed"):
+            optimizer.step()
+    if event == "loaded":
+        model.load_state_dict(Linear().state_dict())
+    scale = 1e-3 if event == "lower scale" else 1.0
+    optimizer.zero_grad(set_to_none=event != "zeroed")
+    (scale * forward(INPUTS[100 + rank])).backward()
+    return model.weight.grad.flatten() / scale
+
+
+def after_each_event(rank):
+    events = ["none", "discarded", "zeroed", "lower scale"]
+    cases = [*product(["wrap", "hook"], events), ("wrap", "loaded")]
+    return {case: last_gradient(rank, *case) for case in cases}
+
+
+@pytest.mark.slow
+def test_an_error_does_not_outlive_its_meaning():
+    gradients = INPUTS[100:103].flatten(1)
+    for (interface, event), mean in run_on_ranks(3, after_each_event)[0].items():
+        scale = 1e-3 if event == "lower scale" else 1.0
+        afresh = mean_of(scale * gradients, ErrorFeedback(), shapes=((8, 64),)) / scale
+        assert mean.allclose(afresh) == (event != "none"), (interface, event)
+
+
+def accumulated(rank, interface):
+    model, forward, optimizer = in_a_loop(rank, interface)
+    for batches in INPUTS[rank::3].split(4):
         optimizer.zero_grad()
-        model(1e-3 * x).backward()
+        for x in batches:
+            forward(x).backward()
         optimizer.step()
-        optimizer.zero_grad()
     return model.weight.detach()
 
 
 @pytest.mark.slow
-def test_a_discarded_gradient_leaves_no_error():
-    assert run_on_ranks(2, discarding)[0].abs().max() < 0.05
+@pytest.mark.parametrize("interface", ["wrap", "hook"])
+def test_the_errors_of_accumulated_passes_cancel_too(interface):
+    assert relative_error(run_on_ranks(3, accumulated, interface)[0]) < 0.12

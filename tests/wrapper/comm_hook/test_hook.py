@@ -183,6 +183,7 @@ def test_no_sync_sends_nothing_and_the_sum_is_quantized_once():
 def with_unused(rank):
     model = net()
     ddp = hooked(model, find_unused_parameters=True)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
     errors = ErrorFeedback()
     for step, users in enumerate([{0}, set(), {1, 2}]):
         gradients = [local_gradient(model, batch(step, r), uses_side=r in users) for r in range(3)]
@@ -190,6 +191,7 @@ def with_unused(rank):
         ddp(batch(step, rank), uses_side=rank in users).backward()
         assert torch.equal(flat_gradient(model), simulated_mean(model, gradients, 2, errors))
         assert (model.side.weight.grad is None) == (not users)
+        optimizer.step()
 
 
 def test_parameters_may_be_unused_on_some_or_all_processes():
@@ -268,6 +270,7 @@ def on_machines(rank, machines):
             simulated_mean(model, [*sums.values()], 2, errors) if len(sums) > 1 else sums["a"]
         )
         torch.testing.assert_close(flat_gradient(model), expected, rtol=0, atol=1e-15)
+        torch.optim.SGD(model.parameters(), 0.1).step()
     return compression.bytes_sent
 
 
