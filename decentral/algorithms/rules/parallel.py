@@ -44,8 +44,8 @@ class QuantizedParallel(Parallel):
 
         x^{k+1} = x^k - gamma * (1/n) sum_j Q(g_j(x^k))
 
-    With more than two workers, the mean is quantized again before it is sent back. With 1 or 2
-    bits, both stages use error feedback (error_feedback.py). With more, Q is nearly unbiased.
+    With more than two workers, the mean is quantized again before it is sent back. Q is nearly
+    unbiased. With 1 or 2 bits, both stages use error feedback (error_feedback.py).
     """
 
     equation = "x <- x - gamma (1/n) sum_j Q(g_j(x))"
@@ -66,11 +66,9 @@ class QuantizedParallel(Parallel):
         def encode(encoding: Encoding) -> Tensor:
             return marked_(encoding.encode(gradient), is_unsound(gradient), NOT_FINITE)
 
-        means = None
+        encoding, means = model_encoding(self.bits, replica.shapes, True, gradient, comm.n), None
         if has_feedback(self.bits):
-            contracting = model_encoding(self.bits, replica.shapes, False, gradient, comm.n)
-            means = means_with_feedback(contracting, encode, comm, replica.step, replica.errors)
-        encoding = model_encoding(self.bits, replica.shapes, True, gradient, comm.n)
+            means = means_with_feedback(encoding, encode, comm, replica.step, replica.errors)
         if means is None:
             means = finite_means(encoding, encode(encoding), comm, replica.step)
         if comm.failure is None:

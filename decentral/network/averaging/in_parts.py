@@ -91,9 +91,8 @@ class _Parts:
         workers: int,
         scratch: Tensor | None,
     ):
-        x = models.x
+        x, unbiased = models.x, workers > 1
         self.errors = models.errors if workers > 1 and has_feedback(bits) else None
-        unbiased = workers > 1 and self.errors is None
         self.memory = _MessageMemory(scratch, x)
         self._x, self._anchor, self._pieces = x, models.anchor, count_pieces(workers)
         self.whole = model_encoding(bits, models.shapes, unbiased, x)

@@ -174,8 +174,8 @@ class QuantizedMean(ModelAverage):
     """A global average of quantized differences from the anchor.
 
     If it `is_late`, each worker keeps its newer steps and its quantization error. Otherwise all
-    workers adopt the new anchor. With 1 or 2 bits, error feedback then adds the errors to the next
-    mean. With more bits they are discarded, so the codec must be unbiased.
+    workers adopt the new anchor. The errors are then discarded, or with 1 or 2 bits fed back in
+    part, so the codec must be unbiased.
     """
 
     bits: MessageBits
@@ -184,7 +184,7 @@ class QuantizedMean(ModelAverage):
     def run(self, models: Models) -> None:
         comm, anchor = models.comm, models.anchor
         if has_feedback(self.bits) and not self.is_late and comm.n > 1 and anchor.numel():
-            encoding = self._encoding(models, unbiased=False)
+            encoding = self._encoding(models)
             encode = partial(_encode_difference, models)
             means = means_with_feedback(
                 encoding, encode, comm, models.step, models.errors, models.weights
@@ -206,8 +206,7 @@ class QuantizedMean(ModelAverage):
         masks, is_exact = _any(has_marker(received, NOT_FINITE), has_marker(received, REPLACED))
         mean = weighted_mean(models.comm, models.weights, masks)
         if self.is_late and has_feedback(self.bits) and not (masks or is_exact):
-            encoding = models.errors.feeding(self._encoding(models, unbiased=False), "mean")
-            message = encoding.reduce(received, mean)
+            message = models.errors.feeding(self._encoding(models), "mean").reduce(received, mean)
             models.errors.finish()
             return message
         models.errors.clear()

@@ -24,7 +24,6 @@ from decentral.network.codecs.quantization import (
     BFLOAT16_BITS,
     MessageBits,
     Quantizer,
-    has_feedback,
     round_up,
 )
 
@@ -235,7 +234,7 @@ def split_into_messages(
     shapes: tuple[tuple[int, ...], ...], bits: MessageBits, is_cpu: bool
 ) -> list[list[Chunk]]:
     """Return the chunks of the hook's mean, grouped so that small chunks share a message."""
-    chunks = split_into_chunks(shapes, bits, is_cpu, unbiased=not has_feedback(bits))
+    chunks = split_into_chunks(shapes, bits, is_cpu)
     large = [[chunk] for chunk in chunks if chunk.piece_bytes(1) >= MIN_MESSAGE_BYTES]
     small = [chunk for chunk in chunks if chunk.piece_bytes(1) < MIN_MESSAGE_BYTES]
     return [*large, small] if small else large

@@ -8,7 +8,7 @@ Hadamard matrix H that mixes each block of up to 32 numbers:
     Q(x) = scale * s * H^T q                scale = |x|^2 / <y, q>
 
 The rotation and this scale make Q(x) a nearly unbiased estimate of x, as in DRIVE and EDEN
-(Vargaftik et al., arXiv 2105.08339 and 2108.08842). Error feedback needs a smaller scale.
+(Vargaftik et al., arXiv 2105.08339 and 2108.08842).
 
 A group is encoded as one *record*: its levels, the scale in bfloat16, and one byte that selects the
 signs. That byte comes from the lowest bits of |x|. So the codec has no state, and a record does not
@@ -121,7 +121,7 @@ class Quantizer(NamedTuple):
 
 
 def has_feedback(bits: int) -> bool:
-    """Return whether global means with these `bits` use error feedback, and a contracting codec."""
+    """Return whether global means with these `bits` use error feedback."""
     return bits <= MAX_FEEDBACK_BITS
 
 
@@ -142,14 +142,14 @@ def compile_codec(
     Args:
         bits: Bits for each number.
         device: The device of the tensors to encode.
-        contracting: Whether to compile for `unbiased=False` too, as error feedback always does.
+        contracting: Whether to compile for `unbiased=False` too.
         pairs: Whether to compile `decode_mean` for two messages instead of `decode`.
     """
     # Dimensions of equal size in this example would have to be equal in all later calls.
     example = torch.ones(4099, 5 * BLOCK_SIZES[0], dtype=torch.float32, device=device)
     try:
         with compiling(f"the {bits}-bit codec"):
-            for unbiased in (True, False) if contracting or has_feedback(bits) else (True,):
+            for unbiased in (True, False) if contracting else (True,):
                 codec = Quantizer(bits, example.shape[1], BLOCK_SIZES[0], unbiased)
                 records = codec.encode(example)
                 codec.decode_mean(*[records.clone() for _ in range(2 if pairs else 1)])

@@ -85,9 +85,10 @@ def by_hand(n, matrices, period, bits=None, overlap=False, outer_lr=1.0):
         u = u.float().unflatten(-1, (ROWS, WIDTH))
         error = errors.get(stage, torch.zeros_like(u)).float()
         is_kept = u.any(dim=-1, keepdim=True)
-        v = (u + is_kept * {1: 0.6, 2: 0.9}[bits] * error).flatten(-2)
-        q = quantize(v, unbiased=False)
-        errors[stage] = (v - q).bfloat16().view_as(u)
+        a = 0.64 if bits == 1 else 1
+        v = torch.add(is_kept * 0.6 * error, u, alpha=1 - 0.6 * (1 - a)).flatten(-2)
+        q = quantize(v, unbiased=True)
+        errors[stage] = (v - a * q).bfloat16().view_as(u)
         return q
 
     feeds = bits in (1, 2)

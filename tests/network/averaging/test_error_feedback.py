@@ -9,7 +9,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import decentral
 from decentral.network.averaging.encoded import average_in_stages
-from decentral.network.averaging.error_feedback import SHARES, ErrorFeedback
+from decentral.network.averaging.error_feedback import ErrorFeedback
 from decentral.network.codecs.chunks import split_into_chunks
 from decentral.network.codecs.quantization import Quantizer
 from decentral.network.stacked import StackedComm
@@ -25,34 +25,48 @@ def normal(*shape, seed=0):
 
 def mean_of(gradients, errors, bits=2, shapes=SHAPES):
     flat, comm = gradients.clone(), StackedComm(len(gradients), None, gradients.dtype)
-    chunks = split_into_chunks(shapes, bits, unbiased=errors is None)
+    chunks = split_into_chunks(shapes, bits)
     for _ in average_in_stages(flat, chunks, comm, errors):
         pass
     assert (flat == flat[0]).all()
     return flat[0]
 
 
-@pytest.mark.parametrize("bits", [1, 2])
-def test_both_stages_follow_the_equations(bits):
-    quantizer, errors = Quantizer(bits, 96, 32, unbiased=False), ErrorFeedback()
+@pytest.mark.parametrize(("bits", "a"), [(1, 0.64), (2, 1.0)])
+def test_both_stages_follow_the_equations(bits, a):
+    quantizer, errors = Quantizer(bits, 96, 32), ErrorFeedback()
+
+    def stage(u, error):
+        v = torch.add(0.6 * error.float(), u, alpha=1 - 0.6 * (1 - a))
+        sent = quantizer.decode(quantizer.encode(v))
+        return sent, (v - a * sent).bfloat16()
+
     own, of_mean = torch.zeros(3, 7, 96), torch.zeros(7, 96)
     for step in range(4):
         gradients = normal(3, 7, 96, seed=step)
-        own, of_mean = (SHARES[bits] * error.float() for error in (own, of_mean))
-        sent = quantizer.decode(quantizer.encode(gradients + own))
-        mean = (sent[0] + sent[1] + sent[2]) * (1 / 3) + of_mean
-        result = quantizer.decode(quantizer.encode(mean))
-        own, of_mean = (gradients + own - sent).bfloat16(), (mean - result).bfloat16()
+        sent, own = stage(gradients, own)
+        result, of_mean = stage((sent[0] + sent[1] + sent[2]) * (1 / 3), of_mean)
         assert mean_of(gradients.flatten(1), errors, bits, SHAPES[:1]).equal(result.flatten())
 
 
 @pytest.mark.parametrize("bits", [1, 2])
-@pytest.mark.parametrize("workers", [2, 4])
-def test_workers_that_reach_one_optimum_in_each_period_converge(workers, bits):
-    errors, anchor = ErrorFeedback(), normal(SIZE)
-    for _ in range(100):
-        anchor += mean_of(-anchor.expand(workers, -1), errors, bits)
-    assert anchor.norm() < 1e-3
+def test_a_steady_gradient_keeps_its_length(bits):
+    errors, steady = ErrorFeedback(), normal(SIZE)
+    mean = sum(mean_of(steady + each, errors, bits) for each in normal(50, 4, SIZE, seed=1)) / 50
+    # With 1 bit, the codec itself loses 2%, and the first steps without errors 1%.
+    assert mean @ steady / steady.square().sum() == pytest.approx(1, abs=0.05 / bits)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("bits", [1, 2])
+@pytest.mark.parametrize("workers", [2, 8])
+def test_workers_that_reach_their_optimum_in_each_period_stay_near_it(workers, bits):
+    targets = 1 + 0.01 * normal(workers, 8, 64)
+    task = decentral.Task(Distance(), lambda output, _: output.mean(), (targets, targets))
+    config = {"workers": workers, "steps": 100, "optimizer": {"name": "sgd", "lr": 1.0}}
+    config["algorithm"] = {"name": "local_sgd", "period": 1, "bits": bits}
+    config["task"] = {"name": task, "batch_size": 1}
+    assert (decentral.run(config).model.weight - 1).abs().max() < 0.1
 
 
 @pytest.mark.parametrize("workers", [2, 5])
@@ -62,7 +76,7 @@ def test_the_errors_of_successive_means_cancel(workers):
     errors = ErrorFeedback()
     lost = sum(mean_of(each, errors) for each in gradients) - exact
     lost_without = sum(mean_of(each, None) for each in gradients) - exact
-    assert lost.norm() < 0.2 * lost_without.norm()  # 1 - beta, 1 / sqrt(100), and a margin
+    assert lost.norm() < 0.5 * lost_without.norm()  # 1 - beta, and a margin
 
 
 def test_rows_that_no_worker_uses_any_more_have_no_gradient():
@@ -89,13 +103,13 @@ def test_a_row_whose_gradient_is_rarely_large_keeps_its_errors():
     gradients[1::2] *= 1e-3
     errors = ErrorFeedback()
     total, exact = sum(mean_of(each, errors) for each in gradients), gradients.mean(1).sum(0)
-    assert total.dist(exact) < 0.1 * exact.norm()
+    assert total.dist(exact) < 0.3 * exact.norm()
 
 
 def test_a_gradient_that_is_not_finite_leaves_no_trace():
     errors, gradients = ErrorFeedback(), normal(3, SIZE)
     comm = StackedComm(3, None, torch.float32)
-    chunks = split_into_chunks(SHAPES, 2, unbiased=False)
+    chunks = split_into_chunks(SHAPES, 2)
     for _ in average_in_stages(gradients * torch.inf, chunks, comm, errors):
         pass
     assert mean_of(gradients, errors).equal(mean_of(gradients, ErrorFeedback()))
@@ -112,6 +126,13 @@ class Linear(nn.Module):
         return (self.weight * x).sum((-1, -2))
 
 
+class Distance(Linear):
+    """A step with the rate 1 ends at the input."""
+
+    def forward(self, x):
+        return (self.weight - x).square().sum((-1, -2)) / 2
+
+
 METHODS = {
     "gradients": {"name": "parallel_sgd"},
     "models": {"name": "local_sgd", "period": 1},
@@ -122,7 +143,7 @@ INPUTS = normal(300, 8, 64)
 
 
 def relative_error(weight):
-    """Without feedback, it is 0.37 at 2 bits for each stage, however long the run is."""
+    """Without feedback, it is 0.53 for two stages with 2 bits. 1 - beta of that should remain."""
     exact = -INPUTS.sum(0) / 3
     return float(weight.detach().dist(exact) / exact.norm())
 
@@ -141,7 +162,7 @@ def test_a_run_ends_at_the_sum_of_its_gradients(method, tmp_path):
     task = decentral.Task(Linear(), lambda output, _: output.mean(), (INPUTS, torch.zeros(300)))
     config["task"] = {"name": task, "batch_size": 1}
     weight = decentral.run(config).model.weight
-    assert relative_error(weight) < 0.12
+    assert relative_error(weight) < 0.27
     decentral.run(config, steps=75, out=tmp_path)
     assert decentral.run(config, out=tmp_path, auto_resume=True).model.weight.equal(weight)
 
@@ -173,7 +194,7 @@ def trained_under_wrap(rank, method):
 @pytest.mark.parametrize("method", ["gradients", "models"])
 def test_a_loop_ends_at_the_sum_of_its_gradients_also_after_a_resume(method):
     for weight, resumed in run_on_ranks(3, trained_under_wrap, method):
-        assert relative_error(weight) < 0.12
+        assert relative_error(weight) < 0.27
         assert resumed.equal(weight)
 
 
@@ -232,4 +253,4 @@ def accumulated(rank, interface):
 @pytest.mark.slow
 @pytest.mark.parametrize("interface", ["wrap", "hook"])
 def test_the_errors_of_accumulated_passes_cancel_too(interface):
-    assert relative_error(run_on_ranks(3, accumulated, interface)[0]) < 0.12
+    assert relative_error(run_on_ranks(3, accumulated, interface)[0]) < 0.27

@@ -84,7 +84,7 @@ def simulated_mean(model, gradients, bits=2, errors=None):
     flat, shapes = torch.stack(gradients), tuple(p.shape for p in model.parameters())
     comm = StackedComm(len(flat), None, flat.dtype)
     errors = (errors or ErrorFeedback()) if bits <= 2 else None
-    for _ in average_in_stages(flat, split_into_chunks(shapes, bits, True, bits > 2), comm, errors):
+    for _ in average_in_stages(flat, split_into_chunks(shapes, bits), comm, errors):
         pass
     if errors is not None:
         errors.check_gradient(flat)

@@ -150,7 +150,7 @@ def resetting(rank, machines):
             backward(ddp)
             results.append(flat_gradient(ddp))
             ddp.zero_grad(set_to_none)
-    assert all(result.dist(results[0]) < 0.8 * results[0].norm() for result in results)
+    assert all(torch.equal(result, results[0]) for result in results)
     with ddp.join():  # the first processes of both machines end first, and keep a large gradient
         backward(ddp, scale=1e6)
         if rank == 2:
