@@ -8,6 +8,7 @@ it divides the worth of the planner's choice by the best worth, with and without
 
 import os
 from collections.abc import Iterator, Mapping
+from dataclasses import replace
 from pathlib import Path
 from typing import Annotated, Any
 from unittest.mock import patch
@@ -69,6 +70,7 @@ def choice_of_plan(network: Mapping[str, Any], ddp_overlap: bool) -> tuple[Candi
     for each in () if prefers_one_machine(found) else (e.candidate for e in found.estimates):
         entrant = PLANNED.get((each.method, each.topology, each.period))
         if entrant is not None and each.bits != 1:
+            each = replace(each, ddp_recipe=False)  # the stored runs have no warm-up
             return each, "Parallel-SGD" if each.is_ddp else entrant
     return None
 

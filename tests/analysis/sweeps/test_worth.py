@@ -4,14 +4,28 @@ import json
 import re
 import shlex
 from collections import defaultdict
+from functools import partial
 from statistics import fmean
 
 import pytest
+from scipy.optimize import brentq
 
+from benchmarks.networks import headline
 from decentral.analysis.results.worth import length_for
 from decentral.analysis.sweeps.spec import read_sweep
 from decentral.cli.tools.plan.candidates import Candidate
-from decentral.cli.tools.plan.worth import KEPT, WORTH_OF_TWO, Range, ddp_worth, drift, worth
+from decentral.cli.tools.plan.options import PlanOptions
+from decentral.cli.tools.plan.planning import plan
+from decentral.cli.tools.plan.worth import (
+    DRIFT_RANGE,
+    KEPT,
+    LOCAL_DRIFT,
+    WORTH_OF_TWO,
+    Range,
+    ddp_worth,
+    drift,
+    worth,
+)
 from decentral.config.reading import parse_overrides
 from decentral.engines.experiment import build
 from tests.helpers.command_line import ROOT
@@ -32,6 +46,26 @@ SWEEPS = [
     ROOT / "configs/compare/quantized.yaml",
     *(ROOT / "benchmarks/methods/quantized").glob("*.yaml"),
 ]
+NETWORKS = ROOT / "benchmarks/results/networks"
+HEADLINE = json.loads((NETWORKS / "headline.json").read_text())["runs"]
+HOSTS = 4  # of both whole jobs
+# Expected steps with error feedback. They replace the rows of headline.json that lack it.
+EXPECTED_STEPS = {"parallel_sgd, 2 bits": 645, "gossip_pga, 2 bits": 660, "local_sgd, 2 bits": 765}
+
+
+@pytest.fixture(autouse=True)
+def _expected_steps(monkeypatch):
+    stored = headline.needed_steps
+
+    def needed_steps(runs, method, *args):
+        return EXPECTED_STEPS.get(method) or stored(runs, method, *args)
+
+    monkeypatch.setattr(headline, "needed_steps", needed_steps)
+
+
+def steps_ratio(method, reference):
+    """Return the steps that a row of the headline needs, divided by those of another row."""
+    return headline.needed_steps(HEADLINE, method) / headline.needed_steps(HEADLINE, reference)
 
 
 def measured_worths(task):
@@ -97,7 +131,64 @@ def test_the_worth_of_ddp_is_the_measured_one():
 def test_the_discounts_are_the_measured_ones(bits):
     name, tasks = f"{bits} bit{'s' * (bits > 1)}", map(measured_worths, WORKERS)
     shares = [min(1, (w[name] - 1) / (w["ddp"] - 1)) for w in tasks if name in w]
+    if bits in headline.BITS:
+        ddp = ddp_worth(HOSTS).high  # the headline has no run on one machine
+        shares.append((ddp / steps_ratio(f"parallel_sgd, {name}", headline.FP16) - 1) / (ddp - 1))
     assert KEPT[bits] == pytest.approx((min(shares), max(shares)), abs=0.015)
+
+
+def test_the_highest_drift_of_a_local_step_is_that_of_the_headline():
+    """Solve for the drift whose typical extra steps are those of Local SGD over gradients."""
+    measured = fmean(
+        steps_ratio(f"local_sgd, {bits} bits", f"parallel_sgd, {bits} bits")
+        for bits in headline.BITS
+    )
+    local_steps = headline.ALGORITHMS["local_sgd"]["period"] - 1
+
+    def excess(of_step):
+        ends = zip(DRIFT_RANGE.times(local_steps * of_step), ddp_worth(HOSTS), strict=True)
+        return Range(*(1 + each * (ddp - 1) for each, ddp in ends)).typical - measured
+
+    assert LOCAL_DRIFT.high == pytest.approx(brentq(excess, 0, 1), abs=0.0005)
+
+
+def transformer_seconds(slowdown):
+    """Return the measured time of each of our methods on a link of the headline."""
+    methods = {name: each.algorithm for name, each in headline.METHODS.items() if each.algorithm}
+    return [(each, headline.training_s(HEADLINE, name, slowdown)) for name, each in methods.items()]
+
+
+def resnet_seconds():
+    """Return the same for the ResNet. Only gradients have the settings that `plan` offers."""
+    rows = []
+    for run in json.loads((NETWORKS / "beside_ray_train.json").read_text())["runs"]:
+        name, _, bits = run["method"].removesuffix(" bits").partition(", ")
+        algorithm = {"name": name, "bits": int(bits)} if bits.isdigit() else {"name": name}
+        rows.append((algorithm, run["parts_s"]["training"]))
+    return rows
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("parameters", "steps", "gbps", "measured"),
+    [
+        (333_184, 600, 0.0111, partial(transformer_seconds, 1)),
+        (333_184, 600, 0.002775, partial(transformer_seconds, 4)),
+        (322_000, 120, 0.0314, resnet_seconds),
+    ],
+    ids=["transformer", "slower link", "resnet"],
+)
+def test_the_first_choice_is_among_the_fastest_whole_jobs(parameters, steps, gbps, measured):
+    cluster = {"workers": HOSTS, "compute_ms": 400, "latency_ms": 0.1, "bandwidth_gbps": gbps}
+    first = plan(PlanOptions(parameters=parameters, steps=steps, **cluster)).estimates[0]
+    rows = measured()
+    chosen_s = [
+        each for algorithm, each in rows if algorithm == first.candidate.config["algorithm"]
+    ]
+    assert chosen_s, f"{first.candidate} was not measured"
+    assert first.candidate.topology in (None, "one_peer_exponential")
+    assert chosen_s[0] <= 1.05 * min(seconds for _, seconds in rows)
+    assert first.seconds_to_loss == pytest.approx(chosen_s[0], rel=0.15)
 
 
 @pytest.mark.parametrize("task", [task for task in WORKERS if task != "lora"])

@@ -337,6 +337,25 @@ def test_a_plan_ranks_by_the_time_to_the_same_loss():
         assert rank([*rows, ddp]).index(ddp) == place
 
 
+def test_a_near_tie_goes_to_gradients_and_then_to_benchmarked_settings():
+    gossip = Candidate("gossip_pga", "one_peer_exponential", 8, bits=2)
+    seconds = {
+        Candidate("parallel_sgd", bits=2): 1.04,
+        gossip: 1.03,
+        replace(gossip, overlap=True): 1.0,
+        replace(gossip, period=32): 1.01,
+        Candidate("parallel_sgd"): 1.06,
+    }
+    rows = [replace(ROWS[0], candidate=each, step_s=step_s) for each, step_s in seconds.items()]
+    assert rank(rows[::-1]) == rows
+
+
+def test_a_long_period_costs_gossip_with_two_bits_more_steps():
+    gossip = Candidate("gossip_pga", "one_peer_exponential", 8, bits=2)
+    short, long = (extra_steps(replace(gossip, period=each), 4, memory=2) for each in (8, 32))
+    assert long.typical / short.typical == pytest.approx(1.04, abs=0.01)
+
+
 def test_only_dominated_candidates_are_removed():
     beaten = row("beaten", 1.1, 95.0)
     rows = [*ROWS, beaten]
@@ -509,7 +528,7 @@ def test_json_has_everything(capsys):
     keys = {
         "method", "topology", "period", "bits", "step_s", "bytes_per_worker_and_step", "terms_s",
         "dominated_by", "beta", "transient_steps", "seconds", "too_short", "seconds_to_loss",
-        "overlap",
+        "overlap", "ddp_recipe", "warmup_step_s",
     }  # fmt: skip
     assert all(set(row) == keys for row in said["estimates"])
     assert {row["method"] for row in said["estimates"]} == {
@@ -548,6 +567,41 @@ def test_a_written_config_loads_runs_and_is_the_best(capsys, place):
     final = result.summary["final"]
     assert final["sim_time_s"] == pytest.approx(8 * best["step_s"], rel=1e-9)
     assert final["bytes_sent"] == pytest.approx(8 * 4 * best["bytes_per_worker_and_step"])
+
+
+ADAMW = "optimizer={name: adamw, lr: 0.01}"
+SLOW_LOCAL = [
+    "--workers=4", "--bandwidth-gbps=0.001", "--latency-ms=0.1", "--compute-ms=2", "--steps=90",
+    "--method=local_sgd", "--period=9", "--json",
+]  # fmt: skip
+
+
+@pytest.mark.slow
+def test_a_written_config_with_the_recipe_takes_the_time_of_its_plan(capsys, place):
+    said = call(capsys, "plan", *SLOW_LOCAL, *DIGITS, ADAMW, "--write", "best.yaml")
+    best = json.loads(said)["estimates"][0]
+    assert load("best.yaml").algorithm.options == {"period": 9, "bits": 2, "ddp_recipe": True}
+    seconds = decentral.run("best.yaml").summary["final"]["sim_time_s"]
+    assert seconds == pytest.approx(9 * best["warmup_step_s"] + 81 * best["step_s"])
+    assert best["seconds_to_loss"] == pytest.approx(
+        seconds * extra_steps(Candidate("local_sgd", None, 9, bits=2), 4).typical
+    )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "words",
+    [
+        ["optimizer={name: sgd, lr: 0.1}"],
+        [ADAMW, "weighting=samples"],
+        [ADAMW, "--epochs=local_sgd=2"],
+        [ADAMW, "--target=accuracy=0", "--seeds=1"],
+    ],
+    ids=lambda words: words[-1],
+)
+def test_the_recipe_is_left_out_where_it_does_not_apply(words, capsys, here):
+    said = json.loads(call(capsys, "plan", *SLOW_LOCAL, *DIGITS, *words))
+    assert not any(row["ddp_recipe"] for row in said["estimates"])
 
 
 @pytest.mark.slow
@@ -812,6 +866,15 @@ def test_a_data_parallel_step_by_hand():
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("hosts", "errors"), [(2, 1), (5, 1.2)])
+def test_the_memory_of_one_or_two_bits_includes_the_errors_in_bfloat16(hosts, errors):
+    made = for_hosts(hosts=hosts, parameters=1e9, method=["parallel_sgd"])
+    memory = {each.candidate.bits: each.bytes_per_gpu for each in made.estimates}
+    assert memory[8] == memory[4]
+    assert memory[1] == memory[2] == pytest.approx(memory[4] + errors * 2e9 / 8)
+
+
+@pytest.mark.slow
 def test_slow_links_need_streaming_and_fast_links_do_not():
     assert for_hosts().estimates[0].candidate.method == "streaming_diloco"
     fast = for_hosts(wan_gbps=400.0, latency_ms=0.01)
@@ -835,7 +898,7 @@ def test_between_them_hosts_get_the_mildest_quantization_that_hardly_waits(capsy
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("gbps", "bits"), [(100, None), (10, 8), (3, 4), (1, 2)])
+@pytest.mark.parametrize(("gbps", "bits"), [(100, None), (10, 4), (3, 2), (1, 2)])
 def test_a_plan_adds_the_mildest_quantization_that_removes_most_of_the_waiting(gbps, bits):
     """Two workers compute for 100 ms. Their 50 MB take 400 ms at 1 Gbit/s."""
     link = {"bandwidth_gbps": gbps, "latency_ms": 0, "compute_ms": 100, "send_early": False}

@@ -93,7 +93,7 @@ def test_the_advice_is_in_time_to_the_same_loss(monkeypatch):
     ("changes", "method", "bits"),
     [
         ({"ddp_s": 0.16, "link": Link(0.0, 1.0)}, "parallel_sgd", 8),
-        ({"ddp_s": 0.28, "link": Link(0.0, 0.25)}, "parallel_sgd", 4),
+        ({"ddp_s": 0.22, "link": Link(0.0, 0.4)}, "parallel_sgd", 4),
         ({"ddp_s": 0.62, "link": Link(0.0, 0.08), "loop": Loop("plain", 100)}, "parallel_sgd", 2),
         ({"ddp_s": 4.1, "link": Link(0.0, 0.01), "diloco_refusal": "ZeRO"}, "parallel_sgd", 1),
         ({"ddp_s": 4.1, "link": Link(0.0, 0.01)}, "diloco", None),  # a very thin link

@@ -19,7 +19,11 @@ from decentral.topology import GENERATORS, name_or_file
 
 PERIODS = (2, 4, 8, 16, 32)
 DILOCO_PERIODS = (32, 128)
-MODEL_BITS = 2  # of methods that send models
+GOSSIP_PERIOD = 8  # of Gossip-PGA in headline.json
+# The method, topology and period of the whole jobs in headline.json, which have no overlap.
+BENCHMARKED = ("gossip_pga", "one_peer_exponential", GOSSIP_PERIOD), ("local_sgd", None, 4)
+MODEL_BITS: tuple[Bits, ...] = (4, 2)  # of methods that send models
+GRADIENT_BITS: tuple[Bits, ...] = (4, 2, 1)  # 8 bits would save at most a few percent of the steps
 MAX_OVERLAP_PERIOD = 8  # after longer periods, a late correction requires a lower learning rate
 AGA_PERIOD = 4  # first period of gossip_aga, as in its paper for ResNet-50
 MAX_COMPLETE_WORKERS = 16  # the complete graph is a candidate up to this number of workers
@@ -48,6 +52,7 @@ class Candidate:
         bits: The bits per value that are sent; None for exact values.
         overlap: Whether messages travel while the next gradients are computed.
         ddp_overlap: For parallel_sgd, whether gradients travel during the backward pass.
+        ddp_recipe: Whether the method begins with gradient averages, and converts DDP's settings.
     """
 
     method: str
@@ -60,6 +65,7 @@ class Candidate:
     bits: Bits | None = None
     overlap: bool = False
     ddp_overlap: bool = False
+    ddp_recipe: bool = False
 
     def tuned(self, steps: float | None, workers: int) -> "Candidate":
         """Return a copy whose outer optimizer suits the training's length and number of workers.
@@ -90,6 +96,8 @@ class Candidate:
             options["bits"] = self.bits
         if self.overlap:
             options["overlap"] = True
+        if self.ddp_recipe:
+            options["ddp_recipe"] = True
         return options if self.code is None else {**options, "wire": {"name": self.code}}
 
     @property
@@ -125,6 +133,14 @@ class Candidate:
         return self.method == "parallel_sgd" and self.bits is None
 
     @property
+    def tie_order(self) -> int:
+        """The order in a near tie: DDP, quantized gradients, benchmarked settings, all others."""
+        if self.method == "parallel_sgd":
+            return 0 if self.is_ddp else 1
+        is_benchmarked = (self.method, self.topology, self.period) in BENCHMARKED
+        return 2 if is_benchmarked and not self.overlap else 3
+
+    @property
     def precision(self) -> str:
         """The number of bits as text, such as "2 bits"; empty if `bits` is None."""
         return "" if self.bits is None else f"{self.bits} bit{'s' * (self.bits > 1)}"
@@ -144,23 +160,21 @@ class Candidate:
         return " ".join(part for part in parts if part)
 
 
-def quantized(exact: Candidate) -> list[Candidate]:
-    """Return a copy of the parallel_sgd candidate `exact` for each bit width, most bits first."""
-    return [replace(exact, bits=bits) for bits in sorted(BITS, reverse=True)]
+def quantized(plain: Candidate) -> list[Candidate]:
+    """Return the forms of a candidate with `bits`, the most bits first."""
+    if plain.method not in ("parallel_sgd", "local_sgd", "gossip_pga", "diloco"):
+        return []
+    return [replace(plain, bits=bits) for bits in (GRADIENT_BITS if plain.is_ddp else MODEL_BITS)]
 
 
-def faster_forms(plain: Candidate) -> list[Candidate]:
-    """Return the forms of a candidate with `bits` or `overlap`, the most similar to it first."""
-    if plain.is_ddp:
-        return quantized(plain)
+def overlapped(plain: Candidate) -> list[Candidate]:
+    """Return the form of a candidate with `overlap` and the fewest bits, if it has one."""
     if plain.method in ("gossip_sgd", "choco_sgd"):
         return [replace(plain, overlap=True)]
-    if plain.method not in ("local_sgd", "gossip_pga", "diloco"):
-        return []
-    with_bits = replace(plain, bits=MODEL_BITS)
-    is_frequent = plain.topology is not None or (plain.period or 1) <= MAX_OVERLAP_PERIOD
-    may_overlap = is_frequent and plain.method != "diloco"
-    return [with_bits, *[replace(with_bits, overlap=True)] * may_overlap]
+    is_frequent = plain.method == "local_sgd" and (plain.period or 1) <= MAX_OVERLAP_PERIOD
+    if is_frequent or plain.method == "gossip_pga":
+        return [replace(plain, bits=min(MODEL_BITS), overlap=True)]
+    return []
 
 
 def candidates(
@@ -196,7 +210,7 @@ def candidates(
         "choco_sgd": (undirected, [None]),
     }
     result = [
-        Candidate(method, graph, period, bits=MODEL_BITS if method == "choco_sgd" else None)
+        Candidate(method, graph, period, bits=2 if method == "choco_sgd" else None)
         for method in methods or METHODS
         for graph in options[method][0]
         for period in options[method][1]
@@ -224,7 +238,7 @@ def candidates_for_hosts(
     result = []
     for method in methods or HOST_METHODS:
         if method == "parallel_sgd":
-            result += [Candidate(method, None, 1), *quantized(Candidate(method, None, 1))]
+            result += [Candidate(method, None, 1, bits=bits) for bits in (None, *reversed(BITS))]
         elif method != "streaming_diloco":
             result += [Candidate(method, None, period) for period in periods or HOST_PERIODS]
         else:

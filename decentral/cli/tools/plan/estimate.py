@@ -12,6 +12,7 @@ from functools import cache, partial
 import numpy as np
 
 from decentral import topology as topologies
+from decentral.algorithms.algorithm import DDP_WARMUP
 from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.cluster import Cluster
 from decentral.cli.tools.plan.options import Work
@@ -59,6 +60,7 @@ class Estimate:
         drift_steps: The factor by which drift between the workers' models increases the number of
             steps; None if it was never measured for the method.
         is_tcp_limited: Simulates whether TCP's window, and not the links, limits the step time.
+        warmup_step_s: The duration of a step in the warm-up of `ddp_recipe`; None without it.
     """
 
     candidate: Candidate
@@ -71,6 +73,14 @@ class Estimate:
     extra_steps: float = 1.0
     drift_steps: float | None = 1.0
     is_tcp_limited: Callable[[], bool] = field(default=lambda: False, compare=False)
+    warmup_step_s: float | None = None
+
+    @property
+    def mean_step_s(self) -> float:
+        """The mean duration of a step over the whole training, including a warm-up."""
+        if self.warmup_step_s is None:
+            return self.step_s
+        return DDP_WARMUP * self.warmup_step_s + (1 - DDP_WARMUP) * self.step_s
 
     @property
     def progress_s(self) -> float:
@@ -91,7 +101,7 @@ class Estimate:
     @property
     def discounted_step_s(self) -> float:
         """The step time, scaled up to account for the extra steps of `bits` and `overlap`."""
-        return self.step_s * self.extra_steps
+        return self.mean_step_s * self.extra_steps
 
     @property
     def dominated_by(self) -> str:
@@ -129,16 +139,18 @@ def rank(estimates: Sequence[Estimate]) -> list[Estimate]:
     """Sort the estimates by their time to reach the same loss, the fastest first.
 
     Methods for which the user gave a number of epochs come first. Methods whose convergence
-    relative to DDP is unknown come last. DDP comes before all methods that save less than 5% of its
-    time.
+    relative to DDP is unknown come last. Times within 5% of the shortest count as a tie, which
+    `Candidate.tie_order` decides.
     """
+    known_s = [each.progress_s for each in estimates if each.drift_steps is not None]
+    limit_s = (1 + MAX_SLOWDOWN) * min(known_s, default=0.0)
 
     def key(estimate: Estimate) -> tuple[float, ...]:
         if estimate.work.epochs and estimate.seconds is not None:
             return 0, estimate.seconds, estimate.transient_stage
-        bonus = 1 + MAX_SLOWDOWN if estimate.candidate.is_ddp else 1
+        order = estimate.candidate.tie_order if estimate.progress_s <= limit_s else math.inf
         tier = 2 if estimate.drift_steps is None else 1
-        return tier, estimate.progress_s / bonus, estimate.transient_stage
+        return tier, order, estimate.progress_s, estimate.transient_stage
 
     return sorted(estimates, key=key)
 
@@ -190,7 +202,7 @@ def estimate(
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
         cost_on = partial(_asynchronous, experiment, size=size + buffers * itemsize)
     else:
-        traced = replace(candidate, method=name, period=period)
+        traced = replace(candidate, method=name, period=period, ddp_recipe=False)
         events_at = partial(events_of, traced, workers=n, size=size, dtype=dtype, buffers=buffers)
         cost_on = partial(_synchronous, events_at, period, topology)
     step_s, sent = cost_on(make_clock())

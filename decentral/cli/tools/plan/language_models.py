@@ -25,7 +25,9 @@ from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.links import bytes_per_second
 from decentral.engines.clock.step_times import mean_step_s
 from decentral.engines.experiment import DTYPES
-from decentral.network.codecs.quantization import Bits, Quantizer
+from decentral.network.averaging import error_feedback
+from decentral.network.codecs.encoding import count_pieces
+from decentral.network.codecs.quantization import Bits, Quantizer, has_feedback
 
 
 @dataclass(frozen=True)
@@ -70,6 +72,11 @@ def estimate_for_hosts(
         codec_s = options.codec_ms * 1e-3
     step_s = seconds_of_step(candidate, clock, size) + codec_s
     model_bytes = model_copies(candidate) * parameters * DTYPES[dtype].itemsize
+    if candidate.bits is not None and has_feedback(candidate.bits):
+        # With several pieces, a host also keeps the error of the piece that it averages.
+        pieces = count_pieces(cluster.workers)
+        errors = 1 + 1 / pieces if pieces > 1 else 1
+        model_bytes += errors * parameters * error_feedback.DTYPE.itemsize
     return HostEstimate(
         candidate,
         step_s,

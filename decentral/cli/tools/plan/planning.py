@@ -3,9 +3,11 @@
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
+from functools import cache
 from pathlib import Path
 from typing import Any
 
+from decentral.algorithms import has_ddp_recipe
 from decentral.algorithms.selection import choose_algorithm
 from decentral.algorithms.validation import check_method, check_optimizers, config_errors, refuse
 from decentral.cli.tools.plan.buckets import (
@@ -18,7 +20,8 @@ from decentral.cli.tools.plan.candidates import (
     Candidate,
     candidates,
     candidates_for_hosts,
-    faster_forms,
+    overlapped,
+    quantized,
 )
 from decentral.cli.tools.plan.cluster import Cluster, count_workers, option_of
 from decentral.cli.tools.plan.estimate import Estimate, estimate, rank, topology_of
@@ -32,7 +35,7 @@ from decentral.cli.tools.plan.language_models import (
 )
 from decentral.cli.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
 from decentral.cli.tools.plan.search import Found, Search, Target, config_of
-from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, mildest
+from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, STEPS_RESOLUTION, mildest
 from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import find_files, load, override, to_yaml
 from decentral.config.schema import Config
@@ -112,14 +115,14 @@ class Plan:
 
     def json(self) -> dict[str, Any]:
         """Return the whole plan in JSON types."""
-        candidate = "method", "topology", "period", "bits", "overlap"
+        candidate = "method", "topology", "period", "bits", "overlap", "ddp_recipe"
         search = None
         if self.found is not None and self.target is not None:
             names = "lr", "time_s", "spread_s", "times_s", "steps", "dropped"
             found = [_pick(row.candidate, *candidate) | _pick(row, *names) for row in self.found]
             search = {**self.target._asdict(), "worker_steps": self.worker_steps, "found": found}
         names = "step_s", "bytes_per_worker_and_step", "terms_s", "dominated_by", "beta"
-        names += "transient_steps", "seconds", "too_short", "seconds_to_loss"
+        names += "transient_steps", "seconds", "too_short", "seconds_to_loss", "warmup_step_s"
         return {
             "workers": self.cluster.workers,
             "network": self.cluster.section,
@@ -202,19 +205,28 @@ def _plan(options: PlanOptions) -> Plan:
     considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
     if options.ddp_overlap:
         considered = [replace(each, ddp_overlap=each.is_ddp) for each in considered]
+    if _suits_recipe(options, experiment):
+        considered = [replace(each, ddp_recipe=has_ddp_recipe(each.method)) for each in considered]
     refused: dict[str, tuple[Candidate, UserError]] = {}  # the first of each method
+
+    @cache
+    def estimate_of(candidate: Candidate) -> Estimate:
+        sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
+        model = experiment or size
+        result = estimate(candidate, cluster, sent, options, codec_s, model, options.dtype)
+        if not candidate.ddp_recipe:
+            return result
+        warmup = estimate_of(Candidate("parallel_sgd", bits=candidate.bits))
+        return replace(result, warmup_step_s=warmup.step_s)
 
     def estimates_of(these: list[Candidate]) -> Iterator[Estimate]:
         """Estimate the candidates that can run with their topology and the user's config."""
         for candidate in these:
-            sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
             topology = topology_of(candidate.topology, workers)
             try:
                 if experiment is not None:
                     _check_config(load(experiment.config, candidate.config), topology)
-                yield estimate(
-                    candidate, cluster, sent, options, codec_s, experiment or size, options.dtype
-                )
+                yield estimate_of(candidate)
             except UserError as error:
                 refused.setdefault(candidate.method, (candidate, error))
 
@@ -223,11 +235,14 @@ def _plan(options: PlanOptions) -> Plan:
         if not estimates:
             raise error
         warn(f"candidates such as {candidate} are left out: {error}")
-    waiting = [each for each in estimates if each.step_s > (1 + MAX_SLOWDOWN) * cluster.compute_s]
+    waiting = [e for e in estimates if e.mean_step_s > (1 + MAX_SLOWDOWN) * cluster.compute_s]
     for plain in waiting:
-        forms = [plain, *estimates_of(faster_forms(plain.candidate))]
-        if chosen := mildest({n: each.discounted_step_s for n, each in enumerate(forms)}):
+        forms = [plain, *estimates_of(quantized(plain.candidate))]
+        chosen = mildest({n: e.discounted_step_s for n, e in enumerate(forms)}, STEPS_RESOLUTION)
+        if chosen:
             estimates.append(forms[chosen])
+        late = estimates_of(overlapped(plain.candidate))
+        estimates += [e for e in late if e.discounted_step_s < forms[chosen].discounted_step_s]
     ranked = rank(estimates)
     result = Plan(cluster, size, codec_s, options, ranked)
     if options.task is None:
@@ -281,8 +296,23 @@ def _read_task(
     for key in config.model_dump(include={*UNESTIMATED_KEYS}, exclude_defaults=True):
         warn(f"the estimates ignore {key}; only a search with --target simulates it")
     if isinstance(chosen := base.get("algorithm"), dict) and chosen.get("ddp_recipe"):
-        warn("plan ignores algorithm.ddp_recipe; set it again if the chosen method supports it")
+        warn("plan replaces the config's algorithm, and decides itself whether to set ddp_recipe")
     return base, experiment, options.model_copy(update=known)
+
+
+def _suits_recipe(options: PlanOptions, experiment: Experiment | None) -> bool:
+    """Return whether candidates get `ddp_recipe`. Without a task, Adam is assumed."""
+    # Given epochs are those of the plain methods, and a search might end within the warm-up.
+    if options.epochs or options.target is not None:
+        return False
+    if experiment is None:
+        return True
+    config = load(experiment.config, Candidate("local_sgd", None, 2, ddp_recipe=True).config)
+    try:
+        _check_config(config, None)
+    except UserError:
+        return False
+    return config.optimizer.name in ("adam", "adamw")
 
 
 def _check_config(config: Config, topology: Topology | None) -> None:

@@ -8,7 +8,7 @@ interpolated: `reported` looks up the most similar experiment.
 import math
 from typing import NamedTuple
 
-from decentral.cli.tools.plan.worth import WORTH_OF_TWO, nearest_measured
+from decentral.cli.tools.plan.worth import MEASURED_WORKERS, WORTH_OF_TWO, nearest_measured
 
 
 class Reports(NamedTuple):
@@ -128,13 +128,14 @@ def cost_in_words(workers: int) -> str:
     )
 
 
-def evidence_in_words(workers: int) -> str:
+def evidence_in_words() -> str:
     """Return a note for the user on the benchmarks behind the estimated times to reach a loss."""
     low, high = WORTH_OF_TWO
+    fewest, most = MEASURED_WORKERS
     return (
         "These estimates come from small models (benchmarks/README.md). To reach the same loss, one"
         f" machine needed {low} to {high} times as many steps as DDP on two machines."
-        " Methods that communicate less needed more steps than DDP (measured with up to"
-        f" {nearest_measured(workers)} machines), and the estimates include those steps. Papers"
+        " Methods that communicate less needed more steps than DDP (measured with"
+        f" {fewest} to {most} machines), and the estimates include those steps. Papers"
         " find that DiLoCo needs fewer extra steps with billions of parameters."
     )

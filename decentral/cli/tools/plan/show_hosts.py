@@ -143,7 +143,7 @@ def _notes(plan: HostPlan, rows: list[HostEstimate]) -> Iterator[str]:
     yield from _wrapped(
         f"The first choice reaches the final loss of data parallel training in"
         f" {low if low == high else f'{low} to {high}'}, which is {_time_over_one(plan)} of the"
-        f" time that one host needs. {evidence_in_words(plan.cluster.workers)}"
+        f" time that one host needs. {evidence_in_words()}"
     )
     yield from _wrapped(
         "order: by the time to the same loss. Of the choices within 10% of the shortest time, the"

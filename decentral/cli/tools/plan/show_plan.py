@@ -17,6 +17,7 @@ from decentral.cli.tools.plan.worth import Range, one_machine_is_as_good, steps_
 from decentral.utils.units import written
 
 WIDTH = 80
+OPTIONS_WIDTH = len("one_peer_exponential")
 SIMILAR = 0.05  # relative difference in time below which a variant of a method gets no row
 CODEC_IS_FREE = "Quantizing is assumed to take no time; if you know better, add --codec-ms."
 SPENT_ON = {
@@ -68,7 +69,7 @@ def _parallel_sgd(plan: Plan) -> Iterator[Text]:
         gradients = e.candidate.precision or "exact gradients"
         text = (
             f"parallel_sgd with {gradients} needs {_time_over_one(plan, e.candidate, e.step_s)} of"
-            f" one machine's time to reach the same loss. {evidence_in_words(plan.cluster.workers)}"
+            f" one machine's time to reach the same loss. {evidence_in_words()}"
         )
         if e.candidate.bits is not None and not plan.codec_s:
             text += f" {CODEC_IS_FREE}"
@@ -110,6 +111,10 @@ def _estimates_table(plan: Plan, top: int) -> Table:
         caption += f"\n* more than the {work.steps:,} steps of this training, or unknown"
     if any(e.is_tcp_limited() for e in shown):
         caption += "\n(TCP): limited by TCP's window at this latency, not by the link"
+    if any(e.candidate.ddp_recipe for e in shown):
+        caption += "\nrecipe: algorithm.ddp_recipe=true, for Adam; the ranking includes its warm-up"
+    if not work.epochs and any(e.progress_s < shown[0].progress_s for e in shown if e.drift_steps):
+        caption += "\ntimes within 5% are a tie: gradients and benchmarked settings come first"
     if len(rows) > len(shown):
         caption += f"\n{len(rows) - len(shown)} similar or slower candidates: --top {len(rows)}"
     timed = any(e.seconds is not None for e in rows)
@@ -185,8 +190,9 @@ def _names(candidate: Candidate) -> tuple[str, str, str]:
     every = {"gossip_aga": "varies", "parallel_sgd": "step"}.get(candidate.method)
     if every is None:
         every = "never" if candidate.period is None else f"{candidate.period} steps"
-    options = ", ".join(filter(None, (candidate.precision, "overlap" * candidate.overlap)))
-    options = "exact, as in DDP" if candidate.is_ddp else options
+    parts = candidate.precision, "overlap" * candidate.overlap, "recipe" * candidate.ddp_recipe
+    options = "exact, as in DDP" if candidate.is_ddp else ", ".join(filter(None, parts))
+    options = "\n".join(textwrap.wrap(options, OPTIONS_WIDTH))
     return candidate.method, "\n".join(filter(None, (candidate.topology_name, options))), every
 
 

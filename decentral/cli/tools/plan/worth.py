@@ -15,7 +15,7 @@ import math
 from collections.abc import Mapping
 from typing import NamedTuple, TypeVar
 
-from decentral.cli.tools.plan.candidates import Candidate
+from decentral.cli.tools.plan.candidates import GOSSIP_PERIOD, Candidate
 
 T = TypeVar("T")
 
@@ -23,6 +23,7 @@ TIME_TOLERANCE = 0.1  # times that differ by at most this fraction count as equa
 # The method whose updates are closest to DDP's is preferred if it is slower by at most this
 # fraction. That is less than TIME_TOLERANCE, because a second machine may gain only 20% in all.
 MAX_SLOWDOWN = 0.05
+STEPS_RESOLUTION = 0.025  # of headline.json; fewer bits must save more than this fraction
 
 
 class Range(NamedTuple):
@@ -48,11 +49,15 @@ class Range(NamedTuple):
 
 WORTH_OF_TWO = Range(1.4, 1.9)  # of DDP on two machines
 MEASURED_WORKERS = (2, 8)
-# The fraction of DDP's gain that quantization kept, by bits, in equal_steps.json.
-KEPT = {8: Range(1.0, 1.0), 4: Range(0.99, 1.0), 2: Range(0.84, 1.0), 1: Range(0.53, 0.83)}
-# Drifts of the MLP in map_runs.json: for each local step, for the square root of DiLoCo's period,
-# and for late corrections.
-LOCAL_DRIFT, DILOCO_DRIFT, OVERLAP_DRIFT = 0.0065, 0.028, 0.025
+# The fraction of DDP's gain that quantization kept, by bits, in equal_steps.json and headline.json.
+KEPT = {8: Range(1.0, 1.0), 4: Range(0.93, 1.0), 2: Range(0.84, 1.0), 1: Range(0.53, 0.83)}
+# The drift of each local step: of the MLP in map_runs.json, and of Local SGD in headline.json.
+LOCAL_DRIFT = Range(0.0065, 0.0135)
+# Drifts of that MLP: for the square root of DiLoCo's period, and for late corrections.
+DILOCO_DRIFT, OVERLAP_DRIFT = 0.028, 0.025
+# Gossip quantizes the change since the last global average, so its error grows with the period.
+# With 2 bits, period 32 needed about 4% more steps than period 8, in one run of the headline's job.
+ANCHOR_DRIFT = 0.0004  # for each step beyond GOSSIP_PERIOD
 NON_IID_FACTOR = {"periodic": 3.0, "gossip": 6.0, "overlap": 8.0}
 DRIFT_RANGE = Range(0.25, 4.0)  # DiLoCo's drift for the models of equal_steps.json, over the MLP's
 
@@ -69,10 +74,11 @@ def drift(candidate: Candidate, workers: int, data: str = "iid", memory: float =
     """
     factors = NON_IID_FACTOR if data == "non_iid" else dict.fromkeys(NON_IID_FACTOR, 1.0)
     late = OVERLAP_DRIFT * candidate.overlap * factors["overlap"]
-    if candidate.topology is not None:
-        return late + LOCAL_DRIFT * (math.sqrt(memory) - 1) * factors["gossip"]
     period = candidate.period or 1
-    local = LOCAL_DRIFT * (period - 1)
+    if candidate.topology is not None:
+        error = ANCHOR_DRIFT * max(0, period - GOSSIP_PERIOD) if candidate.bits == 2 else 0.0
+        return late + error + LOCAL_DRIFT.typical * (math.sqrt(memory) - 1) * factors["gossip"]
+    local = LOCAL_DRIFT.typical * (period - 1)
     if candidate.method in ("diloco", "streaming_diloco"):
         local = DILOCO_DRIFT * math.sqrt(period)
     return late + local * max(1.0, factors["periodic"] * (workers - 1) / workers)
@@ -123,9 +129,9 @@ def worth(of_ddp: float, share: Range, typical_drift: float) -> Range:
     )
 
 
-def mildest(seconds: Mapping[T, float]) -> T:
-    """Return the first key whose time is at most 5% longer than the shortest."""
-    limit = (1 + MAX_SLOWDOWN) * min(seconds.values())
+def mildest(seconds: Mapping[T, float], tolerance: float = MAX_SLOWDOWN) -> T:
+    """Return the first key whose time exceeds the shortest by at most the fraction `tolerance`."""
+    limit = (1 + tolerance) * min(seconds.values())
     return next(key for key, value in seconds.items() if value <= limit)
 
 

@@ -27,7 +27,7 @@ def report(measured: Measurements, verdict: Verdict) -> str:
     """Format the measurements and the verdict as the text that the command prints."""
     parts = [*map(_wrapped, _one_machine_notice(measured, verdict)), _table(measured)]
     if verdict.network_is_slow:
-        parts += [_options(verdict), _wrapped(evidence_in_words(measured.workers))]
+        parts += [_options(verdict), _wrapped(evidence_in_words())]
     if verdict.advice is None:
         parts.append(_wrapped(_why_ddp_stays(measured, verdict)))
     else:
