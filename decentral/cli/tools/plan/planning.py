@@ -295,8 +295,6 @@ def _read_task(
             raise UserError("is needed with --epochs for this task; set it", "--samples")
     for key in config.model_dump(include={*UNESTIMATED_KEYS}, exclude_defaults=True):
         warn(f"the estimates ignore {key}; only a search with --target simulates it")
-    if isinstance(chosen := base.get("algorithm"), dict) and chosen.get("ddp_recipe"):
-        warn("plan replaces the config's algorithm, and decides itself whether to set ddp_recipe")
     return base, experiment, options.model_copy(update=known)
 
 
