@@ -45,7 +45,7 @@ METHODS = {FP16: Method(fp16=True), "DDP, PowerSGD rank 8": Method(powersgd=8)} 
 }
 # The lengths to try, in percent of DDP's. Each search begins at the method's first length.
 PERCENTS = [100 + 2.5 * index for index in range(41)]
-FIRST_PERCENT = dict(zip(METHODS, (100, 115, 105, 122.5, 110, 115, 125, 132.5), strict=True))
+FIRST_PERCENT = dict(zip(METHODS, (100, 115, 105, 107.5, 110, 110, 125, 130), strict=True))
 SLOWDOWNS = 1, 4  # of the link
 UNLIMITED = 0  # stands for a link too fast to matter, on which plain DDP gives the bound
 ONE_MACHINE = "one machine"  # with the batches of all hosts

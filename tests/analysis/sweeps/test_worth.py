@@ -49,18 +49,6 @@ SWEEPS = [
 NETWORKS = ROOT / "benchmarks/results/networks"
 HEADLINE = json.loads((NETWORKS / "headline.json").read_text())["runs"]
 HOSTS = 4  # of both whole jobs
-# Expected steps with error feedback. They replace the rows of headline.json that lack it.
-EXPECTED_STEPS = {"parallel_sgd, 2 bits": 645, "gossip_pga, 2 bits": 660, "local_sgd, 2 bits": 765}
-
-
-@pytest.fixture(autouse=True)
-def _expected_steps(monkeypatch):
-    stored = headline.needed_steps
-
-    def needed_steps(runs, method, *args):
-        return EXPECTED_STEPS.get(method) or stored(runs, method, *args)
-
-    monkeypatch.setattr(headline, "needed_steps", needed_steps)
 
 
 def steps_ratio(method, reference):

@@ -571,7 +571,7 @@ def test_a_written_config_loads_runs_and_is_the_best(capsys, place):
 
 ADAMW = "optimizer={name: adamw, lr: 0.01}"
 SLOW_LOCAL = [
-    "--workers=4", "--bandwidth-gbps=0.001", "--latency-ms=0.1", "--compute-ms=2", "--steps=90",
+    "--workers=4", "--bandwidth-gbps=0.001", "--latency-ms=0.1", "--compute-ms=20", "--steps=90",
     "--method=local_sgd", "--period=9", "--json",
 ]  # fmt: skip
 
@@ -580,11 +580,11 @@ SLOW_LOCAL = [
 def test_a_written_config_with_the_recipe_takes_the_time_of_its_plan(capsys, place):
     said = call(capsys, "plan", *SLOW_LOCAL, *DIGITS, ADAMW, "--write", "best.yaml")
     best = json.loads(said)["estimates"][0]
-    assert load("best.yaml").algorithm.options == {"period": 9, "bits": 2, "ddp_recipe": True}
+    assert load("best.yaml").algorithm.options == {"period": 9, "bits": 4, "ddp_recipe": True}
     seconds = decentral.run("best.yaml").summary["final"]["sim_time_s"]
     assert seconds == pytest.approx(9 * best["warmup_step_s"] + 81 * best["step_s"])
     assert best["seconds_to_loss"] == pytest.approx(
-        seconds * extra_steps(Candidate("local_sgd", None, 9, bits=2), 4).typical
+        seconds * extra_steps(Candidate("local_sgd", None, 9, bits=4), 4).typical
     )
 
 
@@ -595,6 +595,7 @@ def test_a_written_config_with_the_recipe_takes_the_time_of_its_plan(capsys, pla
         ["optimizer={name: sgd, lr: 0.1}"],
         [ADAMW, "weighting=samples"],
         [ADAMW, "--epochs=local_sgd=2"],
+        [ADAMW, "--compute-ms=1"],  # the warm-up would take most of the time
         [ADAMW, "--target=accuracy=0", "--seeds=1"],
     ],
     ids=lambda words: words[-1],

@@ -198,6 +198,30 @@ def test_a_loop_ends_at_the_sum_of_its_gradients_also_after_a_resume(method):
         assert resumed.equal(weight)
 
 
+def loaded_before_wrap(rank):
+    weights, states = [], None
+    for inputs in INPUTS[rank:12:3], INPUTS[12 + rank : 15 : 3]:
+        model = Linear().half()
+        optimizer = torch.optim.SGD(model.parameters(), lr=1.0)
+        if states:
+            model.load_state_dict(states[0])
+            optimizer.load_state_dict(states[1])
+        optimizer = decentral.wrap(model, optimizer, "parallel_sgd", bits=2)
+        for x in inputs:
+            optimizer.zero_grad()
+            model(x.half()).backward()
+            optimizer.step()
+        states = model.state_dict(), optimizer.state_dict()
+        weights.append(model.weight.detach().float())
+    return weights[-1]
+
+
+@pytest.mark.slow
+def test_a_float16_optimizer_may_load_its_errors_before_wrap():
+    exact = -INPUTS[:15].sum(0) / 3
+    assert run_on_ranks(3, loaded_before_wrap)[0].dist(exact) < 0.4 * exact.norm()
+
+
 def in_a_loop(rank, interface):
     """Return a model, the module to call, and an optimizer that leaves no trace in `_version`."""
     model = Linear()

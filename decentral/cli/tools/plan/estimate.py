@@ -202,7 +202,7 @@ def estimate(
     if isinstance(experiment.algorithm.rule, AsynchronousRule):
         cost_on = partial(_asynchronous, experiment, size=size + buffers * itemsize)
     else:
-        traced = replace(candidate, method=name, period=period, ddp_recipe=False)
+        traced = replace(candidate, method=name, period=period)
         events_at = partial(events_of, traced, workers=n, size=size, dtype=dtype, buffers=buffers)
         cost_on = partial(_synchronous, events_at, period, topology)
     step_s, sent = cost_on(make_clock())

@@ -35,7 +35,7 @@ from decentral.cli.tools.plan.language_models import (
 )
 from decentral.cli.tools.plan.options import METHODS, HostOptions, PlanOptions, Work
 from decentral.cli.tools.plan.search import Found, Search, Target, config_of
-from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, STEPS_RESOLUTION, mildest
+from decentral.cli.tools.plan.worth import MAX_SLOWDOWN, STEPS_RESOLUTION, TIME_TOLERANCE, mildest
 from decentral.config.epochs import steps_for_samples
 from decentral.config.reading import find_files, load, override, to_yaml
 from decentral.config.schema import Config
@@ -205,19 +205,23 @@ def _plan(options: PlanOptions) -> Plan:
     considered = candidates(workers, cluster.file, options.method, options.topology, options.period)
     if options.ddp_overlap:
         considered = [replace(each, ddp_overlap=each.is_ddp) for each in considered]
-    if _suits_recipe(options, experiment):
-        considered = [replace(each, ddp_recipe=has_ddp_recipe(each.method)) for each in considered]
+    suits_recipe = _suits_recipe(options, experiment)
     refused: dict[str, tuple[Candidate, UserError]] = {}  # the first of each method
 
     @cache
     def estimate_of(candidate: Candidate) -> Estimate:
+        """Estimate `candidate`, with `ddp_recipe` unless its warm-up costs too much time."""
+        candidate = replace(candidate, ddp_recipe=False)
         sent = round(scale * candidate.sent_bytes(shapes, DTYPES[options.dtype], workers))
         model = experiment or size
         result = estimate(candidate, cluster, sent, options, codec_s, model, options.dtype)
-        if not candidate.ddp_recipe:
+        if not (suits_recipe and has_ddp_recipe(candidate.method)):
             return result
-        warmup = estimate_of(Candidate("parallel_sgd", bits=candidate.bits))
-        return replace(result, warmup_step_s=warmup.step_s)
+        warmup_s = estimate_of(Candidate("parallel_sgd", bits=candidate.bits)).step_s
+        converted = replace(candidate, ddp_recipe=True)
+        with_recipe = replace(result, candidate=converted, warmup_step_s=warmup_s)
+        is_cheap = with_recipe.mean_step_s <= (1 + TIME_TOLERANCE) * result.step_s
+        return with_recipe if is_cheap else result
 
     def estimates_of(these: list[Candidate]) -> Iterator[Estimate]:
         """Estimate the candidates that can run with their topology and the user's config."""
@@ -299,7 +303,7 @@ def _read_task(
 
 
 def _suits_recipe(options: PlanOptions, experiment: Experiment | None) -> bool:
-    """Return whether candidates get `ddp_recipe`. Without a task, Adam is assumed."""
+    """Return whether candidates may get `ddp_recipe`. Without a task, Adam is assumed."""
     # Given epochs are those of the plain methods, and a search might end within the warm-up.
     if options.epochs or options.target is not None:
         return False
