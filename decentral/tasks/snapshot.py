@@ -71,10 +71,15 @@ class Snapshot:
         """Return those of the `changes` whose attribute or entry was missing or None."""
         return [name for name, _, _, old in self._assigned() if old is None or old is _ABSENT]
 
+    def changed_values(self) -> dict[str, Any]:
+        """Return the value of each attribute or entry that was assigned, and each changed list."""
+        lists = [each for each in self._contents if isinstance(each.obj, list)]
+        values = {name: obj for name, obj, old in lists if _differs(obj, old)}
+        return values | {name: mapping.get(key) for name, mapping, key, _ in self._assigned()}
+
     def changed_scalars(self) -> dict[str, Any]:
         """Return the new value of each changed attribute that is now a number, a string or None."""
-        values = {name: mapping.get(key) for name, mapping, key, _ in self._assigned()}
-        return {name: value for name, value in values.items() if isinstance(value, PLAIN)}
+        return {n: value for n, value in self.changed_values().items() if isinstance(value, PLAIN)}
 
     def marks(self) -> dict[tuple[str, Any], Hashable]:
         """Return a mark that changes with each current entry, by its dict's name and its key."""

@@ -194,6 +194,25 @@ class Recurrent(nn.Module):
         return self.lstm(x.reshape(-1, 2, 2))[0][:, -1]
 
 
+class Keeps(nn.Module):
+    def forward(self, x):
+        self.hidden = [x.tanh(), x.sin()]
+        return x + sum(self.hidden)
+
+
+class ReadsLast(nn.Module):
+    """The state is too weak to show in the first passes, except as a NaN."""
+
+    last = None
+
+    def forward(self, x):
+        if not self.training:
+            return x
+        y = x if self.last is None else x + 1e-12 * self.last.detach()
+        self.last = x.tanh()
+        return y
+
+
 class Reverse(torch.autograd.Function):
     @staticmethod
     def forward(ctx, x):
@@ -264,7 +283,9 @@ LAYERS = {
     "autograd function": (Reverses, False),
     "hook on an activation": (ScalesGradient, False),
     "hook on a parameter": (hooked_parameter, False),
-    "pruning": (pruned, False),
+    "pruning": (pruned, True),
+    "kept activation": (Keeps, True),
+    "activation of the last pass": (ReadsLast, False),
 }
 
 

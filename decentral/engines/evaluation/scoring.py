@@ -248,7 +248,10 @@ class Scoring:
                 try:
                     in_dims = 0, 0, None if is_shared else 0
                     stacked = vmap(call, in_dims, out_dims=2, randomness="different")
-                    return stacked(model.parameters.views(x), buffers, batch)
+                    module, loss = model.module, self._task.loss_for(model.module)
+                    # A tensor that the pass leaves in an attribute is unusable outside of vmap.
+                    with restoring(module.parameters(), model=module, loss=loss):
+                        return stacked(model.parameters.views(x), buffers, batch)
                 except (RuntimeError, NotImplementedError):
                     say_once("models are evaluated one by one, because a metric cannot be stacked")
                     model.evaluates_stacked = False

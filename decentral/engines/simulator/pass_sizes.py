@@ -23,6 +23,7 @@ TENSOR_BYTES = {"cpu": 5 * 2**22, "cuda": 2**33}
 # RECORDED_BYTES (the processor's caches), but at least MIN_RECORDED.
 RECORDED_BYTES = 2**23
 MIN_RECORDED = 16
+MAX_REPLAYED_BYTES = 2**25  # of a pass of a user's model; a larger one gains nothing from a replay
 # Bytes of a pass that justify one thread. With less work, threads mostly wait for each other, and
 # the run takes three times as long if another program needs a core.
 THREAD_BYTES = 2**22

@@ -4,24 +4,29 @@ import functools
 import logging
 import math
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from typing import Literal
+from itertools import chain
+from typing import Any, Literal, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from decentral.engines.simulator.collated_batches import form_of
 from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
 from decentral.engines.simulator.fast.parallel_passes import ParallelPasses
 from decentral.engines.simulator.fast.recorded_pass import (
     Fixed,
     RecordedPasses,
+    code_of,
     global_hooks,
     runs_only_library_code,
 )
+from decentral.engines.simulator.kept_activations import KeptActivations
 from decentral.engines.simulator.pass_sizes import (
+    MAX_REPLAYED_BYTES,
     THREAD_BYTES,
     free_bytes,
     has_convolutions,
@@ -55,6 +60,7 @@ from decentral.utils.messages import say, say_once, warn
 
 log = logging.getLogger(__name__)
 
+T = TypeVar("T")
 Mode = Literal["set", "add", "none"]  # what to do with the gradient of a micro-batch
 NOTHING_FIXED = Fixed()
 # With more passes the GPU is busy even without a CUDA graph, and each pass adds to a graph's
@@ -120,7 +126,10 @@ class StackedGradient:
         self._fixed: dict[tuple[int, int, Mode], Fixed] = {}
         self._convolves = has_convolutions(model)
         self._only_library_code = not task.hooks and runs_only_library_code(task, model.module)
-        records = model.device == "cpu" and not self._convolves and self._only_library_code
+        self._is_collated = is_collated(task.train)
+        self._checked_forms: set[int] = set()  # hashes of the collated batches that were stacked
+        may_record = model.device == "cpu" and not (self._convolves or self._is_collated)
+        records = may_record and self._only_library_code
         # If the data is in memory, a recorded pass gets indices, and reads the samples itself.
         self._passes_read = records and in_memory(task.train)
         self._stacked = StackedPass(task, tuple(self.buffers_by_name), autocast)
@@ -140,13 +149,6 @@ class StackedGradient:
             return workers_at_once(model, n, records) if autocast is None else 1
 
         self._is_stream = isinstance(task.train, Stream)
-        self._is_collated = is_collated(task.train)
-        if model.takes_vmap is None and self._is_collated:
-            # Without a trial pass, assume that the model has state.
-            reason = (
-                "`collate` makes the batches" if task.collate else "samples are not flat tuples"
-            )
-            self._use_modules(Obstacle(reason, has_state=True))
         if model.takes_vmap is None and task.after_step is not None:
             self._use_modules(Obstacle("after_step needs the model of each worker", has_state=True))
         if model.takes_vmap is None:
@@ -162,15 +164,20 @@ class StackedGradient:
         if self.modules is not None:
             return
         self._stacked = replace(self._stacked, counts_targets=mean_over == "targets")
+        self._kept = KeptActivations(model, task, model.kept_activations)
         self.chunk = chunk()
         log.info(
             "%d of %d workers at once: each keeps %.3g MB", self.chunk, n, model.pass_bytes / 1e6
         )
-        cuda_graph = cuda_graph and not task.hooks  # a graph would keep the first step's attributes
+        # A graph would keep the first step's attributes, and takes only tensors.
+        cuda_graph = cuda_graph and not task.hooks and not self._is_collated
         if cuda_graph and n <= MAX_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
             self._graphs = CudaGraphs(model.module, task.loss)
-        if records and self.chunk > 1:
-            self._recorded = RecordedPasses()
+        # The code of a hook or a Dataset could change what a user's model reads.
+        may_record &= not task.hooks and in_memory(task.train)
+        is_small = self.chunk * model.pass_bytes <= MAX_REPLAYED_BYTES
+        if self.chunk > 1 and (records or (may_record and is_small)):
+            self._recorded = RecordedPasses(code_of(task, model.module))
 
     @contextmanager
     def segment(self) -> Iterator[None]:
@@ -246,7 +253,8 @@ class StackedGradient:
     def _discard_recordings(self) -> None:
         self._snapshot_constants()
         self._only_library_code &= runs_only_library_code(self._task, self._model.module)
-        self._recorded = RecordedPasses() if self._recorded and self._only_library_code else None
+        if self._recorded is not None:
+            self._recorded = RecordedPasses(code_of(self._task, self._model.module))
         self._graphs = self._graphs and CudaGraphs(self._model.module, self._task.loss)
 
     def model_of(self, row: int) -> FlatModel:
@@ -345,6 +353,8 @@ class StackedGradient:
             return 1
         if self._task.hooks:  # they would not reach the threads' copies of the model
             return 1
+        if self._model.kept_activations:  # the threads may share the loss that keeps them
+            return 1
         return min(threads, math.ceil(len(self.parameters) / self.chunk))
 
     def _max_threads_per_pass(self, threads: int) -> int:
@@ -405,29 +415,46 @@ class StackedGradient:
         is_even = not sampler.is_uneven
         if sampler.is_uneven and isinstance(micro, int):
             is_even = len({*sampler.sizes_at(micro)}) == 1
-        if is_even and not self._is_collated:
+        if is_even and not (self._is_collated and self.modules is not None):
             return self._pass_of_one_size(micro, mode, rows)
         # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
         rows = range(len(self.parameters)) if rows is None else rows
         micros = [micro] * len(rows) if isinstance(micro, int) else micro
-        by_size: dict[int, list[int]] = {}
-        for place, row in enumerate(rows):
-            key = place if self._is_collated else sampler.sizes_at(micros[place])[row]
-            by_size.setdefault(key, []).append(place)
-        losses: dict[int, Tensor] = {}
-        for places in by_size.values():
-            group_micros = [micros[p] for p in places]
-            group_rows = [rows[p] for p in places]
-            losses.update(
-                zip(places, self._pass_of_one_size(group_micros, mode, group_rows), strict=True)
-            )
-        return torch.stack([losses[place] for place in range(len(rows))])
+        keys: Sequence[int] = rows  # a batch that is not stacked is read just before its pass
+        if not (self._is_collated and self.modules is not None):
+            keys = [sampler.sizes_at(each)[row] for each, row in zip(micros, rows, strict=True)]
+
+        def compute(places: list[int]) -> Tensor:
+            return self._pass_of_one_size(_at(micros, places), mode, _at(rows, places))
+
+        return _in_groups(keys, compute)
 
     def _pass_of_one_size(
         self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
     ) -> Tensor:
         """Load and compute a micro-batch for workers with equal batch sizes; return losses."""
         batch = self._batch(micro, rows)
+        if not self._is_collated or self.modules is not None:
+            return self._pass_of_batch(batch, micro, mode, rows)
+        nests: Any = batch[0]
+        forms = [*map(form_of, nests)]
+
+        def compute(places: list[int]) -> Tensor:
+            if len(places) > 1 and (form := hash(forms[places[0]])) not in self._checked_forms:
+                self._checked_forms.add(form)
+                self._check_next_pass = self.modules is None  # other shapes may reach other code
+            if len(places) == len(nests):
+                return self._pass_of_batch(batch, micro, mode, rows)
+            micros = micro if isinstance(micro, int) else _at(micro, places)
+            own: Any = (_at(nests, places),)
+            return self._pass_of_batch(own, micros, mode, _at(rows, places) if rows else places)
+
+        return _in_groups(forms, compute)
+
+    def _pass_of_batch(
+        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
+    ) -> Tensor:
+        """Compute a `batch` whose workers have equal shapes, and return their losses."""
         if (
             self._check_next_pass
             and (losses := self._checked_passes(batch, micro, mode, rows)) is not None
@@ -447,18 +474,20 @@ class StackedGradient:
         """
         changing = self.buffers, self._squared_norms, *self.counters.values()
         changing += () if self.reduction.targets is None else (self.reduction.targets,)
+        changing += (self.value,) if mode == "add" else ()
         before = [tensor.clone() for tensor in changing]
+        loss_parts = {name: sums.clone() for name, sums in self.reduction.loss_parts.items()}
         seed = self.sampler.seed(micro if isinstance(micro, int) else max(micro))
         watch = Watch(self._shared_module, self._task, seed)
-        self._check_next_pass = False
         losses = failure = None
         try:
             losses = self._stacked_passes(batch, micro, mode, rows)
         except Exception as error:  # an error of the model itself recurs with plain modules
             failure = obstacle_from_error(error)
+        self._check_next_pass = False
         if obstacle := watch.obstacle() or failure:
             copy_tensors(before, changing)
-            self.reduction.clear_loss_parts(rows)
+            self.reduction.loss_parts = loss_parts
             self._use_modules(obstacle)
             return None
         return losses
@@ -487,7 +516,8 @@ class StackedGradient:
     ) -> Tensor:
         """Compute `batch` on the module that all workers share, and return the losses."""
         first = micro if isinstance(micro, int) else max(micro)
-        row = rows[0] if rows is not None and self.sampler.is_uneven else 0  # for each batch size
+        has_groups = self.sampler.is_uneven or self._is_collated  # each needs its own seed
+        row = rows[0] if rows is not None and has_groups else 0
         seed_torch(self.sampler.seed(first, row), self._model.device)
         if self._graphs is None or rows is not None:
             return self._passes(batch, mode, rows)
@@ -547,7 +577,7 @@ class StackedGradient:
         else:
             where, others = workers, (*_rows(self._models, workers), *batch)
             fixed = NOTHING_FIXED
-        unused, parts = self._unused_by_recorded, {}  # torch's own losses have no parts
+        unused, parts = self._unused_by_recorded, {}
 
         def compute(*tensors: Tensor) -> Tensors:
             nonlocal unused, parts
@@ -557,8 +587,11 @@ class StackedGradient:
         if self._recorded is None or mode == "none":
             tensors = fixed.call(compute, others)
         else:
-            tensors = self._recorded(compute, fixed, others)
+            tensors = self._recorded(compute, fixed, others, may_replay=not self._check_next_pass)
             self._unused_by_recorded = unused
+            # A replay has no parts, and a user's model may use other parameters for other shapes.
+            if parts or (unused and not self._only_library_code):
+                self._recorded.stop()
         return PassResults(tensors, unused, parts), where, mode, bool(fixed.places)
 
     def _store_results(
@@ -624,7 +657,9 @@ class StackedGradient:
         The results include gradients only if `differentiates`.
         """
         models, batch = tensors[: len(self._models)], tensors[len(self._models) :]
-        return self._stacked(model, models, self._samples(batch), self.chunk > 1, differentiates)
+        vmaps = len(batch[0]) > 1 if self._is_collated else self.chunk > 1
+        with self._kept.removing():
+            return self._stacked(model, models, self._samples(batch), vmaps, differentiates)
 
     def _batch(
         self, micro: int | Sequence[int], rows: Sequence[int] | None = None
@@ -655,6 +690,11 @@ class StackedGradient:
 
     def _first_batch(self) -> tuple[Tensor, ...]:
         """Load the first micro-batch. Padding could make the batch of a user's sampler invalid."""
+        if self._is_collated:  # the batches of two workers may have different shapes
+            before = self._task.data_snapshot()
+            (nests,) = self._batch([0], [0])
+            before.restore()
+            return (nests * min(2, len(self.parameters)),)
         if order_of(self._task) is not None and len({*self.sampler.sizes_at(0)}) > 1:
             return self._batch([0, 0], [0, 0])
         return self._batch(0)
@@ -662,6 +702,20 @@ class StackedGradient:
     def _samples(self, batch: Tensors) -> Tensors:
         """Fetch the training samples if `batch` holds only indices; otherwise return `batch`."""
         return self._model.cast(fetch(self._task.train, *batch)) if self._passes_read else batch
+
+
+def _in_groups(keys: Sequence[Hashable], compute: Callable[[list[int]], Tensor]) -> Tensor:
+    """Call `compute` with the positions of each distinct key. Return one row for each key."""
+    groups: dict[Hashable, list[int]] = {}
+    for place, key in enumerate(keys):
+        groups.setdefault(key, []).append(place)
+    results = torch.cat([*map(compute, groups.values())])
+    places = [*chain.from_iterable(groups.values())]
+    return results if len(groups) == 1 else results[np.argsort(places)]
+
+
+def _at(values: Sequence[T], places: Sequence[int]) -> list[T]:
+    return [values[place] for place in places]
 
 
 def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:

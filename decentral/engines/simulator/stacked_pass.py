@@ -1,13 +1,12 @@
 """A forward and backward pass of several workers at once, through one module."""
 
-import functools
 import math
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -15,8 +14,10 @@ from torch.autograd.graph import saved_tensors_hooks
 from torch.func import vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
+from decentral.engines.simulator.collated_batches import stacked_tensors, with_tensors
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.tasks import Task
+from decentral.tasks.batches.collation import Batch
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.gradients import lower_precision
 from decentral.training.model.module_pass import PassResults, loss_and_parts
@@ -109,16 +110,19 @@ class StackedPass:
         del results  # kept the saved tensors alive until here
         return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
 
-    def vmapped(self, model: FlatModel, *arguments: Any) -> Forward:
-        """Compute several workers' losses with vmap.
+    def vmapped(self, model: FlatModel, parameters: Named, buffers: Named, batch: Batch) -> Forward:
+        """Compute several workers' losses with vmap. Collated batches must have one form."""
+        collated = batch[0] if isinstance(batch[0], list) else None
 
-        `arguments` are the named parameters, the named buffers and the batch, stacked over workers.
-        """
-        vmapped = vmap(functools.partial(self._loss, model), randomness=self.randomness)
+        def loss(parameters: Named, buffers: Named, tensors: Tensors) -> Forward:
+            own = tensors if collated is None else (with_tensors(collated[0], tensors),)
+            return self._loss(model, parameters, buffers, own)
+
+        tensors = batch if collated is None else stacked_tensors(collated)
         # Under vmap, the fused attention kernels of CUDA omit what their backward pass needs.
         kernel = nullcontext() if model.device == "cpu" else sdpa_kernel(SDPBackend.MATH)
         with StackedLayers(self.least_target), kernel:
-            return vmapped(*arguments)
+            return vmap(loss, randomness=self.randomness)(parameters, buffers, tensors)
 
     def _single(
         self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors
@@ -133,7 +137,7 @@ class StackedPass:
         parts, assigned = ({name: t.unsqueeze(0) for name, t in each.items()} for each in named)
         return loss.unsqueeze(0), parts, assigned
 
-    def _loss(self, model: FlatModel, parameters: Named, buffers: Named, batch: Tensors) -> Forward:
+    def _loss(self, model: FlatModel, parameters: Named, buffers: Named, batch: Batch) -> Forward:
         """Compute the loss of one worker."""
 
         def compute(module: torch.nn.Module) -> Forward:

@@ -6,8 +6,8 @@ is complete, so the first gradient of two workers is computed both ways.
 
 import logging
 import random
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from collections.abc import Callable, Container, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from typing import Any, NamedTuple
 
@@ -19,9 +19,17 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import CheckpointError
 
+from decentral.engines.simulator.collated_batches import unstackable_part
+from decentral.engines.simulator.kept_activations import (
+    KeptActivations,
+    new_activations,
+    replace_with_nan,
+)
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.errors import first_line
 from decentral.tasks import Task
+from decentral.tasks.batches.collation import Batch, size_of
+from decentral.tasks.batches.nests import cloned
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, Tensors
@@ -80,21 +88,25 @@ class Watch:
         seed_generators(seed)
         self._numbers = _next_numbers()
         seed_generators(seed)
-        self._snapshot = Snapshot(module.tensors, model=model, loss=task.loss_for(model))
+        self.snapshot = Snapshot(module.tensors, model=model, loss=task.loss_for(model))
 
-    def obstacle(self) -> Obstacle | None:
+    def obstacle(self, allowed: Container[str] = ()) -> Obstacle | None:
         """Return a side effect since this object was created that rules out vmap, or None.
 
-        Changed Python attributes of the model or the loss count, and are restored. So do random
-        numbers drawn from Python or NumPy, whose generators are not restored.
+        Changed Python attributes of the model or the loss count, unless they are `allowed`, and are
+        restored. So do random numbers from Python or NumPy, whose generators are not restored.
         """
-        if changes := self._snapshot.changes():
-            self._snapshot.restore()
-            return Obstacle(f"a pass changes {changes[0]}", has_state=True)
+        if changes := [name for name in self.snapshot.changes() if name not in allowed]:
+            self.snapshot.restore()
+            return _changing(changes[0])
         for library, number in _next_numbers().items():
             if number != self._numbers[library]:
                 return Obstacle(f"a pass draws random numbers from {library}")
         return None
+
+
+def _changing(attribute: str) -> Obstacle:
+    return Obstacle(f"a pass changes {attribute}", has_state=True)
 
 
 def _next_numbers() -> dict[str, float]:
@@ -102,16 +114,19 @@ def _next_numbers() -> dict[str, float]:
 
 
 def find_obstacle(
-    model: FlatModel, stacked: StackedPass, batch: Tensors, chunk: Callable[[], int]
+    model: FlatModel, stacked: StackedPass, batch: Batch, chunk: Callable[[], int]
 ) -> Obstacle | None:
     """Return why the workers cannot be computed together with vmap, or None if they can.
 
     The stacked pass is compared with an ordinary pass per worker. As a side effect, the measured
-    memory of a pass is stored in `model`.
+    memory of a pass and the names of its kept activations are stored in `model`.
 
     `batch` is the first batch of two workers, or of the only worker. `chunk` returns the number of
     workers per pass, once the memory is measured.
     """
+    if isinstance(batch[0], list) and (kind := unstackable_part(batch[0][0])):
+        # Without a trial pass, assume that the model has state.
+        return Obstacle(f"a batch holds a {kind}, which cannot be stacked", has_state=True)
     with trials.isolated(stacked.task):
         # A copy, because a stacked pass that fails may leave its tensors in the module.
         trial = _Trial(model.copy(model.module.parameters()), stacked, batch)
@@ -119,8 +134,13 @@ def find_obstacle(
             expected, obstacle = trial.plain()
         except CheckpointError:
             # `_SameDraws` does not reach the forward pass that a backward pass repeats.
-            return trial.plain(nullcontext)[1] or Obstacle("the model checkpoints activations")
-        return obstacle or _compare(model, trial, expected, chunk)
+            obstacle = trial.plain(nullcontext)[1] or Obstacle("the model checkpoints activations")
+        else:
+            obstacle = obstacle or _compare(model, trial, expected, chunk)
+    if obstacle and trial.kept and not obstacle.has_state:  # a pass may have read the last one's
+        return _changing(trial.kept[0])
+    model.kept_activations = () if obstacle else trial.kept
+    return obstacle
 
 
 def obstacle_from_error(error: Exception) -> Obstacle:
@@ -171,6 +191,7 @@ class _Trial:
 
     def __init__(self, model: FlatModel, stacked: StackedPass, batch: Tensors):
         self.model, self._stacked, self._batch = model, stacked, model.cast(batch)
+        self.kept: list[str] = []  # the attributes in which `plain` has found activations
         workers = len(batch[0])
         rng = torch.Generator(model.device).manual_seed(SEED)
         noise = model.x.new_empty(workers, len(model.x)).uniform_(-NOISE, NOISE, generator=rng)
@@ -204,24 +225,42 @@ class _Trial:
         results = []
         module = ModulePass(model, task, self._stacked.autocast)
         watch = Watch(module, task, SEED)  # each pass sets this seed too
-        for worker in range(len(self._batch[0])):
+        workers = len(self._batch[0])
+        # It takes a second pass to rule out a state, and a hook could switch on code that reads it.
+        may_keep = workers > 1 and not task.hooks
+        counts: dict[str, int] = {}  # of the first pass's activations
+        for worker in range(workers):
             models, batch = self._copy_inputs(slice(worker, worker + 1))
-            with (draws or _SameDraws)():
-                results.append(self._flat(module.of_row(models, batch, SEED, True)))
-            if obstacle := watch.obstacle():
+            try:
+                with (draws or _SameDraws)():
+                    results.append(self._flat(module.of_row(models, batch, SEED, True)))
+            except Exception:
+                if not counts:
+                    raise
+                return (), _changing(self.kept[0])  # the pass has read a NaN
+            kept = new_activations(watch.snapshot) if may_keep else {}
+            if worker == 0:
+                self.kept, counts = [*kept], {name: len(each) for name, each in kept.items()}
+            if obstacle := watch.obstacle([n for n in kept if len(kept[n]) == counts.get(n)]):
                 return (), obstacle
+            replace_with_nan(kept)
             after = zip(model.parameters.shapes, self._parameters, models, strict=False)
             if changed := [name for name, old, new in after if not old[worker].equal(new[0])]:
                 return (), Obstacle(f"a pass changes the parameter {changed[0]}")
+        watch.snapshot.restore()
         return tuple(map(torch.cat, zip(*results, strict=True))), None
+
+    def _removing_activations(self) -> AbstractContextManager[None]:
+        return KeptActivations(self.model, self._stacked.task, self.kept).removing()
 
     def measure(self, model: FlatModel) -> None:
         """Measure the memory of one worker's pass, and store the sizes in `model`."""
         models, batch = self._copy_inputs(slice(1))
-        kept = self._stacked.kept_bytes(self.model, models, batch)
+        with self._removing_activations():
+            kept = self._stacked.kept_bytes(self.model, models, batch)
         model.pass_bytes = sum(kept) + model.x.nbytes
         model.tensor_bytes = max([model.x.nbytes, *kept])
-        model.sample_bytes = -(-sum(kept) // batch[0].shape[1])
+        model.sample_bytes = -(-sum(kept) // size_of(tuple(part[0] for part in batch)))
 
     def stacked(self, vmaps: bool) -> Tensors:
         """Return the tensors of `_flat` as the simulator's stacked pass computes them.
@@ -233,7 +272,7 @@ class _Trial:
         stacked = replace(self._stacked, randomness="same")
         for rows in [slice(workers)] if vmaps else [slice(i, i + 1) for i in range(workers)]:
             seed_generators(SEED, self.model.device)
-            with _SameDraws():
+            with _SameDraws(), self._removing_activations():
                 found = stacked(self.model, *self._copy_inputs(rows), vmaps, True)
             results.append(self._flat(found))
         return tuple(map(torch.cat, zip(*results, strict=True)))
@@ -264,7 +303,7 @@ class _Trial:
     def _copy_inputs(self, rows: slice) -> tuple[Tensors, Tensors]:
         """Return clones of `(*parameters, *buffers)` and of the batch for the workers in `rows`."""
         models = *self._parameters, *self._buffers  # cloned, because a pass may modify them
-        return tuple(t[rows].clone() for t in models), tuple(t[rows].clone() for t in self._batch)
+        return tuple(t[rows].clone() for t in models), tuple(cloned(t[rows]) for t in self._batch)
 
 
 def _norm(tensor: Tensor) -> float:

@@ -89,6 +89,11 @@ def moved(nest: Any, device: str, dtype: torch.dtype) -> Any:
     return nest.to(device) if device != "cpu" and hasattr(nest, "to") else nest
 
 
+def cloned(nest: Any) -> Any:
+    """Return `nest` with copies of its tensors."""
+    return map_leaves(lambda leaf: leaf.clone() if isinstance(leaf, Tensor) else leaf, nest)
+
+
 def pinned(nest: Any) -> Any:
     """Return `nest` with its CPU tensors in pinned memory."""
 

@@ -14,7 +14,7 @@ from torch.nn.utils.rnn import pad_sequence
 
 from decentral.errors import UserError
 from decentral.tasks.batches.collation import Batch
-from decentral.tasks.batches.nests import stack
+from decentral.tasks.batches.nests import cloned, stack
 from decentral.tasks.data import Data, fetch, in_memory, is_collated
 from decentral.tasks.sampling.prepared import begin_epoch
 from decentral.tasks.stream import MAX_SAMPLES
@@ -261,5 +261,7 @@ def read(
         if epochs is not None:
             begin_epoch(data, epochs[row], sampler.run_seed)
         seed_generators(seeds[row])
-        batches.append(fetch(data, worker_indices))
+        batch = fetch(data, worker_indices)
+        # A `collate` function may write each batch into the same memory.
+        batches.append(cloned(batch) if is_collated(data) and len(indices) > 1 else batch)
     return tuple(map(list if is_collated(data) else stack, zip(*batches, strict=True)))

@@ -114,6 +114,7 @@ class FlatModel:
         self.dtype = dtype
         self.device = device
         self.takes_vmap: bool | None = None  # None until stacking_check.py has tested vmap
+        self.kept_activations: Sequence[str] = ()  # the attributes that stacking_check.py found
         self.evaluates_stacked = True  # whether vmap also supports the task's metrics
         # Bytes that autograd saves for one stacked worker: in total, in the largest tensor, and per
         # sample. stacking_check.py measures them.

@@ -1,7 +1,9 @@
-"""Recorded passes give the bits of the model's own code, and none replaces code of a user."""
+"""Recorded passes give the bits of the model's own code."""
 
 import functools
+import itertools
 
+import numpy as np
 import pytest
 import torch
 from torch import nn
@@ -98,7 +100,7 @@ def hooked():
 
 def replaced():
     model = nn.Linear(6, 3)
-    model.forward = lambda x: F.linear(x, model.weight)
+    model.forward = lambda x: F.linear(x, model.weight, model.bias)
     return model
 
 
@@ -117,12 +119,60 @@ def own_loss(output, target):
     ],
     ids=["model", "hook", "forward", "loss", "wrapped loss"],
 )
-def test_code_of_a_user_runs_each_time(task, monkeypatch):
-    assert gradients(task, monkeypatch)[1] is None
+def test_code_of_a_user_is_replayed_with_the_same_bits(task, monkeypatch):
+    seen, recorded = gradients(task, monkeypatch)
+    assert [*map(bool, recorded)] == [True]
+    assert all(map(torch.equal, seen, gradients(task, monkeypatch, records=False)[0]))
 
 
-def recorded(do, *tensors, places=()):
-    return recorded_pass._record(do, Fixed(places=places), tensors)
+def counting():
+    calls = 0
+
+    def loss(output, target):
+        nonlocal calls
+        calls += 1
+        return F.cross_entropy(output, target) * (1 + (calls > 10))
+
+    return loss
+
+
+def iterating():
+    calls = itertools.count()
+    return lambda output, target: F.cross_entropy(output, target) * (1 + (next(calls) > 10))
+
+
+def with_parts():
+    return lambda output, target: {"loss": F.cross_entropy(output, target), "size": output.norm()}
+
+
+@pytest.mark.parametrize("make_loss", [counting, iterating, with_parts])
+def test_a_loss_that_a_replay_would_change_runs_each_time(make_loss, monkeypatch):
+    assert not any(gradients(task_of(nn.Linear(6, 3), make_loss()), monkeypatch)[1])
+
+
+def test_replays_end_when_a_closure_variable_changes(monkeypatch):
+    monkeypatch.setattr(recorded_pass, "CALLS_BEFORE", 1)
+    factor, x = 2, torch.ones(2)
+
+    def scaled(x):
+        return (x * factor,)
+
+    passes, fixed = recorded_pass.RecordedPasses([scaled]), Fixed()
+    assert [passes(scaled, fixed, (x,))[0][0].item() for _ in range(3)] == [2] * 3
+    assert all(passes._recorded.values())
+    factor = 3
+    assert passes(scaled, fixed, (x,))[0][0] == 3
+
+
+def recorded(do, x, places=()):
+    """Return the recording of `do` that two calls leave behind, or None."""
+    passes = recorded_pass.RecordedPasses()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(recorded_pass, "CALLS_BEFORE", 1)
+        for each in x, x + 1:
+            passes(do, Fixed(places=places), (each,))
+    (found,) = passes._recorded.values()
+    return found
 
 
 def test_what_needs_the_value_of_a_tensor_is_not_recorded():
@@ -132,6 +182,7 @@ def test_what_needs_the_value_of_a_tensor_is_not_recorded():
 def test_what_would_give_other_numbers_is_not_recorded():
     factors = iter(range(10))
     assert recorded(lambda x: (x * next(factors),), torch.ones(2)) is None
+    assert recorded(lambda x: (x + torch.tensor(np.exp(x.numpy())),), torch.ones(2)) is None
 
 
 def test_what_changes_a_tensor_of_its_own_is_not_recorded():

@@ -5,14 +5,17 @@ With 8 workers and a small model, Python, vmap and autograd take longer than the
 
 import logging
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import nn
 
 from decentral.errors import first_line
 from decentral.tasks import Task
+from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import Tensors, copy_tensors
 
@@ -25,14 +28,15 @@ MAX_RECORDINGS = 8
 Function = Callable[..., Tensors]
 
 
-def runs_only_library_code(task: Task, model: nn.Module) -> bool:
-    """Return whether the task, model, loss and hooks all come from torch or decentral.
-
-    User code might behave differently in each call, so its passes must not be recorded and
-    replayed.
-    """
+def code_of(task: Task, model: nn.Module) -> list[Any]:
+    """Return the objects whose code a pass may run: layers, hooks, activations and the loss."""
     held = Snapshot(model.parameters(), model=model, loss=task.loss, hooks=global_hooks()).values()
-    code = [task, model, task.loss, *filter(callable, held)]  # layers, hooks, activations
+    return [task, model, task.loss, *filter(callable, held)]
+
+
+def runs_only_library_code(task: Task, model: nn.Module) -> bool:
+    """Return whether the task, model, loss and hooks all come from torch or decentral."""
+    code = code_of(task, model)
     if any(hasattr(part, "__wrapped__") for part in code):  # a wrapper copies `__module__`
         return False
     named = [part if hasattr(part, "__name__") else type(part) for part in code]
@@ -71,15 +75,22 @@ class Fixed:
 class RecordedPasses:
     """Speeds up pure tensor functions by recording and replaying their operations.
 
-    After CALLS_BEFORE calls with the same shapes, one call is recorded, and later calls replay it.
-    The results are bitwise identical. A function that torch cannot record is called normally.
+    After CALLS_BEFORE calls with the same shapes, one call is recorded. If the next call shows that
+    a replay gives bitwise identical results, later calls replay it. Any other function is called
+    normally. So are all functions once a global or closure variable of the user's `code` changes.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, code: Iterable[Any] = ()) -> None:
+        self._outer = OuterState(code)
+        self._marks = self._outer.marks()
+        self._is_stopped = self._outer.has_iterator()  # whose position cannot be observed
         self._calls: Counter[Hashable] = Counter()
+        self._unverified: dict[Hashable, _Recorded] = {}
         self._recorded: dict[Hashable, _Recorded | None] = {}
 
-    def __call__(self, function: Function, fixed: Fixed, others: Tensors) -> Tensors:
+    def __call__(
+        self, function: Function, fixed: Fixed, others: Tensors, may_replay: bool = True
+    ) -> Tensors:
         """Return `function(*fixed.arguments, *others)`, by replaying a recording if one exists.
 
         The last results are also written to the output tensors `fixed.places`. The results are
@@ -88,14 +99,31 @@ class RecordedPasses:
         """
         kind = len(fixed.places), *[(tensor.shape, tensor.dtype) for tensor in others]
         recorded = self._recorded.get(kind)
-        if recorded is not None:
+        if recorded is not None and may_replay and self._is_active():
             return recorded(fixed, others)
         # Copy the inputs as a replay does, because memory alignment can change the rounding.
         others = tuple(tensor.clone() for tensor in others)
         self._calls[kind] += 1
-        if self._calls[kind] == CALLS_BEFORE and len(self._recorded) < MAX_RECORDINGS:
-            self._recorded[kind] = _record(function, fixed, others)
+        if (recorded := self._unverified.pop(kind, None)) is not None:
+            with _trying():
+                if _replays_exactly(recorded, function, fixed, others):
+                    self._recorded[kind] = recorded
+        elif self._calls[kind] == CALLS_BEFORE and len(self._recorded) < MAX_RECORDINGS:
+            self._recorded[kind] = None
+            if self._is_active():
+                with _trying():
+                    self._unverified[kind] = _Recorded(function, fixed, others)
         return fixed.call(function, others)
+
+    def stop(self) -> None:
+        """Call all functions normally from now on."""
+        self._is_stopped = True
+
+    def _is_active(self) -> bool:
+        """Return whether recordings still hold, and remember if they do not."""
+        if self._outer.variables and not self._is_stopped:
+            self._is_stopped = self._outer.marks() != self._marks
+        return not self._is_stopped
 
 
 class _Recorded:
@@ -125,22 +153,31 @@ class _Recorded:
         return results
 
 
-def _record(function: Function, fixed: Fixed, others: Tensors) -> _Recorded | None:
-    """Record the operations of `function(*fixed.arguments, *others)` for later replay.
+def _replays_exactly(
+    recorded: _Recorded, function: Function, fixed: Fixed, others: Tensors
+) -> bool:
+    """Return whether a replay has the results and the random draws of `function`.
 
-    Return None if recording fails, or if a test replay gives different results.
+    The arguments must differ from the recorded ones. That exposes values that were computed outside
+    of torch, which the recording holds as constants.
     """
     generator = torch.default_generator
     before = generator.get_state()
-    try:
-        expected = *function(*fixed.arguments, *others), generator.get_state()
-        recorded = _Recorded(function, fixed, others)
-        generator.set_state(before)
-        if all(map(torch.equal, (*recorded(fixed, others), generator.get_state()), expected)):
-            return recorded
+    expected = *function(*fixed.arguments, *others), generator.get_state()
+    generator.set_state(before)
+    is_exact = all(map(torch.equal, (*recorded(fixed, others), generator.get_state()), expected))
+    if not is_exact:
         log.info("recorded passes would give different results")
+    return is_exact
+
+
+@contextmanager
+def _trying() -> Iterator[None]:
+    """Log an error of the context instead of raising it, and restore torch's generator."""
+    before = torch.default_generator.get_state()
+    try:
+        yield
     except Exception as error:  # raised by torch, or because the model reads a tensor's value
         log.info("passes cannot be recorded: %s", first_line(error))
     finally:
-        generator.set_state(before)
-    return None
+        torch.default_generator.set_state(before)

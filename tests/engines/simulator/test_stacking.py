@@ -1,0 +1,179 @@
+"""Collated batches and kept activations are stacked, with unchanged results."""
+
+from collections import UserDict
+from dataclasses import dataclass
+
+import pytest
+import torch
+from torch import nn
+from torch.nn.functional import cross_entropy
+from torch.nn.utils.rnn import pad_sequence
+from torch.utils.data import default_collate
+
+import decentral
+from decentral.engines.experiment import build
+from decentral.engines.simulator.stacked_pass import StackedPass
+
+pytestmark = pytest.mark.slow
+
+WORKERS, STEPS = 5, 6
+X = torch.randn(90, 4, dtype=torch.float64, generator=torch.Generator().manual_seed(0))
+Y = X[:, :3].argmax(1)
+PAIRS = [*zip(X, Y, strict=True)]
+RAGGED = [(X[i : i + 1 + i % 5], Y[i]) for i in range(80)]
+MEMORY = torch.zeros(2, 4, dtype=torch.float64)
+
+
+def network():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3)).double()
+
+
+def run(task, accumulate=1):
+    config = {"workers": WORKERS, "steps": STEPS, "algorithm": "parallel_sgd"}
+    config |= {"optimizer": {"name": "sgd", "lr": 0.3}, "gradient": {"accumulate": accumulate}}
+    return decentral.run(config | {"task": {"name": task, "batch_size": 2}})
+
+
+def assert_plain(result, model, loss, data, collate=default_collate, accumulate=1):
+    sampler = build(result.config).data.sampler([*range(WORKERS)])
+    optimizer = torch.optim.SGD(model.parameters(), 0.3)
+    for step in range(STEPS):
+        optimizer.zero_grad()
+        for micro in range(step * accumulate, (step + 1) * accumulate):
+            for indices in sampler.indices(micro):
+                (loss(model, collate([data[i] for i in indices])) / WORKERS / accumulate).backward()
+        optimizer.step()
+    torch.testing.assert_close(result.model.state_dict(), model.state_dict(), rtol=1e-9, atol=1e-12)
+
+
+@pytest.fixture
+def widths(monkeypatch):
+    """The number of workers in each stacked pass."""
+    found, vmapped = [], StackedPass.vmapped
+
+    def noting(self, model, parameters, buffers, batch):
+        found.append(len(batch[0]))
+        return vmapped(self, model, parameters, buffers, batch)
+
+    monkeypatch.setattr(StackedPass, "vmapped", noting)
+    return found
+
+
+@dataclass
+class Scaled:
+    x: torch.Tensor
+    y: torch.Tensor
+    scale: int
+
+
+class WithAttribute(UserDict):
+    scale = 1
+
+
+def padded(samples):
+    x, y = zip(*samples, strict=True)
+    return pad_sequence(x, batch_first=True), torch.stack(y)
+
+
+def scaled(samples):
+    x, y = default_collate(samples)
+    return Scaled(x, y, int(y[0]))
+
+
+def with_attribute(samples):
+    batch = WithAttribute(zip("xy", default_collate(samples), strict=True))
+    batch.scale = int(batch["y"][0])
+    return batch
+
+
+def in_one_memory(samples):
+    x, y = default_collate(samples)
+    return MEMORY[: len(x)].copy_(x), y
+
+
+def of_pair(model, batch):
+    return cross_entropy(model(batch[0]), batch[1])
+
+
+def of_sequences(model, batch):
+    return cross_entropy(model(batch[0]).mean(1), batch[1])
+
+
+def of_fields(model, batch):
+    return cross_entropy(model(batch.x) * batch.scale, batch.y)
+
+
+def of_entries(model, batch):
+    return cross_entropy(model(batch["x"]) * batch.scale, batch["y"])
+
+
+COLLATED = {
+    "equal shapes": (of_pair, PAIRS, lambda samples: tuple(default_collate(samples))),
+    "padding": (of_sequences, RAGGED, padded),
+    "a number": (of_fields, PAIRS, scaled),
+    "an attribute": (of_entries, PAIRS, with_attribute),
+    "one memory": (of_pair, PAIRS, in_one_memory),
+}
+
+
+@pytest.mark.parametrize("accumulate", [1, 2])
+@pytest.mark.parametrize("name", COLLATED)
+def test_collated_batches_of_one_form_are_stacked(name, accumulate, widths):
+    loss, data, collate = COLLATED[name]
+    result = run(decentral.Task(network(), loss, data, collate=collate), accumulate)
+    assert_plain(result, network(), loss, data, collate, accumulate)
+    assert max(widths) > 2  # the trial has two workers
+
+
+@pytest.mark.parametrize("accumulate", [1, 3])
+@pytest.mark.parametrize("length", [3, 4, 5])
+def test_a_later_shape_may_reach_code_that_cannot_be_stacked(length, accumulate):
+    def loss(model, batch):
+        factor = batch[0].abs().max().item() if batch[0].shape[1] == length else 1
+        return factor * of_sequences(model, batch)
+
+    result = run(decentral.Task(network(), loss, RAGGED, collate=padded), accumulate)
+    assert_plain(result, network(), loss, RAGGED, padded, accumulate)
+
+
+class Trainer:
+    def __init__(self):
+        self.model, self.hidden = network(), []
+        self.model.register_forward_pre_hook(self.clear)
+        self.model[1].register_forward_hook(self.keep)
+
+    def clear(self, model, inputs):
+        self.hidden.clear()
+
+    def keep(self, layer, inputs, output):
+        self.hidden.append(output)
+
+    def loss(self, output, target):
+        return cross_entropy(output, target) + self.hidden[0].abs().mean()
+
+
+def test_a_hook_that_keeps_an_activation_for_the_loss_is_stacked(widths):
+    trainer, plain = Trainer(), Trainer()
+    result = run(decentral.Task(trainer.model, trainer.loss, (X, Y), (X, Y)))
+    assert_plain(result, plain.model, lambda model, b: plain.loss(model(b[0]), b[1]), PAIRS)
+    assert widths.count(WORKERS) >= STEPS
+    expected = plain.loss(plain.model(X), Y).item()
+    assert result.summary["final"]["eval_loss"] == pytest.approx(expected)
+    assert trainer.hidden == []
+
+
+class Checked(nn.Module):
+    """Raises an error if the activation of its last pass is NaN."""
+
+    last = None
+
+    def forward(self, output, target):
+        if self.last is not None:
+            torch.distributions.Normal(self.last.detach(), 1)
+        self.last = output.tanh()
+        return cross_entropy(output, target)
+
+
+def test_the_nan_of_the_trial_does_not_fail_a_run():
+    assert_plain(run(decentral.Task(network(), Checked(), (X, Y))), network(), of_pair, PAIRS)
