@@ -239,7 +239,8 @@ class Scoring:
                 name: Parameter(view.clone() if needs_copies or is_misaligned_pair(view) else view)
                 for name, view in model.parameters.views(x).items()
             }
-            with restoring_module(model, self._task) if changes_state else nullcontext():
+            restores = changes_state or model.kept_activations
+            with restoring_module(model, self._task) if restores else nullcontext():
                 return call(parameters, buffers, batch, skip_metric)
 
         may_stack = model.takes_vmap and model.evaluates_stacked and len(x) > 1

@@ -14,6 +14,7 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+from decentral.config.user_code import user_function
 from decentral.engines.checkpoints.checkpoints import with_current_sites
 from decentral.engines.checkpoints.state_files import (
     CHANGED,
@@ -120,6 +121,7 @@ class Simulator(Engine):
             **config.gradient.model_dump(),
             cuda_graph=config.sim.cuda_graph,
             modules=modules,
+            has_own_step=any(user_function(config, key) for key in ("algorithm", "lr_schedule")),
         )
         self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
         self._step_threads = gradient.use_threads(self._threads)
@@ -330,8 +332,8 @@ class Simulator(Engine):
         shared = state.pop(SHARED, {})
         if self._shared_changes is not None:
             self._shared_changes.load_state_dict(*self._shared, shared)
-            if changed:  # a hook may have ended the stacking, which changes the random numbers
-                self._gradient.separate_modules()
+        if changed:  # the stacking may have ended during the run, which changes the random numbers
+            self._gradient.separate_modules()
         for row, worker in enumerate(self.members):
             self._gradient.load_changed_tensors(row, changed.get(sources[worker], {}))
         if saved != (wanted := [sources[worker] for worker in self.members]):

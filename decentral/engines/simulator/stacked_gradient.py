@@ -81,6 +81,7 @@ class StackedGradient:
     `accumulate` is the number of micro-batches per step. With `cuda_graph`, all passes of a
     micro-batch are launched as one CUDA graph, if possible. `modules` are the per-worker modules of
     an earlier gradient of the same model. `Reduction` describes the clipping and `mean_over`.
+    `has_own_step` says that a method or a schedule of the user runs between the passes.
 
     In the methods, `rows` selects the workers to compute (None: all). `micro` is the number of the
     micro-batch, or one number per worker in `rows`, and determines the random seeds. `mode` says
@@ -100,6 +101,7 @@ class StackedGradient:
         modules: WorkerModules | None = None,
         clip_before_average: bool = False,
         mean_over: str = "batches",
+        has_own_step: bool = False,
     ):
         self._model = model
         self._task = task
@@ -159,6 +161,10 @@ class StackedGradient:
                 self._use_modules(obstacle)
             elif self.scaling is not None:
                 self._use_modules(Obstacle("float16 needs a loss scale for each worker", False))
+            elif (self._is_collated or model.kept_activations) and not self._gains(chunk()):
+                model.pass_bytes = 0  # the modules then get all threads
+                reason = "stacking would not make this model faster"
+                self._use_modules(Obstacle(reason, has_state=bool(model.kept_activations)))
             elif autocast is not None:
                 say_once("autocast rounds differently under vmap, so workers run one by one")
         if self.modules is not None:
@@ -173,11 +179,18 @@ class StackedGradient:
         cuda_graph = cuda_graph and not task.hooks and not self._is_collated
         if cuda_graph and n <= MAX_PASSES_OF_A_GRAPH * self.chunk and model.device != "cpu":
             self._graphs = CudaGraphs(model.module, task.loss)
-        # The code of a hook or a Dataset could change what a user's model reads.
-        may_record &= not task.hooks and in_memory(task.train)
+        # A user's code between the passes could change what a user's model reads.
+        may_record &= not (task.hooks or has_own_step) and in_memory(task.train)
         is_small = self.chunk * model.pass_bytes <= MAX_REPLAYED_BYTES
         if self.chunk > 1 and (records or (may_record and is_small)):
             self._recorded = RecordedPasses(code_of(task, model.module))
+
+    def _gains(self, chunk: int) -> bool:
+        """Return whether stacking pays without `ParallelPasses`.
+
+        Those need one form for all batches, and a loss that keeps no activation.
+        """
+        return chunk > 1 and not (self._convolves and self._model.device == "cpu")
 
     @contextmanager
     def segment(self) -> Iterator[None]:
@@ -353,8 +366,6 @@ class StackedGradient:
             return 1
         if self._task.hooks:  # they would not reach the threads' copies of the model
             return 1
-        if self._model.kept_activations:  # the threads may share the loss that keeps them
-            return 1
         return min(threads, math.ceil(len(self.parameters) / self.chunk))
 
     def _max_threads_per_pass(self, threads: int) -> int:
@@ -440,7 +451,8 @@ class StackedGradient:
         forms = [*map(form_of, nests)]
 
         def compute(places: list[int]) -> Tensor:
-            if len(places) > 1 and (form := hash(forms[places[0]])) not in self._checked_forms:
+            form = hash((forms[places[0]], len(places) > 1))  # a single worker needs no vmap
+            if form not in self._checked_forms and not self._only_library_code:
                 self._checked_forms.add(form)
                 self._check_next_pass = self.modules is None  # other shapes may reach other code
             if len(places) == len(nests):
@@ -474,7 +486,8 @@ class StackedGradient:
         """
         changing = self.buffers, self._squared_norms, *self.counters.values()
         changing += () if self.reduction.targets is None else (self.reduction.targets,)
-        changing += (self.value,) if mode == "add" else ()
+        if mode == "add":
+            changing += (self.value,) if rows is None else tuple(self.value[row] for row in rows)
         before = [tensor.clone() for tensor in changing]
         loss_parts = {name: sums.clone() for name, sums in self.reduction.loss_parts.items()}
         seed = self.sampler.seed(micro if isinstance(micro, int) else max(micro))

@@ -1,5 +1,6 @@
 """Collated batches and kept activations are stacked, with unchanged results."""
 
+import random
 from collections import UserDict
 from dataclasses import dataclass
 
@@ -29,10 +30,10 @@ def network():
     return nn.Sequential(nn.Linear(4, 6), nn.Tanh(), nn.Linear(6, 3)).double()
 
 
-def run(task, accumulate=1):
+def run(task, accumulate=1, **keys):
     config = {"workers": WORKERS, "steps": STEPS, "algorithm": "parallel_sgd"}
     config |= {"optimizer": {"name": "sgd", "lr": 0.3}, "gradient": {"accumulate": accumulate}}
-    return decentral.run(config | {"task": {"name": task, "batch_size": 2}})
+    return decentral.run(config | {"task": {"name": task, "batch_size": 2}}, **keys)
 
 
 def assert_plain(result, model, loss, data, collate=default_collate, accumulate=1):
@@ -177,3 +178,71 @@ class Checked(nn.Module):
 
 def test_the_nan_of_the_trial_does_not_fail_a_run():
     assert_plain(run(decentral.Task(network(), Checked(), (X, Y))), network(), of_pair, PAIRS)
+
+
+class Keeping(nn.Sequential):
+    def forward(self, x):
+        self.hidden = self[1](self[0](x))
+        return self[2](self.hidden)
+
+
+def test_evaluations_do_not_end_the_stacking_of_kept_activations(widths):
+    record = {"every": 2, "evaluate_every": 2}
+    run(decentral.Task(Keeping(*network()), cross_entropy, (X, Y), (X, Y)), record=record)
+    assert widths.count(WORKERS) == STEPS
+
+
+class Positions(nn.Sequential):
+    """Has a table that grows with the longest sequence."""
+
+    def __init__(self):
+        super().__init__(*network())
+        self.grow(4)
+
+    def grow(self, length):
+        self.length = length
+        self.register_buffer("table", torch.arange(length).double()[:, None], persistent=False)
+
+    def forward(self, x):
+        if x.shape[1] > self.length:
+            self.grow(x.shape[1])
+        return super().forward(x + self.table[: x.shape[1]])
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_cache_may_grow_with_a_batch_that_no_other_worker_has(seed):
+    data = [(x[:4], y) for x, y in RAGGED[:39]] + [(X[:9], Y[0])]
+    result = run(decentral.Task(Positions(), of_sequences, data, collate=padded), seed=seed)
+    assert_plain(result, Positions(), of_sequences, data, padded)
+
+
+def test_a_run_that_has_stopped_stacking_resumes_with_the_same_dropout(tmp_path):
+    def loss(model, batch):
+        factor = random.random() if batch[0].shape[1] == 5 else 1
+        return factor * of_sequences(model, batch)
+
+    data = [(x[:4], y) for x, y in RAGGED[:39]] + [(X[:5], Y[0])]
+    task = decentral.Task(network().append(nn.Dropout()), loss, data, collate=padded)
+    whole = run(task, steps=8).model
+    run(task, steps=4, out=tmp_path, checkpoint={"every": 4})
+    resumed = run(task, steps=8, out=tmp_path, checkpoint={"every": 4}, auto_resume=True).model
+    torch.testing.assert_close(resumed.state_dict(), whole.state_dict(), rtol=0, atol=0)
+
+
+def test_an_own_schedule_may_change_what_the_loss_reads():
+    class Settings:
+        factor = 1
+
+    def schedule(optimizer):
+        def rate(step):
+            Settings.factor = int(step < 70)
+            return 1.0
+
+        return torch.optim.lr_scheduler.LambdaLR(optimizer, rate)
+
+    def loss(output, target):
+        return Settings.factor * cross_entropy(output, target)
+
+    task = decentral.Task(network(), loss, (X, Y))
+    short, long = (run(task, steps=n, lr_schedule={"name": schedule}).model for n in (70, 90))
+    torch.testing.assert_close(long.state_dict(), short.state_dict())
