@@ -136,6 +136,9 @@ def find_obstacle(
             # `_SameDraws` does not reach the forward pass that a backward pass repeats.
             obstacle = trial.plain(nullcontext)[1] or Obstacle("the model checkpoints activations")
         else:
+            # In their own modules, these workers draw the same numbers as on Ray.
+            if not obstacle and (trial.kept or isinstance(batch[0], list)) and trial.draws():
+                obstacle = Obstacle("a pass draws random numbers", has_state=bool(trial.kept))
             obstacle = obstacle or _compare(model, trial, expected, chunk)
     if obstacle and trial.kept and not obstacle.has_state:  # a pass may have read the last one's
         return _changing(trial.kept[0])
@@ -249,6 +252,21 @@ class _Trial:
                 return (), Obstacle(f"a pass changes the parameter {changed[0]}")
         watch.snapshot.restore()
         return tuple(map(torch.cat, zip(*results, strict=True))), None
+
+    def draws(self) -> bool:
+        """Return whether an ordinary pass draws from torch's generators, as dropout does."""
+        device = self.model.device
+
+        def next_numbers() -> list[float]:
+            return [torch.rand((), device=each).item() for each in ("cpu", device)]
+
+        module = ModulePass(self.model.copy(), self._stacked.task, self._stacked.autocast)
+        watch = Watch(module, self._stacked.task, SEED)
+        seed_generators(SEED, device)
+        without_draws = next_numbers()
+        module.of_row(*self._copy_inputs(slice(1)), SEED, True)
+        watch.snapshot.restore()
+        return next_numbers() != without_draws
 
     def _removing_activations(self) -> AbstractContextManager[None]:
         return KeptActivations(self.model, self._stacked.task, self.kept).removing()

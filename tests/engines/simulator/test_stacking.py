@@ -216,13 +216,19 @@ def test_a_cache_may_grow_with_a_batch_that_no_other_worker_has(seed):
     assert_plain(result, Positions(), of_sequences, data, padded)
 
 
-def test_a_run_that_has_stopped_stacking_resumes_with_the_same_dropout(tmp_path):
+def test_a_run_that_has_stopped_stacking_resumes_with_the_same_draws(tmp_path):
+    first = None
+
     def loss(model, batch):
-        factor = random.random() if batch[0].shape[1] == 5 else 1
-        return factor * of_sequences(model, batch)
+        loss = of_sequences(model, batch)
+        if batch[0].shape[1] == 5:
+            return random.random() * loss
+        return loss if batch[0].shape[1] == first else torch.rand(()) * loss
 
     data = [(x[:4], y) for x, y in RAGGED[:39]] + [(X[:5], Y[0])]
-    task = decentral.Task(network().append(nn.Dropout()), loss, data, collate=padded)
+    task = decentral.Task(network(), loss, data, collate=padded)
+    sampler = build(run(task, steps=1).config).data.sampler([0])
+    first = max(len(data[index][0]) for index in sampler.indices(0)[0])  # the trial draws nothing
     whole = run(task, steps=8).model
     run(task, steps=4, out=tmp_path, checkpoint={"every": 4})
     resumed = run(task, steps=8, out=tmp_path, checkpoint={"every": 4}, auto_resume=True).model
