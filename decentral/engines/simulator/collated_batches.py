@@ -56,7 +56,10 @@ def _parts(nest: Any) -> Iterator[Any]:
 
 
 def _other_attributes(container: Any) -> Iterator[Any]:
-    """Yield the attributes that `with_tensors` does not replace. `object()` stands for a nest."""
+    """Yield the attributes that `with_tensors` does not replace.
+
+    Any value other than a scalar becomes a unique object, which prevents stacking.
+    """
     entries = container.__dataclass_fields__ if is_dataclass(container) else ()
     if isinstance(container, UserDict):
         entries = ("data",)

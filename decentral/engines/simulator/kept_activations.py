@@ -20,7 +20,7 @@ Activations = dict[str, list[Tensor]]  # by the name that a `Snapshot` gives the
 
 
 def new_activations(snapshot: Snapshot) -> Activations:
-    """Return the attributes and lists that have changed, and now hold only finite activations."""
+    """Return the attributes and lists that have changed, and hold only activations without NaN."""
     found = {}
     for name, value in snapshot.changed_values().items():
         leaves = [node for node in nodes(value) if node is not None and not is_container(node)]

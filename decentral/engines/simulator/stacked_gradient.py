@@ -186,9 +186,9 @@ class StackedGradient:
             self._recorded = RecordedPasses(code_of(task, model.module))
 
     def _gains(self, chunk: int) -> bool:
-        """Return whether stacking pays without `ParallelPasses`.
+        """Return whether stacking speeds up a model with collated batches or kept activations.
 
-        Those need one form for all batches, and a loss that keeps no activation.
+        Convolutions on a CPU gain only through `ParallelPasses`, which supports neither.
         """
         return chunk > 1 and not (self._convolves and self._model.device == "cpu")
 
@@ -602,7 +602,7 @@ class StackedGradient:
         else:
             tensors = self._recorded(compute, fixed, others, may_replay=not self._check_next_pass)
             self._unused_by_recorded = unused
-            # A replay has no parts, and a user's model may use other parameters for other shapes.
+            # A replay omits the loss parts. A user's unused parameters may depend on the shapes.
             if parts or (unused and not self._only_library_code):
                 self._recorded.stop()
         return PassResults(tensors, unused, parts), where, mode, bool(fixed.places)
@@ -718,7 +718,7 @@ class StackedGradient:
 
 
 def _in_groups(keys: Sequence[Hashable], compute: Callable[[list[int]], Tensor]) -> Tensor:
-    """Call `compute` with the positions of each distinct key. Return one row for each key."""
+    """Call `compute` with the positions of equal `keys`. Return its rows in their order."""
     groups: dict[Hashable, list[int]] = {}
     for place, key in enumerate(keys):
         groups.setdefault(key, []).append(place)

@@ -101,7 +101,7 @@ def restore_dtypes(states: Sequence[State]) -> tuple[Tensor | None, dict[str, fl
     def as_saved(name: str, tensor: Tensor) -> Tensor:
         number = numbers.get(f"dtype_{name.removeprefix(UNSPLIT_PREFIX)}")
         dtype = tensor.dtype if number is None else DTYPES[int(number)]
-        if error_feedback.PREFIX in name:  # errors bear rounding, but may overflow in float16
+        if error_feedback.PREFIX in name:  # rounded errors are usable, but may overflow in float16
             return tensor.nan_to_num(0.0, 0.0, 0.0).to(dtype)
         if torch.promote_types(dtype, tensor.dtype) != tensor.dtype:
             raise UserError(ROUNDED_MESSAGE.format(tensor.dtype))
