@@ -37,6 +37,7 @@ from decentral.tasks.text import TEXTS
 from decentral.topology import GENERATORS
 from decentral.topology.weights import WEIGHTS
 from decentral.training.optim.lr_schedules import LR_SCHEDULES
+from decentral.utils.signatures import signature
 
 ROOT = Path(__file__).parents[1]
 SMALL, LARGE = 16, 64  # workers, for the metrics of a topology
@@ -242,7 +243,7 @@ def _kind(annotation: Any) -> str:
 def _options(made: Callable[..., Any], given: Collection[str]) -> str:
     """The options of something that a config names, with their defaults."""
     shown = []
-    for option in inspect.signature(made).parameters.values():
+    for option in signature(made).parameters.values():
         if option.name not in given:
             has_default = option.default not in (option.empty, None)
             default = f"={_yaml(option.default)}" if has_default else ""
@@ -291,7 +292,7 @@ def topology_sections() -> str:
     """A section for each generator: its docstring without the section `Note`, and its options."""
     sections = []
     for name, generator in GENERATORS.items():
-        options = list(inspect.signature(generator).parameters.values())[1:]  # all but n
+        options = list(signature(generator).parameters.values())[1:]  # all but n
         listed = ", ".join(f"{option.name}={option.default}" for option in options)
         about = (inspect.getdoc(generator) or "").partition("\nNote:\n")[0]
         sections += [f"### {name}", plain_to_markdown(about)]
@@ -347,8 +348,8 @@ def public_names(names: Mapping[str, str]) -> str:
         summary = _summary(inspect.getdoc(found) or "")
         # Users construct few of the classes that have members, and Config takes the config's keys.
         is_called = not members or name == "Average"
-        signature = _signature(found) if is_called and found is not Config else ""
-        sections += [f"### {path}", f"`{name}{signature}`: {summary}" if signature else summary]
+        shown = _signature(found) if is_called and found is not Config else ""
+        sections += [f"### {path}", f"`{name}{shown}`: {summary}" if signature else summary]
         is_brief = name not in ("Bucket", "Comparison", "RuleState")  # no page adds to these
         common = COMMON.get(path, members).split()
         sections += ["\n".join(_member_row(found, member, is_brief) for member in common)]
@@ -363,7 +364,7 @@ def public_names(names: Mapping[str, str]) -> str:
 def _argument_rows(function: Callable[..., Any]) -> str:
     """A row for each argument, with the first sentence of its description in the docstring."""
     texts = _entries(function, "Args")
-    names = [name for name in inspect.signature(function).parameters if name[0] != "_"]
+    names = [name for name in signature(function).parameters if name[0] != "_"]
     return "\n".join(f"- `{name}`: {_summary(texts[name], is_brief=True)}" for name in names)
 
 
@@ -414,7 +415,7 @@ def _signature(function: Callable[..., Any]) -> str:
         return ""  # an exception that takes only a message
     parameters = [
         each.replace(annotation=each.empty)
-        for each in inspect.signature(function).parameters.values()
+        for each in signature(function).parameters.values()
         if each.name != "self" and each.name[0] != "_"
     ]
     text = str(inspect.Signature(parameters)).replace("<factory>", "...")

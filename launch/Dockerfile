@@ -1,8 +1,8 @@
 # The image of decentral and Ray for every machine of a cluster. From the checkout:
 #   docker build -f launch/Dockerfile -t IMAGE .
-FROM python:3.11-slim
+FROM python:3.14-slim
 
-# Knob: torch's build; for CUDA https://download.pytorch.org/whl/cu130, for example.
+# Knob: torch's build; for CUDA https://download.pytorch.org/whl/cu132, for example.
 ARG TORCH_INDEX=https://download.pytorch.org/whl/cpu
 
 # `ray up` copies files into containers with rsync, and its head reaches the other machines by ssh;

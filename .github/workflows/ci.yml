@@ -14,10 +14,6 @@ jobs:
   test:
     runs-on: ubuntu-latest
     timeout-minutes: ${{ inputs.minutes || 60 }}
-    strategy:
-      fail-fast: false
-      matrix:
-        python: ${{ fromJSON(inputs.script == 'newest' && '["3.13"]' || '["3.10", "3.11", "3.13"]') }}
     env:
       # torch's CPU build: the runners have no GPU.
       PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
@@ -27,12 +23,12 @@ jobs:
         with: {persist-credentials: false}
       - uses: actions/setup-python@v5
         with:
-          python-version: ${{ matrix.python }}
+          python-version-file: .python-version
           cache: pip
           cache-dependency-path: |
             constraints.txt
             pyproject.toml
-      - uses: mamba-org/setup-micromamba@v2  # for the S3 server and the oldest torch
+      - uses: mamba-org/setup-micromamba@v2  # for the S3 server
       - name: Install the packages, before sudo, because root cannot use this user's pip cache
         run: python3 -m venv .venv && .venv/bin/pip install -q --no-compile -c constraints.txt -e '.[ci]'
       - name: Test as root, which the tests with several hosts require

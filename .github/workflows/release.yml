@@ -17,7 +17,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
       - uses: actions/setup-python@v5
-        with: {python-version: "3.13"}
+        with: {python-version-file: .python-version}
       - name: The tag is the version, and the changelog has it
         run: |
           version="${GITHUB_REF_NAME#v}"

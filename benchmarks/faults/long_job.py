@@ -18,7 +18,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -36,7 +36,7 @@ KILLS = 2
 TIMEOUT_S = 1800  # for each event
 
 
-class Kind(str, Enum):
+class Kind(StrEnum):
     GOSSIP_PGA = "gossip_pga"
     LOCAL_SGD = "local_sgd"  # with period 100
     TWO_PROCESSES = "two_processes"  # Gossip-PGA with `ray.processes_per_worker=2`

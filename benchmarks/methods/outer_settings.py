@@ -19,7 +19,7 @@ import itertools
 import statistics
 import time
 from collections.abc import Iterator
-from enum import Enum
+from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple
 
@@ -56,7 +56,7 @@ CHECK = ((20, 32), (75, 16))
 BATCH = {"characters": 32, "lora": 16, "books": language_models.BATCH}  # of all workers together
 
 
-class Part(str, Enum):
+class Part(StrEnum):
     sweep = "sweep"
     beta2 = "beta2"
     check = "check"
@@ -85,7 +85,7 @@ class Run(NamedTuple):
         )
 
     @property
-    def with_rule(self) -> "Run":
+    def with_rule(self) -> Run:
         return self._replace(outer=outer_settings(self.rounds, self.workers))
 
 

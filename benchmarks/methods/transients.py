@@ -15,7 +15,7 @@ import os
 import time
 from concurrent.futures import ProcessPoolExecutor
 from dataclasses import dataclass
-from enum import Enum
+from enum import StrEnum
 from itertools import pairwise
 from multiprocessing import get_context
 from pathlib import Path
@@ -44,7 +44,7 @@ RESAMPLES = 2000
 INTERVAL = (2.5, 97.5)  # percent
 
 
-class Law(str, Enum):
+class Law(StrEnum):
     """Whose data: each worker's of a law of its own, all of one, or first these, then those."""
 
     OWN = "own"
@@ -62,7 +62,7 @@ class Setting:
     period: int | None
 
     @classmethod
-    def of(cls, method: str, config: Config) -> "Setting":
+    def of(cls, method: str, config: Config) -> Setting:
         period = config.algorithm.options.get("period")
         return cls(config.workers, config.task.options["iid"], method, period)
 

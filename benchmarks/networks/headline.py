@@ -11,7 +11,7 @@ namespaces, so the last two parts need root and iproute2.
 
 import tempfile
 from collections.abc import Callable
-from enum import Enum
+from enum import StrEnum
 from functools import partial
 from itertools import product
 from pathlib import Path
@@ -55,7 +55,7 @@ TIMED_STEPS = 16  # after `FIRST_STEPS`; whole periods
 Runs = list[dict[str, Any]]
 
 
-class Part(str, Enum):
+class Part(StrEnum):
     STEPS = "steps"
     CHOICE = "choice"  # the steps of the seed that chooses the bits; they run with `STEPS`
     TIMES = "times"

@@ -27,6 +27,7 @@ from decentral.network.codecs.compression import COMPRESSORS
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.rule import RuleState, StepRule
 from decentral.training.segment import Averaging
+from decentral.utils.signatures import signature
 
 __all__ = [
     "COMPRESSORS",
@@ -114,7 +115,7 @@ _TYPICAL: dict[str, Any] = {
 
 def typical(make: Callable[..., Any]) -> dict[str, Any]:
     """Return example values for the required options of a preset, schedule or codec `make`."""
-    parameters = inspect.signature(make).parameters.values()
+    parameters = signature(make).parameters.values()
     return {p.name: _TYPICAL[p.name] for p in parameters if p.default is p.empty}
 
 
@@ -128,7 +129,7 @@ def describe() -> list[dict[str, str]]:
     """
     rows = []
     for name, preset in PRESETS.items():
-        parameters = inspect.signature(preset).parameters.values()
+        parameters = signature(preset).parameters.values()
         algorithm = preset(**typical(preset))
         averages = algorithm.schedule.averages
         state_tensors = len((algorithm.outer or algorithm.rule).remembers)
@@ -169,4 +170,4 @@ def _equation(algorithm: Algorithm) -> str:
 
 def has_ddp_recipe(name: str) -> bool:
     """Return whether the built-in method `name` has the option `ddp_recipe`."""
-    return name in PRESETS and "ddp_recipe" in inspect.signature(PRESETS[name]).parameters
+    return name in PRESETS and "ddp_recipe" in signature(PRESETS[name]).parameters

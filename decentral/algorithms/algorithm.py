@@ -85,7 +85,7 @@ class Algorithm:
         return self.between is Averaging.NEIGHBOURS
 
     @property
-    def warmup_method(self) -> "Algorithm":
+    def warmup_method(self) -> Algorithm:
         """The method whose steps the warm-up of `ddp_recipe` takes."""
         return replace(parallel(self.bits), name="parallel_sgd", clip_changes=self.clip_changes)
 

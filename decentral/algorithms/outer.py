@@ -152,10 +152,10 @@ class IsoLoCo(Outer):
         self.remembers, self.counts = self._sgd.remembers, self._sgd.counts
         self._places: list[tuple[slice, torch.Size]] = []
 
-    def for_model(self, model: nn.Module) -> "IsoLoCo":
+    def for_model(self, model: nn.Module) -> IsoLoCo:
         return self.for_matrices(places_of_matrices(model))
 
-    def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "IsoLoCo":
+    def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> IsoLoCo:
         configured = copy(self)
         configured._places = [*places]
         return configured

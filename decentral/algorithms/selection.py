@@ -1,7 +1,6 @@
 """Builds the method and the topology that a config names."""
 
 import copy
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import lru_cache
@@ -28,6 +27,7 @@ from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.optim.optimizers import OPTIMIZERS
 from decentral.training.rule import Requirement, StepRule
 from decentral.training.weighting import Participation
+from decentral.utils.signatures import signature
 
 PARTS: dict[str, Callable[[Any, str], Any]] = {
     "schedule": lambda chosen, key: call_chosen(SCHEDULES, chosen, key, "schedule"),
@@ -46,7 +46,7 @@ def choose_algorithm(config: Config | Choices) -> Algorithm:
     """
     chosen = config.algorithm
     options = chosen.options | outer_defaults(config, config.workers)
-    accepted = inspect.signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
+    accepted = signature(PRESETS[chosen.name]).parameters if chosen.name in PRESETS else ()
     parts = {part: options.pop(part) for part in PARTS if part in options and part not in accepted}
     if "schedule" in parts and chosen.name in SCHEDULED_BY_PERIOD:
         options.setdefault("period", 1)  # for the schedule that is replaced
@@ -181,7 +181,7 @@ def _check_unset(
     """
     for option in [option for option, value in options.items() if value is None]:
         known = [*common_keys, *_options(name, table, key)]
-        of_others = (inspect.signature(make).parameters for make in table.values())
+        of_others = (signature(make).parameters for make in table.values())
         if option not in known and not any(option in names for names in of_others):
             raise UnknownOption(name, option, known, f"{key}.{option}")
 
@@ -191,7 +191,7 @@ def _options(name: str, table: Mapping[str, Any], key: str = "algorithm") -> lis
     factory = name.object if isinstance(name, ObjectName) else table.get(name)
     if factory is None and ":" in name:
         factory = import_function(name, f"{key}.name")
-    return [*inspect.signature(factory).parameters] if callable(factory) else []
+    return [*signature(factory).parameters] if callable(factory) else []
 
 
 def _shared(
@@ -215,7 +215,7 @@ SCHEDULED_BY_PERIOD = (
     "gt_pga",
 )
 CODEC_OPTIONS = {"choco_sgd": "compression", "streaming_diloco": "wire"}  # which `bits` sets
-SHARED = tuple(name for name in inspect.signature(_shared).parameters if name not in SENDING)
+SHARED = tuple(name for name in signature(_shared).parameters if name not in SENDING)
 
 
 def _preset(name: str, options: dict[str, Any]) -> Algorithm:

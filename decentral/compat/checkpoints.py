@@ -98,7 +98,7 @@ def convert(content: State, latest: int) -> tuple[State, Origin]:
         earlier = _as_format_14(content)
         origin = Origin(number, str(earlier["version"]), _differences(earlier))
         return _as_format_15(earlier), origin
-    except (AttributeError, LookupError, TypeError, ValueError):
+    except AttributeError, LookupError, TypeError, ValueError:
         return content, Origin(latest)
 
 

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 KEY = "gradient.clip_before_average"
 
 
-def may_matter(config: "Config") -> bool:
+def may_matter(config: Config) -> bool:
     """Return whether the rule may change the run. A user's own method may average gradients."""
     name = config.algorithm.name
     clips = config.gradient.clip_norm is not None and config.workers > 1
@@ -25,7 +25,7 @@ def lacks_key(stored: Mapping[str, Any]) -> bool:
     return not isinstance(gradient, Mapping) or "clip_before_average" not in gradient
 
 
-def inherited(config: "Config", clips_before_average: bool) -> dict[str, bool]:
+def inherited(config: Config, clips_before_average: bool) -> dict[str, bool]:
     """Return the override that continues a stored rule, unless `config` sets the key itself."""
     is_set = "clip_before_average" in config.gradient.model_fields_set
     return {KEY: True} if clips_before_average and not is_set else {}

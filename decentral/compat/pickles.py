@@ -80,5 +80,5 @@ def _find_class(module: str, name: str) -> Any:
 class _Discarded:
     """Takes the place of a pickled object with any fields."""
 
-    def __new__(cls, *fields: Any) -> "_Discarded":
+    def __new__(cls, *fields: Any) -> _Discarded:
         return super().__new__(cls)

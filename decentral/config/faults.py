@@ -36,7 +36,7 @@ class _Window(Keys):
     """The first step after the fault; by default the fault lasts to the end of the run."""
 
     @model_validator(mode="after")
-    def _check_not_empty(self) -> "_Window":
+    def _check_not_empty(self) -> _Window:
         if self.stop is not None and self.stop <= self.start:
             raise ValueError(
                 f"steps are start .. stop-1, so stop must be above start; stop is {self.stop} and"

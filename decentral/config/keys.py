@@ -2,7 +2,7 @@
 
 import difflib
 from collections.abc import Iterator, Mapping
-from typing import Any, get_args, get_origin
+from typing import Any, get_args
 
 from pydantic import BaseModel
 
@@ -135,8 +135,7 @@ def _dotted_keys(raw: Any, schema: type[BaseModel]) -> Iterator[str]:
 def section_of(annotation: Any) -> type[BaseModel] | None:
     """Return the pydantic model in a key's annotation, or None if the key is not a section."""
     for kind in (annotation, *get_args(annotation)):
-        # Python 3.10 treats list[int] as a class.
-        if get_origin(kind) is None and isinstance(kind, type) and issubclass(kind, BaseModel):
+        if isinstance(kind, type) and issubclass(kind, BaseModel):
             return kind
     return None
 

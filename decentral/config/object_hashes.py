@@ -29,11 +29,14 @@ class Hashes(NamedTuple):
         details: Covers what may differ in a correct resume: the values of trainable parameters,
             the code of a script's named functions, and the global numbers that they read.
         is_complete: Whether all parts of the object could be read.
+        is_portable: Whether `content` is the same with every version of Python. The bytecode of a
+            lambda is not, nor is the state of an object that pickles itself in its own way.
     """
 
     content: str
     details: str
     is_complete: bool
+    is_portable: bool
 
 
 def hashes_of(value: Any) -> Hashes:
@@ -49,6 +52,7 @@ class _Hasher:
         self._content = hashlib.sha256()
         self._details = hashlib.sha256()
         self._is_complete = True
+        self._is_portable = True
 
     def hash(self, root: Any) -> Hashes:
         pending = [root]
@@ -67,7 +71,8 @@ class _Hasher:
             self._content.update(f"{type(value).__name__}[{len(parts)}]".encode())
             pending += reversed(parts)
         is_complete = self._is_complete and not pending
-        return Hashes(self._content.hexdigest()[:16], self._details.hexdigest()[:8], is_complete)
+        content, details = self._content.hexdigest()[:16], self._details.hexdigest()[:8]
+        return Hashes(content, details, is_complete, self._is_portable)
 
     def _parts(self, value: Any) -> list[Any]:
         """Return the values that make up `value`."""
@@ -93,7 +98,9 @@ class _Hasher:
         if isinstance(value, FunctionType):
             return self._function_parts(value)
         if isinstance(value, CodeType):
+            self._is_portable = False
             return [value.co_code, value.co_consts, value.co_names]
+        self._is_portable &= type(value).__reduce__ is object.__reduce__
         reduce = copyreg.dispatch_table.get(type(value))
         reduced = value.__reduce_ex__(4) if reduce is None else reduce(value)
         return [list(part) if isinstance(part, Iterator) else part for part in reduced]

@@ -5,22 +5,21 @@ signature is the schema.
 """
 
 import difflib
-import inspect
 import json
+from annotationlib import Format, ForwardRef
 from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache, partial
-from typing import Any, Literal, ParamSpec, TypeVar, get_type_hints
+from typing import Any, Literal, get_args, get_type_hints
 
 from pydantic import BaseModel, ConfigDict, ValidationError, create_model
 
 from decentral.config.given import DATACLASS, as_given, as_plain, form_of
 from decentral.config.wording import REQUIRED, broken_rules
 from decentral.errors import UserError
+from decentral.utils.signatures import signature
 from decentral.utils.units import first_few
 
-P = ParamSpec("P")
-T = TypeVar("T")
 UNIMPORTABLE = "__main__:<"  # begins the stored name of an object; see objects.py
 MAX_OWNERS = 3  # that an error names
 # Less similar options, such as `sync_period` and `gossip_period`, mean different things.
@@ -88,7 +87,7 @@ def bind(
             owners = [
                 other
                 for other, each in (alternatives or {}).items()
-                if option not in given and option in inspect.signature(each).parameters
+                if option not in given and option in signature(each).parameters
             ]
             known = [*parameters] if owners else [*beside, *parameters]
             raise UnknownOption(name, option, known, f"{key}.{option}", owners)
@@ -154,7 +153,7 @@ def _from_plain(name: str, kind: Any, value: Any) -> Any:
     return value
 
 
-def call(
+def call[T](
     table: Mapping[str, Callable[..., T]],
     name: str,
     options: Mapping[str, Any],
@@ -181,7 +180,7 @@ def call(
     return function(**given, **bind(function, options, key, given, name, beside, table))
 
 
-def call_chosen(table: Mapping[str, Callable[..., T]], chosen: Any, key: str, kind: str) -> T:
+def call_chosen[T](table: Mapping[str, Callable[..., T]], chosen: Any, key: str, kind: str) -> T:
     """Call the function in `table` that a config section names, with the section's options.
 
     `chosen` is the section, {name: ..., options}. Error messages use its config `key`, and `kind`
@@ -201,7 +200,7 @@ def split_name(chosen: Any, key: str, example: str) -> tuple[str, dict[str, Any]
     return chosen["name"], {option: value for option, value in chosen.items() if option != "name"}
 
 
-def choose(table: Mapping[str, T], name: str, key: str, kind: str) -> T:
+def choose[T](table: Mapping[str, T], name: str, key: str, kind: str) -> T:
     """Return `table[name]`, or raise a UserError that lists the valid names.
 
     The error names the config `key`. `kind` is its word for an entry, such as "model".
@@ -222,7 +221,7 @@ def validation_error(
     return UserError(rule, key)
 
 
-def keep_results(function: Callable[P, T]) -> Callable[P, T]:
+def keep_results[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Cache the results of `function`, like `lru_cache`, but allow unhashable arguments.
 
     Calls with unhashable positional arguments bypass the cache.
@@ -263,22 +262,30 @@ def _options(function: Callable[..., Any], given: Collection[str]) -> dict[str, 
     """
     annotated = function.func if isinstance(function, partial) else function
     annotated = annotated.__init__ if isinstance(annotated, type) else annotated
-    hints = {} if _is_from_torch(function) else get_type_hints(annotated, include_extras=True)
+    hints = {}
+    if not _is_from_torch(function):
+        hints = get_type_hints(annotated, include_extras=True, format=Format.FORWARDREF)
     options = {}
-    for parameter in inspect.signature(function).parameters.values():
+    for parameter in signature(function).parameters.values():
         if parameter.name in given or parameter.kind in (
             parameter.VAR_POSITIONAL,
             parameter.VAR_KEYWORD,
         ):
             continue
         default = ... if parameter.default is parameter.empty else parameter.default
-        options[parameter.name] = (hints.get(parameter.name, _type_of(default)), default)
+        kind = hints.get(parameter.name, _type_of(default))
+        options[parameter.name] = (Any if _is_unresolved(kind) else kind, default)
     return options
+
+
+def _is_unresolved(kind: Any) -> bool:
+    """Return whether the annotation `kind` has a name that only type checkers know."""
+    return isinstance(kind, ForwardRef) or any(map(_is_unresolved, get_args(kind)))
 
 
 def untyped_parameters(function: Callable[..., Any]) -> dict[str, Any]:
     """Return the default of each parameter of a user's `function` that has no annotation."""
-    parameters = () if _is_from_torch(function) else inspect.signature(function).parameters.values()
+    parameters = () if _is_from_torch(function) else signature(function).parameters.values()
     return {each.name: each.default for each in parameters if each.annotation is each.empty}
 
 

@@ -81,13 +81,13 @@ def read(functions: Sequence[str], *, as_imported: bool = False) -> dict[str, st
                 text = (
                     _main_text(functions) if module == MAIN else (folder / path).read_text("utf-8")
                 )
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue
             texts[path] = _text_of_import(module, text) if as_imported else text
             pending.append(module.rpartition(".")[0])
             try:
                 tree = ast.parse(texts[path])
-            except (SyntaxError, ValueError):
+            except SyntaxError, ValueError:
                 continue
             for node in ast.walk(tree):
                 pending += [name for name, _ in _imports(node, path)]
@@ -155,7 +155,7 @@ def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, 
     """
     try:
         files = {_module(path): (path, _statements(text)) for path, text in texts.items()}
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return sorted(texts.items())
     dependencies: set[tuple[str, str]] = set()
     seen: set[tuple[str, str]] = set()
@@ -266,7 +266,7 @@ def _folder(module: str) -> Path | None:
         return Path(file).absolute().parent
     try:
         spec = importlib.util.find_spec(module.partition(".")[0])
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return None
     if spec is None:
         return None

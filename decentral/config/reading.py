@@ -8,7 +8,7 @@ import re
 from collections.abc import Mapping
 from enum import Enum
 from pathlib import Path, PurePath
-from typing import Any, TypeAlias
+from typing import Any
 
 import yaml
 
@@ -48,7 +48,7 @@ SPACES = re.compile(
     re.MULTILINE,
 )
 
-Source: TypeAlias = str | Path | Mapping[str, Any] | Config
+type Source = str | Path | Mapping[str, Any] | Config
 
 
 def load(source: Source, overrides: Mapping[str, Any] | None = None) -> Config:

@@ -119,7 +119,7 @@ class OptimizerConfig(Choice):
     """Whether to train the parameters of a loss module; by default they are."""
 
     @model_validator(mode="after")
-    def _one_or_two(self) -> "OptimizerConfig":
+    def _one_or_two(self) -> OptimizerConfig:
         places = self.matrices, self.others
         one = self.name is not None and places == (None, None)
         two = self.name is None and None not in places and not self.options
@@ -587,9 +587,9 @@ class Config(Keys):
     `decentral launch` writes."""
     task: Section[TaskConfig, object]
     """What to train: a model, a loss and data."""
-    optimizer: Section[OptimizerConfig, "str | type"]
+    optimizer: Section[OptimizerConfig, str | type]
     """The local optimizer, or one optimizer for matrices and one for the other parameters."""
-    lr_schedule: Section[ScheduleConfig | None, "str | Callable[..., Any]"] = default(None)
+    lr_schedule: Section[ScheduleConfig | None, str | Callable[..., Any]] = default(None)
     """The `name` of a learning-rate schedule, with its arguments; by default a constant rate."""
     gradient: Section[GradientConfig, None] = default(GradientConfig())
     """How a worker computes its gradient."""
@@ -605,7 +605,7 @@ class Config(Keys):
     algorithm: Section[MethodConfig, object]
     """The `name` of a method, with its options; see docs/methods.md."""
     topology: Section[
-        TopologyConfig | None, "str | nx.Graph | Sequence[nx.Graph] | Callable[..., Any]"
+        TopologyConfig | None, str | nx.Graph | Sequence[nx.Graph] | Callable[..., Any]
     ] = default(None)
     """Which workers are neighbours; methods that gossip need it."""
     network: Section[NetworkConfig, None] = default(NetworkConfig())

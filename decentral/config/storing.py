@@ -5,6 +5,7 @@ its name. A checkpoint adds hashes of its content, which the object of a resumed
 """
 
 import re
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -32,7 +33,8 @@ from decentral.errors import UserError
 from decentral.utils.masking import MASK, masked, secrets_in
 from decentral.utils.messages import say_once, warn_once
 
-HASHES = re.compile(r" #object:(?P<content>[0-9a-f]{16}):(?P<details>\w+)$")
+HASHES = re.compile(r" #object:(?P<content>[0-9a-f]{16}):(?P<details>[0-9a-z]+)(?P<python>_\w+)?$")
+PYTHON = f"_py{sys.version_info.major}{sys.version_info.minor}"  # ends hashes that depend on it
 INCOMPLETE = "incomplete"  # in place of the hash of the details
 ADDRESS = re.compile(r"[0-9a-fx]{6,}>")
 
@@ -201,7 +203,8 @@ def with_objects(stored: Config, given: Config, unchecked: Collection[str] = ())
 
 def _warn_of_details(key: str, old: list[re.Match[str]], new: list[re.Match[str]]) -> None:
     details = {hashes["details"] for hashes in old}
-    if INCOMPLETE in details:
+    is_unmatched = {hashes["content"] for hashes in old} - {hashes["content"] for hashes in new}
+    if INCOMPLETE in details or is_unmatched:
         warn_once(f"cannot verify that all parts of {key} are unchanged since the checkpoint")
     elif details and details != {hashes["details"] for hashes in new}:
         warn_once(
@@ -216,7 +219,11 @@ def _override_key(key: str) -> str:
 
 
 def _is_same(old: Any, new: Any) -> bool:
-    """Compare the stored forms of two options. Objects without hashes are compared by name."""
+    """Compare the stored forms of two options.
+
+    Objects are compared by name if a hash is missing, or if it depends on the version of Python
+    and another version may have made it.
+    """
     if isinstance(old, dict) and isinstance(new, dict):
         return all(_is_same(old.get(key), new.get(key)) for key in old | new)
     if isinstance(old, list | set) and isinstance(new, set):
@@ -225,7 +232,9 @@ def _is_same(old: Any, new: Any) -> bool:
         return len(old) == len(new) and all(map(_is_same, old, new))
     hashes = _hashes_in([old, new]) if isinstance(old, str) and isinstance(new, str) else []
     if len(hashes) == 2:
-        return hashes[0]["content"] == hashes[1]["content"]
+        is_equal = hashes[0]["content"] == hashes[1]["content"]
+        if is_equal or hashes[1]["python"] in (None, hashes[0]["python"]):
+            return is_equal
     if hashes:
         return ADDRESS.sub("", _without_hashes(old)) == ADDRESS.sub("", _without_hashes(new))
     return to_jsonable_python(old) == to_jsonable_python(new)
@@ -290,7 +299,7 @@ def _name_with_hashes(value: Any) -> str:
         name = f"__main__:<{type(value).__name__}>"
     hashes = hashes_of(value)
     details = hashes.details if hashes.is_complete else INCOMPLETE
-    return f"{name} #object:{hashes.content}:{details}"
+    return f"{name} #object:{hashes.content}:{details}{'' if hashes.is_portable else PYTHON}"
 
 
 def _without_hashes(value: Any) -> Any:

@@ -2,7 +2,7 @@
 
 import re
 from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Annotated, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Annotated, Any
 
 from pydantic import (
     BaseModel,
@@ -86,12 +86,10 @@ else:
         PlainSerializer(_stored_interval),
     ]
 
-Held = TypeVar("Held")
-Other = TypeVar("Other")
 
 if TYPE_CHECKING:
 
-    class Section(Generic[Held, Other]):
+    class Section[Held, Other]:
         """Describes a key of `Config(...)` to type checkers.
 
         The attribute has the type `Held`. The constructor also accepts a mapping or an `Other`.

@@ -1,7 +1,6 @@
 """Imports a user's own task or method, and finds the user's lines in a stack."""
 
 import importlib
-import inspect
 import os
 import runpy
 import sys
@@ -9,7 +8,7 @@ import sysconfig
 import traceback
 from collections.abc import Callable, Collection, Iterator, Mapping
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -20,8 +19,8 @@ from decentral.config.paths import expand_home
 from decentral.config.schema import Config
 from decentral.errors import UserError
 from decentral.utils.generators import generator_states, set_generator_states
+from decentral.utils.signatures import signature
 
-T = TypeVar("T")
 # Stack frames in decentral and torch do not help to explain an error in the user's code.
 _PACKAGES = tuple(
     os.path.join(folder, "")
@@ -60,7 +59,7 @@ def call_named(
             message = f"{name} is no function, so it takes no options; remove it"
             raise UserError(message, f"{key}.{option}")
         return function
-    parameters = inspect.signature(function).parameters
+    parameters = signature(function).parameters
     missing = [parameter for parameter in given if parameter not in parameters]
     if missing and not any(p.kind is p.VAR_KEYWORD for p in parameters.values()):
         raise UserError(f"{name} must have the parameter {missing[0]}; add it", f"{key}.name")
@@ -69,7 +68,7 @@ def call_named(
         bound = bind(function, options, key, given, name, beside)  # a call may modify its options
         try:
             return function(**given, **{**bound, **integers})
-        except (UserError, MemoryError):
+        except UserError, MemoryError:
             raise
         except Exception as error:
             raise UserError(f"{name} failed: {error_with_frames(error)}", f"{key}.name") from error
@@ -83,7 +82,7 @@ def converted_integers(function: Callable[..., Any], options: Mapping[str, Any])
     return {name: n for name, n in options.items() if becomes_float(n, defaults.get(name))}
 
 
-def retry_with_integers(
+def retry_with_integers[T](
     attempt: Callable[[Mapping[str, int]], T], integers: Mapping[str, int], key: str
 ) -> T:
     """Return `attempt({})`, or `attempt(integers)` if that raises UserError.
@@ -138,7 +137,7 @@ def option_warnings(config: Config) -> Iterator[str]:
         if (function := user_function(config, key)) is None:
             continue
         section = getattr(config, key)
-        for name, parameter in inspect.signature(function).parameters.items():
+        for name, parameter in signature(function).parameters.items():
             has_default = parameter.default is not None and parameter.default is not parameter.empty
             if name in section.removed_options and has_default:
                 yield (

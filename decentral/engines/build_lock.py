@@ -7,9 +7,6 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from socket import gethostname
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 def lock_name() -> str:
@@ -17,7 +14,7 @@ def lock_name() -> str:
     return f"{gethostname()}-{os.getpid()}"
 
 
-def build_in_turn(lock: str, build: Callable[[], T], is_collective: bool = False) -> T:
+def build_in_turn[T](lock: str, build: Callable[[], T], is_collective: bool = False) -> T:
     """Return `build()`. The first process builds alone, and the others then build together.
 
     A build that fails beside others is repeated alone. `lock` is the driver's `lock_name`.

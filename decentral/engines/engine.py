@@ -187,7 +187,7 @@ class Engine(Protocol):
         """
         ...
 
-    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
+    def save(self, storage: Storage, folder: str) -> Future[list[Written]]:
         """Copy the workers' state, and start writing it to `folder` in the background.
 
         All workers must be at the same step, and may continue training during the write. An

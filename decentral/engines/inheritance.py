@@ -52,7 +52,7 @@ class Inheritance:
     @classmethod
     def of_this_process(
         cls, variables: Sequence[str] = (), is_users_loop: bool = False
-    ) -> "Inheritance":
+    ) -> Inheritance:
         """Capture the state, with the named environment `variables`.
 
         Unless the new process runs the user's own loop, a kernel without a deterministic form only

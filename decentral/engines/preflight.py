@@ -1,6 +1,5 @@
 """Checks that require the model. They run once, before a run starts."""
 
-import inspect
 import math
 import re
 import statistics
@@ -33,6 +32,7 @@ from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_copies import copy_module
 from decentral.training.model.module_pass import ModulePass
+from decentral.utils.signatures import signature
 
 COUNTED_BATCHES, COUNTED_BATCHES_IF_LARGE = 12, 4  # batches whose targets are counted before a run
 MAX_COUNT_VARIATION = 0.3  # standard deviation of these counts over their mean, without a warning
@@ -179,7 +179,7 @@ def _check_norms(experiment: Experiment, model: FlatModel) -> None:
 def _signature_hint(task: Task) -> str:
     """Return a further line for an error, if the loss may expect the model but gets its output."""
     with suppress(TypeError, ValueError):  # it has no signature, or fewer parameters
-        first, second, *_ = inspect.signature(getattr(task.loss, "forward", task.loss)).parameters
+        first, second, *_ = signature(getattr(task.loss, "forward", task.loss)).parameters
         is_output = re.search("out|pred|logit|score|input|^[xy]", first) and second != "batch"
         if first != "model" and not is_output:
             return (

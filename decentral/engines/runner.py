@@ -74,11 +74,11 @@ class Result:
     """
 
     config: Config
-    metrics: "pandas.DataFrame"
+    metrics: "pandas.DataFrame"  # noqa: UP037 for `inspect.signature`
     model: torch.nn.Module
     summary: dict[str, Any]
     directory: Path | None
-    workers: "pandas.DataFrame"
+    workers: "pandas.DataFrame"  # noqa: UP037
     best_model: torch.nn.Module | None = None
     loss_module: torch.nn.Module | None = None
     ema_model: torch.nn.Module | None = None

@@ -8,12 +8,11 @@ import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
-T = TypeVar("T")
 THREAD_NAME = "decentral-copies"
 
 
@@ -59,7 +58,7 @@ class CopyQueue:
         finished.record(self._stream)
         self._add(_Copy(finished, source))
 
-    def submit(self, start: Callable[[], T]) -> Future[T]:
+    def submit[T](self, start: Callable[[], T]) -> Future[T]:
         """Call `start` after all earlier entries. If that fails, the future raises RuntimeError."""
         started: Future[T] = Future()
         self._add(_Operation(start, started))

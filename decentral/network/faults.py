@@ -69,7 +69,7 @@ class Faults:
         """Return whether any message may be lost or late at `step`."""
         return any(f.covers(step) for f in (*self._cuts, *self._lose, *self._delay))
 
-    def of_messages(self, senders: np.ndarray, receivers: np.ndarray) -> "MessageFaults":
+    def of_messages(self, senders: np.ndarray, receivers: np.ndarray) -> MessageFaults:
         """Return an object that tells, for any step, which of k messages are lost or late.
 
         Message i goes from worker `senders[i]` to worker `receivers[i]`.

@@ -1,7 +1,7 @@
 """What the exchanges of gossip.py and collectives.py require of a worker's connection."""
 
 from collections.abc import Callable
-from typing import ParamSpec, Protocol
+from typing import Protocol
 
 from torch import Tensor
 
@@ -10,8 +10,6 @@ from decentral.network.comm import Kind
 from decentral.network.headers import Partners
 from decentral.network.mixing import Links, Mixing
 from decentral.network.transport import Exchange, Receive, Transport
-
-P = ParamSpec("P")
 
 
 class Peer(Protocol):
@@ -27,7 +25,7 @@ class Peer(Protocol):
 
     def links(self, step: int) -> Links: ...
 
-    def start_part(
+    def start_part[**P](
         self,
         step: int,
         partners: Partners | None,

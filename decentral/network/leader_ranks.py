@@ -4,7 +4,7 @@ wrapper/core/resharding.py explains when such workers arise, and moves their sha
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -16,8 +16,6 @@ from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.transport import Transport
 
-P = ParamSpec("P")
-T = TypeVar("T")
 FAILED_ELSEWHERE = "another process of this worker has failed; its own error says why"
 
 
@@ -117,7 +115,7 @@ class ReshardingComm(PeerComm):
         transport = Transport(self._leaders.group, timeout=self.transport.timeout)
         return PeerComm(None, transport).share(value, 0, step)
 
-    def _unless_failed(
+    def _unless_failed[**P, T](
         self, step: int, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T | None:
         """Return the result of `call`, or None if it or an earlier exchange has failed.

@@ -19,15 +19,13 @@ mean.
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cached_property
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import numpy as np
 from scipy.sparse import csr_array
 
 from decentral.network.faults import Faults, MessageFaults
 from decentral.topology import Topology
-
-T = TypeVar("T")
 
 
 class Mixing:
@@ -118,7 +116,7 @@ class Mixing:
         now = entries.without(lost, self._sender_keeps, late > 0)
         return now, {int(d): entries.only(late == d) for d in np.unique(late[late > 0])}
 
-    def _entries_of(self, turn: int) -> "tuple[_Entries, MessageFaults]":
+    def _entries_of(self, turn: int) -> tuple[_Entries, MessageFaults]:
         """Return the entries of the topology's matrix number `turn`, and its message faults."""
         assert self._faults is not None
         if turn not in self._entries:
@@ -156,7 +154,7 @@ def links_of(W: csr_array, rank: int) -> Links:
     return Links(self_weight, sources, [weights[j] for j in sources], targets)
 
 
-class PerMatrix(Generic[T]):
+class PerMatrix[T]:
     """Caches `derive(W)` for each of `matrices`, and for the most recent other matrix."""
 
     def __init__(self, derive: Callable[[csr_array], T], matrices: Iterable[csr_array]):

@@ -9,7 +9,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -24,9 +24,6 @@ from decentral.network.mixing import Links, Mixing, PerMatrix, links_of
 from decentral.network.relay import relay_mean_
 from decentral.network.transport import Exchange, Receive, Transport, TransportError
 from decentral.utils.states import load_safely
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class PeerComm(Comm):
@@ -335,7 +332,7 @@ class PeerComm(Comm):
         if not self.transport.is_far:
             self._verify_headers(step)
 
-    def _start(
+    def _start[**P](
         self,
         step: int,
         partners: Partners | None,
@@ -352,7 +349,7 @@ class PeerComm(Comm):
 
         return wait_and_confirm
 
-    def start_part(
+    def start_part[**P](
         self,
         step: int,
         partners: Partners | None,
@@ -391,7 +388,7 @@ class PeerComm(Comm):
             transport.timeout.reset()
         return self.failure is None
 
-    def _unless_failed(
+    def _unless_failed[**P, T](
         self, step: int, call: Callable[P, T], *args: P.args, **kwargs: P.kwargs
     ) -> T | None:
         """Return the result of `call`, or None if it or an earlier exchange has failed.

@@ -13,7 +13,7 @@ from datetime import timedelta
 from functools import cache, partial
 from itertools import zip_longest
 from multiprocessing.util import Finalize
-from typing import NamedTuple, ParamSpec, cast
+from typing import NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -33,14 +33,13 @@ from decentral.network.tcp.messages import BARRIER, CONFIRMATION, HEADER, first_
 from decentral.network.tcp.waiter import Disconnected, Waiter
 from decentral.network.timeout import AdaptiveTimeout, FixedTimeout
 
-P = ParamSpec("P")
 Work = dist.Work | pipelined.Reduction
 # Pairs of a peer's rank and an operation. The rank is None if the operation has no single peer.
 Works = list[tuple[int | None, Work | futures.Future[Work]]]
 
 # Keeps the exchanges in flight alive. gloo drops a message whose tensor has been freed, and the
 # receiver would then mistake the next message for it.
-_in_flight: set["Exchange"] = set()
+_in_flight: set[Exchange] = set()
 
 MAX_POSTED_BYTES = 2**20  # see `Transport._posts_ahead`
 MIN_NCCL_START_S = 60.0  # the minimum timeout of NCCL's start, which takes longer than an exchange
@@ -161,7 +160,7 @@ class Transport:
         repeats: bool = False,
         is_queued: bool = False,
         staging: Tensor | None = None,
-    ) -> "Exchange":
+    ) -> Exchange:
         """Start sending `message` to some ranks, and receiving tensors like it from others.
 
         Args:
@@ -215,7 +214,7 @@ class Transport:
             self._posted |= {(p, kind): self._receive(p, kind, queue) for p in receive_from}
         return exchange
 
-    def _posts_ahead(self, kind: "_Kind") -> bool:
+    def _posts_ahead(self, kind: _Kind) -> bool:
         """Return whether the next receive of such a message is posted before it is needed.
 
         gloo sends only after the receiver has announced its receive. That takes a round trip on a
@@ -226,15 +225,15 @@ class Transport:
         return self.is_distant or (self._owns_group and is_small)
 
     def _receive(
-        self, peer: int, kind: "_Kind", queue: CopyQueue | None, wanted: Tensor | None = None
-    ) -> "Exchange":
+        self, peer: int, kind: _Kind, queue: CopyQueue | None, wanted: Tensor | None = None
+    ) -> Exchange:
         """Start receiving the next message of `kind` from `peer`, into `wanted` if possible."""
         message = self._place(kind, wanted)
         exchange = Exchange(self, [message], [] if message is wanted else [message], queue=queue)
         self._post(exchange, self.group.recv, [(peer, message)], kind)
         return exchange
 
-    def _place(self, kind: "_Kind", wanted: Tensor | None) -> Tensor:
+    def _place(self, kind: _Kind, wanted: Tensor | None) -> Tensor:
         """Return `wanted` if the backend can write into it, and a buffer otherwise."""
         if wanted is not None and wanted.is_cpu == self.in_host_memory:
             return wanted
@@ -242,7 +241,7 @@ class Transport:
 
     def start_header(
         self, header: Tensor, send_to: Sequence[int], receive_from: Sequence[int]
-    ) -> "Exchange":
+    ) -> Exchange:
         """Start sending a small CPU tensor to `send_to`, and receiving one from `receive_from`.
 
         Each call of `Exchange.wait` waits for the next sender.
@@ -271,10 +270,10 @@ class Transport:
 
     def _post(
         self,
-        exchange: "Exchange",
+        exchange: Exchange,
         call: Callable[[list[Tensor], int, int], dist.Work],
         messages: Messages,
-        kind: "_Kind",
+        kind: _Kind,
     ) -> None:
         """Start sending or receiving `messages`, and add the operations to `exchange`.
 
@@ -319,7 +318,7 @@ class Transport:
 
     def start_flags(
         self, flag: bool, send_to: Sequence[int], receive_from: Sequence[int]
-    ) -> "Exchange":
+    ) -> Exchange:
         """Start sending `flag` through gloo, and receiving a flag from each of `receive_from`."""
         received = [torch.zeros(1) for _ in receive_from]
         exchange = Exchange(self, received, [], self.timeout.duration, is_header=True)
@@ -353,7 +352,7 @@ class Transport:
         group: dist.ProcessGroup | None = None,
         include_non_finite: bool = False,
         into: Tensor | None = None,
-    ) -> "Exchange":
+    ) -> Exchange:
         """Start an all-reduce that sums `x` and counts the contributing workers.
 
         Args:
@@ -382,7 +381,7 @@ class Transport:
         group = group or self.group
         return self._start_all_reduce(total, dist.ReduceOp.SUM, group, x.is_cuda, into=into)
 
-    def start_sum_into(self, x: Tensor, into: Tensor) -> "Exchange":
+    def start_sum_into(self, x: Tensor, into: Tensor) -> Exchange:
         """Start a queued all-reduce that sums `x` into the tensor `into`, without a count.
 
         `x` must stay unchanged until the exchange has been awaited.
@@ -395,7 +394,7 @@ class Transport:
         is_copy = total is not into
         return self._start_all_reduce(total, dist.ReduceOp.SUM, self.group, is_copy, queue, into)
 
-    def start_minimum(self, x: Tensor) -> "Exchange":
+    def start_minimum(self, x: Tensor) -> Exchange:
         """Start an all-reduce for the element-wise minimum of `x`."""
         copy = self._copy(x, x.dtype)
         return self._start_all_reduce(copy, dist.ReduceOp.MIN, self.group, x.is_cuda)
@@ -408,7 +407,7 @@ class Transport:
         from_gpu: bool,
         queue: CopyQueue | None = None,
         into: Tensor | None = None,
-    ) -> "Exchange":
+    ) -> Exchange:
         """Start an all-reduce of `total` in place. The result is copied to `into`, if given.
 
         `from_gpu` says that `total` was copied from a GPU tensor. If that copy is in host memory,
@@ -611,7 +610,7 @@ class Exchange:
         self._is_header = is_header
         self._deadline: futures.Future[str | None] | None = None  # see `block_stream`
 
-    def add(
+    def add[**P](
         self,
         number: int,
         peer: int | None,
@@ -638,7 +637,7 @@ class Exchange:
             if is_profiled:
                 torch.autograd._enable_record_function(True)
 
-    def adopt(self, posted: "Exchange", number: int = 0) -> None:
+    def adopt(self, posted: Exchange, number: int = 0) -> None:
         """Take over the receives and the buffers of `posted`, in the round `number`."""
         self.received += posted.received
         self._reusable += posted._reusable

@@ -24,7 +24,7 @@ class WeightedSum(NamedTuple):
     masks: bool
     on_masked: Callable[[Tensor], None]
 
-    def masking(self, is_needed: bool) -> "WeightedSum":
+    def masking(self, is_needed: bool) -> WeightedSum:
         """Return this sum, without `masks` if the caller knows that they are not needed."""
         return self if is_needed else self._replace(masks=False)
 

@@ -40,7 +40,7 @@ class Budget(Keys):
     """Total bytes sent by all workers."""
 
     @model_validator(mode="after")
-    def _check_one_unit(self) -> "Budget":
+    def _check_one_unit(self) -> Budget:
         if (self.seconds is None) == (self.bytes is None):
             raise ValueError("must have one of seconds and bytes, such as {seconds: 3600}")
         return self

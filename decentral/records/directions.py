@@ -5,9 +5,8 @@ A run decides the direction of each of its metrics once, and stores it in format
 
 import re
 from collections.abc import Mapping
-from typing import TypeAlias
 
-Directions: TypeAlias = Mapping[str, bool]
+type Directions = Mapping[str, bool]
 """Whether higher values are better, by the name of the metric."""
 
 BUILT_IN: Directions = {

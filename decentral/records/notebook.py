@@ -74,7 +74,7 @@ class Notebook(Watcher):
         self._status = "evaluating"
         self._draw()
 
-    def advance(self, step: int, record: "Record | None") -> None:
+    def advance(self, step: int, record: Record | None) -> None:
         """Move the progress bar to `step`, and add the losses in `record`, if any, to the chart."""
         self._step = step
         if record is not None:

@@ -96,7 +96,7 @@ class Watcher:
     def evaluate(self) -> None:
         """Handle the start of an evaluation, which ends before the next call to `advance`."""
 
-    def advance(self, step: int, record: "Record | None") -> None:
+    def advance(self, step: int, record: "Record | None") -> None:  # noqa: UP037 is public
         """Handle progress up to `step`. `record` holds that step's metrics, or is None."""
 
     def end(self) -> None:
@@ -143,7 +143,7 @@ class _PeriodicLine:
         self._due_s = self._clock.now() + LINE_INTERVAL_S
         self._metrics: Record = {}
 
-    def advance(self, step: int, steps: int, record: "Record | None") -> str | None:
+    def advance(self, step: int, steps: int, record: Record | None) -> str | None:
         """Return a line with the newest metrics of this interval if it has ended, or else None."""
         self._metrics |= record or {}
         if self._clock.now() < self._due_s:
@@ -205,7 +205,7 @@ class RunDisplay(Watcher):
             self._long_evaluation.daemon = True
             self._long_evaluation.start()
 
-    def advance(self, step: int, record: "Record | None") -> None:
+    def advance(self, step: int, record: Record | None) -> None:
         """Move the progress bar to `step`, and show the metrics in `record`, if any.
 
         Evaluations are also printed as lines. Without a bar, so are about `PLAIN_LINES` other
@@ -217,7 +217,7 @@ class RunDisplay(Watcher):
         if self._bars.disable and (line := self._periodic.advance(step, self._steps, record)):
             self.say(line)
 
-    def _show_record(self, step: int, record: "Record") -> None:
+    def _show_record(self, step: int, record: Record) -> None:
         self._update(description=escape("  ".join(_metrics(record)[:2])))
         is_evaluation = "eval_loss" in record or "validation_loss" in record
         if is_evaluation or (self._bars.disable and step >= self._next_line):
@@ -262,7 +262,7 @@ class Messages(Watcher):
     def resize(self, steps: int) -> None:
         self._steps = steps
 
-    def advance(self, step: int, record: "Record | None") -> None:
+    def advance(self, step: int, record: Record | None) -> None:
         if line := self._periodic.advance(step, self._steps, record):
             with suppress(OSError):  # a closed or full log must not end the run
                 self.say(line)
@@ -299,7 +299,7 @@ def wrapped(text: str, console: Console) -> str:
     return "\n".join(map(wrap.fill, lines)).replace("\xa0", " ")
 
 
-def record_lines(record: "Record", steps: int, width: float) -> list[str]:
+def record_lines(record: Record, steps: int, width: float) -> list[str]:
     """Format a record as lines of at most `width` columns, which break between its metrics.
 
     If one line is not enough, the metrics of each held-out set begin a new line.
@@ -315,12 +315,12 @@ def record_lines(record: "Record", steps: int, width: float) -> list[str]:
     return lines
 
 
-def record_line(record: "Record", steps: int) -> str:
+def record_line(record: Record, steps: int) -> str:
     """Format a record as one line of text. `steps` is the total number of steps of the run."""
     return "  ".join([_step(record, steps), *_metrics(record)])
 
 
-def _step(record: "Record", steps: int) -> str:
+def _step(record: Record, steps: int) -> str:
     return f"step {record['step']:>{len(str(steps))}}/{steps}"
 
 
@@ -331,7 +331,7 @@ def _number(value: float | None) -> str:
     return f"{value:.4f}" if abs(value) < MAX_PLAIN else f"{value:.3e}"
 
 
-def _metrics(record: "Record") -> list[str]:
+def _metrics(record: Record) -> list[str]:
     """Format the metrics of a record as strings such as `loss 0.1234`."""
     numbers = {name: _number(value) for name, value in record.items()}
     if "sim_time_s" not in record:  # a record of `launch`, where users choose what to log
@@ -342,7 +342,7 @@ def _metrics(record: "Record") -> list[str]:
     return known + [f"{title} {numbers[name]}" for name, title in custom_metrics(record).items()]
 
 
-def custom_metrics(record: "Record") -> dict[str, str]:
+def custom_metrics(record: Record) -> dict[str, str]:
     """Map the name of each user-defined held-out metric in `record` to a title for display.
 
     Only metrics of the averaged model are included, not those of the workers' local models.

@@ -5,16 +5,13 @@ newer, complete and finite checkpoint of the same run exists.
 """
 
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 from decentral.records.disk_space import earlier_runs_note
 from decentral.records.storage import Storage, StorageError
 from decentral.utils.units import written
 
-T = TypeVar("T")
 
-
-def remove_superseded(
+def remove_superseded[T](
     older: Iterable[T], remove: Callable[[T], None], has_successor: Callable[[], bool]
 ) -> None:
     """Delete checkpoints of a run, if the storage confirms that a newer one is complete.

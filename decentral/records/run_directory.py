@@ -162,7 +162,7 @@ def check_format(path: Path) -> dict[str, str]:
         writer = f"decentral {info['version']!s:.40}"
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, RecursionError, KeyError, TypeError):
+    except OSError, ValueError, RecursionError, KeyError, TypeError:
         raise UserError(f"format.json in {path} is damaged") from None
     raise UserError(f"{path} was written by {writer}, which is newer; use that version")
 
@@ -213,7 +213,7 @@ def has_ended(path: Path) -> bool:
     try:
         with open_file(path / LOCK) as file:
             holder = re.fullmatch(r"process (\d+) on (\S+)\n", file.read(300).decode())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return not os.path.lexists(path / LOCK)
     if holder is None or holder[2] != socket.gethostname():
         return False
@@ -359,8 +359,8 @@ class RunDirectory:
         self,
         config: Config,
         step: int,
-        shards: "Sequence[Tensor]" = (),
-        labels: "tuple[Tensor, Tensor] | None" = None,
+        shards: Sequence[Tensor] = (),
+        labels: tuple[Tensor, Tensor] | None = None,
         files: Mapping[str, str] | None = None,
         directions: Directions | None = None,
     ) -> list[Record]:
@@ -422,9 +422,7 @@ class RunDirectory:
         with self._writing():
             write_atomically(self.path / INITIAL, text.encode())
 
-    def _save_split(
-        self, shards: "Sequence[Tensor]", labels: "tuple[Tensor, Tensor] | None"
-    ) -> None:
+    def _save_split(self, shards: Sequence[Tensor], labels: tuple[Tensor, Tensor] | None) -> None:
         """Write split.npz, which records the training samples of each worker.
 
         Args:
@@ -481,7 +479,7 @@ class RunDirectory:
                     " continues, and records are written when there is room"
                 )
 
-    def save_model(self, model: "Mapping[str, Tensor]", name: str = "model.pt") -> None:
+    def save_model(self, model: Mapping[str, Tensor], name: str = "model.pt") -> None:
         """Write any buffered records, then the state_dict `model`."""
         import torch  # slow to import, and only needed here
 
@@ -576,7 +574,7 @@ def read_initial(run: Path) -> tuple[list[dict[str, Any]], list[dict[str, Any]]]
         with open_file(run / INITIAL) as file:
             initial = json.loads(file.read())
         record, worker_metrics = initial["record"], initial["workers"]
-    except (FileNotFoundError, ValueError, RecursionError, KeyError, TypeError):
+    except FileNotFoundError, ValueError, RecursionError, KeyError, TypeError:
         return [], []
     if not _is_record(record) or record["step"] != 0:
         return [], []
@@ -630,7 +628,7 @@ def parse(file: IO[bytes]) -> Iterator[dict[str, Any]]:
     for line in _lines(file):
         try:
             row = json.loads(line)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             if not line.endswith(b"\n"):
                 file.seek(-len(line), os.SEEK_CUR)
                 return

@@ -43,7 +43,7 @@ class Interruptible(Watcher):
         self._is_handled = False  # whether the script's handler has returned
         self._has_callbacks = self._awaits_callbacks = False
 
-    def __enter__(self) -> "Interruptible":
+    def __enter__(self) -> Interruptible:
         self._before = {number: signal.getsignal(number) for number in STOPPING}
         # Under nohup, keep ignoring SIGHUP, so that the run continues when the terminal closes.
         may_ignore = STOPPING if self._in_script else [signal.SIGHUP]
@@ -80,7 +80,7 @@ class Interruptible(Watcher):
     def evaluate(self) -> None:
         self._watcher.evaluate()
 
-    def advance(self, step: int, record: "Record | None") -> None:
+    def advance(self, step: int, record: Record | None) -> None:
         self._watcher.advance(step, record)
 
     def end(self) -> None:

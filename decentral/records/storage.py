@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from contextvars import copy_context
 from functools import partial
 from pathlib import Path
-from typing import IO, Any, NamedTuple, Protocol, TypeVar, cast
+from typing import IO, Any, NamedTuple, Protocol, cast
 
 import fsspec
 from fsspec.implementations.local import LocalFileSystem
@@ -41,7 +41,6 @@ MAX_COPY_BYTES = 2**26  # a larger state is copied to a temporary file instead o
 BLOCK = 1 << 20  # bytes to read at once
 SHORT_PAUSES_S = (0.2, 1.0, 4.0)  # between the attempts of a request
 LONG_PAUSES_S = (*SHORT_PAUSES_S, 10.0, 15.0, 30.0, 30.0, 30.0)
-T = TypeVar("T")
 
 
 class StorageError(Exception):
@@ -60,7 +59,7 @@ class Aborted(StorageError):
     """The process that sends or receives a file is gone, so another attempt would not help."""
 
 
-def retried(request: Callable[[], T], pauses_s: Sequence[float]) -> T:
+def retried[T](request: Callable[[], T], pauses_s: Sequence[float]) -> T:
     """Return `request()`. After a StorageError, sleep for the next of `pauses_s` and repeat it.
 
     A denied request is repeated only briefly, in case the credentials have just been renewed.
@@ -68,7 +67,7 @@ def retried(request: Callable[[], T], pauses_s: Sequence[float]) -> T:
     for attempt, pause_s in enumerate(pauses_s):
         try:
             return request()
-        except (Damaged, Aborted):
+        except Damaged, Aborted:
             raise
         except StorageError as error:
             if isinstance(error, Denied) and attempt >= len(SHORT_PAUSES_S):
@@ -190,7 +189,7 @@ class Storage:
         self._write_or_discard(name, create)
         return partial(self._write_or_discard, name, finish)
 
-    def _write_or_discard(self, name: str, attempt: Callable[[], T]) -> T:
+    def _write_or_discard[T](self, name: str, attempt: Callable[[], T]) -> T:
         try:
             return self._request("write", name, attempt)
         except StorageError:
@@ -387,7 +386,7 @@ class Storage:
                 with suppress(OSError):  # it is not empty, or was not created
                     folder.rmdir()
 
-    def _request(self, verb: str, name: str, attempt: Callable[[], T]) -> T:
+    def _request[T](self, verb: str, name: str, attempt: Callable[[], T]) -> T:
         """Return `attempt()`, which is repeated after `pauses_s` while it fails."""
 
         def translated() -> T:
@@ -479,7 +478,7 @@ def copy_file(source: IO[bytes], target: IO[bytes]) -> None:
     shutil.copyfileobj(source, target)
 
 
-def background(function: Callable[[], T]) -> "Future[T]":
+def background[T](function: Callable[[], T]) -> Future[T]:
     """Run `function` in a daemon thread with this context, and return a future for its result."""
     future: Future[T] = Future()
 

@@ -3,7 +3,7 @@
 import copy
 import math
 from collections.abc import Mapping, Sequence, Sized
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -15,7 +15,7 @@ from decentral.tasks.batches.nests import stack
 from decentral.tasks.stream import Stream
 from decentral.utils.activity import note_activity
 
-Data: TypeAlias = Dataset[Any] | tuple[Tensor, ...]
+type Data = Dataset[Any] | tuple[Tensor, ...]
 """A map-style Dataset of tuples or dicts, or a tuple of tensors with a sample in each row.
 The last element of a sample is the target, and the elements before it are the model's inputs. A
 loss that takes the model itself may interpret the elements differently."""
@@ -155,7 +155,7 @@ def stored_targets(data: Any, every: int = 1) -> Tensor | None:
         elif stored is None and isinstance(data, ConcatDataset):
             stored = torch.cat([cast(Tensor, stored_targets(part)) for part in data.datasets])
         return torch.as_tensor(stored)[::every]
-    except (TypeError, ValueError, RuntimeError, IndexError):  # none, names, or ragged boxes
+    except TypeError, ValueError, RuntimeError, IndexError:  # none, names, or ragged boxes
         return None
 
 

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 from decentral.errors import UserError
 
@@ -48,4 +48,4 @@ class Now:
         return Now, (self.step, self.steps, self._epoch, dict(self.values))
 
 
-Hook: TypeAlias = Callable[[Any, Now], object]
+type Hook = Callable[[Any, Now], object]

@@ -54,7 +54,7 @@ class Loader:
     order: SamplerOrder | None = None
 
     @classmethod
-    def of(cls, loader: DataLoader[Any], caller: str) -> "Loader":
+    def of(cls, loader: DataLoader[Any], caller: str) -> Loader:
         """Take `loader` apart. Errors name the argument or the function `caller`."""
         dataset = loader.dataset
         if isinstance(dataset, IterableDataset) or not hasattr(dataset, "__len__"):
@@ -78,7 +78,7 @@ class Loader:
         init = loader.worker_init_fn if workers and runs_own_code else None
         return cls(dataset, collate, size, sampler, drop_last, workers, has_ready_batches, init)
 
-    def for_run(self, seed: int, batch_size: int | None = None) -> "Loader":
+    def for_run(self, seed: int, batch_size: int | None = None) -> Loader:
         """Return the loader with its `order`. `batch_size` replaces its own, if it has one."""
         if self.sampler is None:
             return self
@@ -86,7 +86,7 @@ class Loader:
         data = unwrapped(self.data)
         return replace(self, order=SamplerOrder(self.sampler, data, seed, size, self.drop_last))
 
-    def for_evaluation(self, name: str, beside: "Loader | None" = None) -> "Loader":
+    def for_evaluation(self, name: str, beside: Loader | None = None) -> Loader:
         """Return the loader of the held-out set `name`, with the samples of one pass in `data`.
 
         Evaluations have one batch size. If the loader `beside` has another, `data` has the batches.

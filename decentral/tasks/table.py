@@ -174,7 +174,7 @@ def table(
     )
 
 
-def _describe(train: "Samples", test: "Samples | None", all_rows: int, regression: bool) -> str:
+def _describe(train: Samples, test: Samples | None, all_rows: int, regression: bool) -> str:
     """Return a one-line description of the data: rows, features, labels and omitted parts.
 
     `all_rows` is the number of training rows before the option `rows` selected a subset.
@@ -203,7 +203,7 @@ def _describe(train: "Samples", test: "Samples | None", all_rows: int, regressio
     return "; ".join(parts)
 
 
-def _check_number_of_classes(train: "Samples", classes: int, regression: bool) -> None:
+def _check_number_of_classes(train: Samples, classes: int, regression: bool) -> None:
     """Raise UserError unless the training file has the number of classes that the user expects."""
     if regression:
         raise UserError("regression has no classes; remove it", "task.classes")
@@ -216,7 +216,7 @@ def _check_number_of_classes(train: "Samples", classes: int, regression: bool) -
         )
 
 
-def _class_warnings(train: "Samples", is_chosen: bool) -> list[str]:
+def _class_warnings(train: Samples, is_chosen: bool) -> list[str]:
     """Return warnings about rare classes in `train`; raise UserError for implausible labels.
 
     `is_chosen` is whether the user named the label column.
@@ -270,7 +270,7 @@ def with_l2(
     )
 
 
-def _random_subset(samples: "Samples", rows: int) -> "Samples":
+def _random_subset(samples: Samples, rows: int) -> Samples:
     """Select `rows` rows at random, independently of the run's seed."""
     available = len(samples.features)
     if rows > available:
@@ -279,8 +279,8 @@ def _random_subset(samples: "Samples", rows: int) -> "Samples":
 
 
 def _split_test_rows(
-    samples: "Samples", fraction: float, regression: bool
-) -> tuple["Samples", "Samples"]:
+    samples: Samples, fraction: float, regression: bool
+) -> tuple[Samples, Samples]:
     """Split `samples` into (train, test), with `fraction` of the rows in the test set.
 
     The split is stratified by the worker column if there is one, and otherwise by class unless
@@ -318,7 +318,7 @@ def _standardize(features: Sequence[np.ndarray]) -> None:
         part /= np.where(is_constant, 1, deviation)
 
 
-def _classes(parts: Sequence["Samples"]) -> list[np.ndarray]:
+def _classes(parts: Sequence[Samples]) -> list[np.ndarray]:
     """Convert the labels of each data split in `parts` to class indices, int64 [rows].
 
     The classes are the sorted distinct labels of `parts[0]`, the training data.
@@ -327,7 +327,7 @@ def _classes(parts: Sequence["Samples"]) -> list[np.ndarray]:
     return [part.labels.places(known, part.source) for part in parts]
 
 
-def _known_classes(train: "Samples") -> np.ndarray:
+def _known_classes(train: Samples) -> np.ndarray:
     """Return the sorted distinct labels. Raise UserError if they cannot be classes."""
     known = np.unique(train.labels.values)
     is_whole = known.dtype.kind == "U" or (known == known.round()).all()
@@ -342,7 +342,7 @@ def _known_classes(train: "Samples") -> np.ndarray:
 
 
 def _shards(
-    train: "Samples", test: "Samples | None", workers: int
+    train: Samples, test: Samples | None, workers: int
 ) -> tuple[list[Tensor] | None, list[Tensor] | None]:
     """Split the rows among the workers, by the table column that names each row's worker.
 
@@ -359,7 +359,7 @@ def _shards(
             "workers",
         )
 
-    def rows_of_each(part: "Samples | None") -> list[Tensor] | None:
+    def rows_of_each(part: Samples | None) -> list[Tensor] | None:
         if part is None or part.owners is None:
             return None
         shards = _group_rows(part.owners.places(known, part.source), workers)

@@ -1,13 +1,12 @@
 """The `Task` class: a model, a loss and data, and how they are called on a batch."""
 
 import copy
-import inspect
 import math
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -47,8 +46,9 @@ from decentral.tasks.stream import Stream
 from decentral.tasks.target_counts import TargetCounts
 from decentral.tasks.weights import Alignment
 from decentral.utils.generators import forked_generators
+from decentral.utils.signatures import signature
 
-Metric: TypeAlias = Callable[..., Any]
+type Metric = Callable[..., Any]
 """A loss or metric that returns the mean over a batch, or a dict of such scalars. Its signature is
 (output, target), where output = model(*inputs). If its first parameter is named `model`, the
 signature is (model, batch), where the batch has one tensor for each element of a sample."""
@@ -81,7 +81,7 @@ class WithLoss(nn.Module):
         of_model = {*model.modules()}
         self._fixed = [n for n, m in loss.named_modules() if not m.training and m not in of_model]
 
-    def train(self, mode: bool = True) -> "WithLoss":
+    def train(self, mode: bool = True) -> WithLoss:
         """Set the mode, except in the parts of the loss that began in evaluation mode."""
         super().train(mode)
         for name in self._fixed:
@@ -357,7 +357,7 @@ class Task:
     def _keywords(self, batch: Any) -> list[str]:
         """Return the names of the model's inputs if a sample or a `batch` is a dict."""
         is_dict = isinstance(batch, Mapping)
-        return [*inspect.signature(self._signature).parameters] if is_dict else []
+        return [*signature(self._signature).parameters] if is_dict else []
 
     @property
     def all_metrics(self) -> dict[str, Metric]:
@@ -620,14 +620,14 @@ def _takes_model(metric: Metric) -> bool:
     """Return whether `metric` has the signature (model, batch) rather than (output, target)."""
     metric = metric.forward if isinstance(metric, nn.Module) else metric
     try:
-        return next(iter(inspect.signature(metric).parameters), None) == "model"
-    except (TypeError, ValueError):  # some functions written in C have no signature
+        return next(iter(signature(metric).parameters), None) == "model"
+    except TypeError, ValueError:  # some functions written in C have no signature
         return False
 
 
 def _takes_two_arguments(function: Any) -> bool:
     try:
-        inspect.signature(function).bind(None, None)
+        signature(function).bind(None, None)
     except TypeError:
         return False
     except ValueError:  # it has no signature

@@ -239,7 +239,7 @@ def plot(topology: Topology, path: str | Path) -> None:
         raise UserError(f"cannot write a picture to {path}: {error}; name a .png file") from error
 
 
-def draw(figure: "Figure", pictures: Sequence[Picture], title: str = "") -> None:
+def draw(figure: Figure, pictures: Sequence[Picture], title: str = "") -> None:
     """Render each of the `pictures` as a panel in an empty `figure`, which is resized to fit."""
     from matplotlib.collections import LineCollection
     from matplotlib.patches import Circle, FancyArrowPatch, Rectangle

@@ -1,7 +1,6 @@
 """Reads graph files in the formats of networkx, and checks the attributes that decentral uses."""
 
 import gzip
-import inspect
 import json
 import math
 import os
@@ -216,10 +215,9 @@ def _parse_json(text: str) -> nx.Graph:
     data = json.loads(text)
     _check_size(len(data["nodes"]))
     edges = "edges" if "edges" in data else "links"  # networkx wrote "links" up to 3.5
-    renamed = "edges" in inspect.signature(nx.node_link_graph).parameters  # from 3.4 on
     graph = nx.node_link_graph(
         data | {"multigraph": True},  # so that the attributes of parallel links are compared
-        **{"edges" if renamed else "link": edges},
+        edges=edges,
     )
     _check_ends(graph, len(data["nodes"]))
     return graph

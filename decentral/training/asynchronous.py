@@ -39,7 +39,7 @@ class AsynchronousRule(Rule):
     """Rounds of exchanges per step. In each round, a worker meets one random neighbour that is not
     busy, if there is one."""
 
-    def prepared(self, matchings: Matchings) -> "AsynchronousRule":
+    def prepared(self, matchings: Matchings) -> AsynchronousRule:
         """Return the rule with defaults that depend on how workers pair up. By default, `self`."""
         return self
 
@@ -47,7 +47,7 @@ class AsynchronousRule(Rule):
         """Return the rule's initial state, tensors [..., *], for the models `x`, [..., D]."""
         return {}
 
-    def adapt(self, own: "OwnModel", gradient: Tensor, time: float) -> None:
+    def adapt(self, own: OwnModel, gradient: Tensor, time: float) -> None:
         """Apply a gradient. The model may have changed since the gradient was computed.
 
         Args:
@@ -57,7 +57,7 @@ class AsynchronousRule(Rule):
         """
         raise NotImplementedError
 
-    def meet(self, own: "OwnModel", difference: Tensor, time: float) -> None:
+    def meet(self, own: OwnModel, difference: Tensor, time: float) -> None:
         """Average with a neighbour.
 
         Args:

@@ -94,11 +94,11 @@ class Outer:
     counts: tuple[str, ...] = ()
     """Names of the scalar counters in the state."""
 
-    def for_model(self, model: nn.Module) -> "Outer":
+    def for_model(self, model: nn.Module) -> Outer:
         """Return the optimizer configured for the flat parameters of `model`."""
         return self
 
-    def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> "Outer":
+    def for_matrices(self, places: Sequence[tuple[slice, torch.Size]]) -> Outer:
         """Return the optimizer configured for a model's hidden weight matrices.
 
         `places` holds each matrix's slice in the flat parameters, and its shape.

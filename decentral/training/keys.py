@@ -22,6 +22,6 @@ class Keys(NamedTuple):
     shared: Tensor
 
     @classmethod
-    def from_seed(cls, seed: int, workers: Tensor) -> "Keys":
+    def from_seed(cls, seed: int, workers: Tensor) -> Keys:
         """Derive a random key for each worker id in `workers`, and a shared key, from `seed`."""
         return cls(hash64(_METHODS, seed, workers), hash64(_SHARED, seed).to(workers.device))

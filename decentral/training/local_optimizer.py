@@ -324,7 +324,8 @@ class LocalOptimizer:
 
 def load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Load a state dict, without casting scalars such as NAdam's to the parameters' dtype."""
-    optimizer.load_state_dict(saved)
+    with torch.optim.preserve_state_dtype_on_load(False):
+        optimizer.load_state_dict(saved)
     if isinstance(optimizer, ShapedOptimizer):
         return
     parameters = [each for group in optimizer.param_groups for each in group["params"]]

@@ -47,11 +47,11 @@ class Sender(Protocol):
     sends_models: bool
 
     def step_and_send(
-        self, replica: "Replica", optimizer: LocalOptimizer, encoded: ModelAverage | None
+        self, replica: Replica, optimizer: LocalOptimizer, encoded: ModelAverage | None
     ) -> PendingAverage: ...
 
     def send_gradient(
-        self, replica: "Replica", average_whole_: Callable[[Tensor], None]
+        self, replica: Replica, average_whole_: Callable[[Tensor], None]
     ) -> Callable[[], object]: ...
 
 

@@ -116,7 +116,7 @@ class Rule(_StateFields):
     result of `local_step(sends=True)` to `average`, which overwrites the gradient. With "gradient",
     it calls `mean_gradient`. A subclass that overrides `step` or `average_gradient_` does not
     inherit this."""
-    custom_gossip: "ModelAverage | None" = None
+    custom_gossip: ModelAverage | None = None
     """Replaces the exchange with neighbours in `Replica.average`: see averaging/models.py."""
     every_step = False
     """Whether neighbours must average in every step."""
@@ -147,7 +147,7 @@ class Rule(_StateFields):
     """(lr, momentum, keep) of a momentum that includes the mixing step. Such a momentum can make
     workers diverge, and is then refused: see `momentum_growth` in topology/theory.py."""
 
-    def start(self, replica: "Replica") -> None:
+    def start(self, replica: Replica) -> None:
         """Initialize `replica.state` before the first training step."""
 
     def is_local(self, step: int) -> bool:
@@ -158,10 +158,10 @@ class Rule(_StateFields):
 class StepRule(Rule):
     """The rule of a synchronous method. `step` is written once, for tensors [..., D]."""
 
-    def step(self, replica: "Replica") -> None:
+    def step(self, replica: Replica) -> None:
         """Take one step on `replica`: a gradient, a local step, and the exchange."""
         raise NotImplementedError
 
-    def average_gradient_(self, replica: "Replica", gradient: "Tensor") -> None:
+    def average_gradient_(self, replica: Replica, gradient: Tensor) -> None:
         """Replace `gradient`, [..., D], by its mean over all workers, in place."""
         replica.mean_(gradient)

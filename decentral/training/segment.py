@@ -117,7 +117,7 @@ class Segment:
         """Return the indices of the batches of `step`; `accumulate` is the config's number."""
         return (self.batches or Batches(accumulate)).of(step)
 
-    def until(self, stop: int) -> "Segment":
+    def until(self, stop: int) -> Segment:
         """Return the steps before `stop`. A shortened segment has no actions at its end."""
         if stop >= self.stop:
             return self
@@ -132,7 +132,7 @@ class Segment:
             measures_drift=False,
         )
 
-    def of_workers(self, workers: Sequence[int]) -> "Segment":
+    def of_workers(self, workers: Sequence[int]) -> Segment:
         """Return this segment with the per-worker field `pace` reduced to the given `workers`."""
         if self.pace is None:
             return self

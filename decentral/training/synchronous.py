@@ -86,7 +86,7 @@ class SynchronousReplica(Replica):
         keys: Keys,
         options: AveragingOptions,
         periods: Periods,
-        repair: Callable[["SynchronousReplica"], None],
+        repair: Callable[[SynchronousReplica], None],
         recipe: DdpRecipe | None = None,
         tensors: WorkerTensors | None = None,
         ema: Ema | None = None,

@@ -8,7 +8,7 @@ from torch import Tensor
 def by_dtype(*lists: Sequence[Tensor]) -> list[tuple[list[Tensor], ...]]:
     """Split parallel `lists` of tensors into groups, in which each list has one dtype.
 
-    Before torch 2.11, `_foreach_copy_` on CUDA writes all tensors in the dtype of the first.
+    On CUDA, a `_foreach_` operation launches a kernel for each tensor if the dtypes are mixed.
     """
     groups: dict[object, list[tuple[Tensor, ...]]] = {}
     for tensors in zip(*lists, strict=True):

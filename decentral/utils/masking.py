@@ -82,7 +82,7 @@ def masked_source(source: str) -> str:
     """Return Python code with `masked` applied to each text that it assigns to a name."""
     try:
         tree = ast.parse(source)
-    except (SyntaxError, ValueError, RecursionError, MemoryError):
+    except SyntaxError, ValueError, RecursionError, MemoryError:
         return source
     for name, node in _named_values(tree):
         if isinstance(node, ast.Constant) and isinstance(text := node.value, str):

@@ -16,8 +16,7 @@ MAX_OPEN_FILES = 65536  # as in `ray.init`; some programs loop over all allowed 
 
 def allowed_cores() -> int:
     """Return the number of cores that the CPU affinity, cgroup quotas and SLURM allow."""
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
-    limits = [cores or 1]
+    limits = [os.process_cpu_count() or 1]
     for files in ["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]:
         limits += [math.ceil(quota / period) for quota, period in _limits("cpu", files)]
     # SLURM does not enforce an allocation unless it is configured to.

@@ -4,16 +4,12 @@ Errors are written for the command line, and name flags such as `--out`. `decent
 other public functions that have a command are wrapped by `advising_scripts`.
 """
 
-import inspect
 import re
 from collections.abc import Callable, Collection
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from decentral.errors import RunError, UserError
-
-P = ParamSpec("P")
-T = TypeVar("T")
+from decentral.utils.signatures import signature
 
 # `--resume` with the run directory, which ends the message, or else alone.
 RESUME = re.compile(r"(?:decentral run |(?<=with ))--resume (?P<path>.+)$|(?<!launch )--resume\b")
@@ -21,12 +17,12 @@ RESUME = re.compile(r"(?:decentral run |(?<=with ))--resume (?P<path>.+)$|(?<!la
 FLAG = re.compile(r"(?<!\S)--(?P<name>[a-z][a-z-]*)(?: (?P<value>(?!(?:or|such|as)\b)[^\s,;]+))?")
 
 
-def advising_scripts(function: Callable[P, T]) -> Callable[P, T]:
+def advising_scripts[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Wrap `function`, so that its errors name its arguments instead of the command's flags.
 
     Only the text of an error changes. Its type, traceback and attributes stay.
     """
-    parameters = inspect.signature(function).parameters
+    parameters = signature(function).parameters
 
     @wraps(function)
     def advised(*args: P.args, **kwargs: P.kwargs) -> T:

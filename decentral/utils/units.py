@@ -43,7 +43,7 @@ class Precision(NamedTuple):
     spread: float = 0.0
 
     @classmethod
-    def of(cls, cells: Iterable[Sequence[float]]) -> "Precision":
+    def of(cls, cells: Iterable[Sequence[float]]) -> Precision:
         """Compute the precision from the samples of each cell."""
         finite = [values for values in cells if len(values) and np.isfinite(values).all()]
         spreads = [spread for spread in map(deviation, finite) if spread > 0]

@@ -1,7 +1,6 @@
 """Validates the arguments of `wrap`, on each process and across processes."""
 
 import hashlib
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -27,6 +26,7 @@ from decentral.network.agreement import find_disagreement, gather
 from decentral.tasks.compiled import plain_name
 from decentral.topology import Topology
 from decentral.training.model.flat_model import local
+from decentral.utils.signatures import signature
 from decentral.utils.version import VERSION
 from decentral.wrapper.core.collectives import Collectives
 from decentral.wrapper.core.ddp import DataParallel
@@ -226,7 +226,7 @@ def _unknown_argument(error: UnknownOption, options: Mapping[str, Any]) -> UserE
         return UserError(error.rule, error.key)
     if error.owners:
         return UserError(f"{error.rule}. Remove it", error.option)
-    keywords = inspect.signature(check).parameters.keys() - NOT_KEYWORDS | {"over"}
+    keywords = signature(check).parameters.keys() - NOT_KEYWORDS | {"over"}
     known = [*(option for option in error.known if option != "name"), *sorted(keywords)]
     hint = allowed(error.option, known, MIN_OPTION_SIMILARITY)
     return UserError(f"neither wrap nor {error.name} takes this argument; {hint}", error.option)
@@ -347,7 +347,7 @@ def _check_optimizer(given: torch.optim.Optimizer) -> None:
             f"{name} evaluates other parameters than it trains, and wrap does not know which; use"
             " an optimizer of the package schedulefree, such as AdamWScheduleFree"
         )
-    closure = inspect.signature(optimizer.step).parameters.get("closure")
+    closure = signature(optimizer.step).parameters.get("closure")
     if closure is not None and closure.default is closure.empty:
         raise UserError(
             f"{name} evaluates the loss several times in a step, while wrap has one gradient for"

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from typing import Any, ClassVar, NoReturn, TypeVar
+from typing import Any, ClassVar, NoReturn
 
 import torch
 import torch.distributed as dist
@@ -40,7 +40,6 @@ from decentral.wrapper.peers.peers import Peers
 from decentral.wrapper.saving.folder import NotWrittenError, WorkersChanged
 from decentral.wrapper.saving.state import add_tensors, check_states, load_extra_state, state_of
 
-T = TypeVar("T")
 ONE_WRAP = (
     "under decentral.launch, only the last wrap before worker.steps is connected to the other"
     " workers, and this optimizer is from another wrap. Wrap all networks in one call, as in"
@@ -60,7 +59,7 @@ class Launched:
         rendezvous: The client through which this worker meets the others.
     """
 
-    current: ClassVar["Launched | None"] = None
+    current: ClassVar[Launched | None] = None
     """Set where `decentral.launch` has started this process."""
 
     def __init__(
@@ -201,7 +200,7 @@ class ElasticPeers(Peers):
         if self._is_due if until is None else until == self.steps:
             self._elastic.rendezvous(may_join=True)
 
-    def together(self, purpose: str, exchange: Callable[[], T]) -> T:
+    def together[T](self, purpose: str, exchange: Callable[[], T]) -> T:
         """Return the result of the collective `exchange`, retrying if a worker fails.
 
         `purpose` is a label that must be equal on all workers.

@@ -3,7 +3,7 @@
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor
@@ -21,10 +21,8 @@ from decentral.wrapper.site import job
 from decentral.wrapper.site.schedule import Scheduler
 from decentral.wrapper.site.site import IN_BUCKET, SiteStrategy
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def _uncompiled(function: F) -> F:
+def _uncompiled[F: Callable[..., Any]](function: F) -> F:
     """Apply `torch.compiler.disable`, and keep the function's type."""
     return cast(F, torch.compiler.disable(function))
 

@@ -39,7 +39,7 @@ spec:
                   limits: *resources
                 volumeMounts: [{name: shared, mountPath: /shared}]
             volumes: [{name: shared, persistentVolumeClaim: {claimName: decentral}}]
-    rayVersion: 2.60.0 # of constraints.txt
+    rayVersion: 2.61.0 # of constraints.txt
     authOptions: {mode: token} # the operator makes the token, as a Secret of the cluster's name
     headGroupSpec:
       rayStartParams: {dashboard-host: 0.0.0.0}

@@ -47,7 +47,7 @@ def threads_used(rank):
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("TORCHELASTIC_RUN_ID", "none")
         patch.setenv("LOCAL_WORLD_SIZE", "2")
-        patch.setattr(os, "sched_getaffinity", lambda _: range(8), raising=False)
+        patch.setattr(os, "process_cpu_count", lambda: 8)
         patch.setattr(TorchOptimizer, "step", noting)
         for method in ("diloco", "streaming_diloco"):
             model = torch.nn.Linear(2, 2)

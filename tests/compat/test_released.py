@@ -93,9 +93,7 @@ SAMPLES = sorted((Path(__file__).parents[1] / "released").glob("*.tar.xz"))
 
 def unpack(path, folder):
     with tarfile.open(path) as archive:
-        # Debian 12 has Python 3.11.2, which does not know filters yet.
-        known = {"filter": "data"} if hasattr(tarfile, "data_filter") else {}
-        archive.extractall(folder, **known)
+        archive.extractall(folder)
     return folder
 
 

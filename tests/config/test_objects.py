@@ -212,3 +212,24 @@ def test_only_the_call_of_run_ends_the_code_that_matters(mention):
     (kept,) = own_code.until_run({"__main__.py": script}).values()
     assert "return 1" in kept
     assert "plot" not in kept
+
+
+def scaled_line(workers, seed, scale):
+    task = line(workers, seed)
+    x, y = task.train.tensors
+    return decentral.Task(task.model, task.loss, (scale(x), y))
+
+
+@pytest.mark.slow
+def test_a_lambda_is_compared_only_with_one_of_the_same_python(
+    quick, tmp_path, monkeypatch, capsys
+):
+    """The two lambdas stand for the bytecode that two versions of Python make of one."""
+    quick["task"] = {"name": scaled_line, "scale": lambda x: 2 * x}
+    other = {"task.scale": lambda x: x + x}
+    decentral.run(quick, out=tmp_path, steps=12, checkpoint={"every": 12})
+    with pytest.raises(decentral.UserError, match="an object with other content"):
+        decentral.resume(tmp_path, steps=24, **other)
+    monkeypatch.setattr("decentral.config.storing.PYTHON", "_py399")
+    assert same(decentral.run(quick), decentral.resume(tmp_path, steps=24, **other))
+    assert "cannot verify that all parts of task.scale" in capsys.readouterr().err

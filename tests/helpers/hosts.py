@@ -17,7 +17,6 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
@@ -48,9 +47,6 @@ def why_not() -> str | None:
     finally:
         subprocess.run(["ip", "netns", "delete", name], capture_output=True, check=False)
     return None
-
-
-Made = TypeVar("Made", bound="Hosts")
 
 
 class Hosts:
@@ -204,7 +200,7 @@ def hosts(
 
 
 @contextlib.contextmanager
-def made_for_now(made: Made, rate_mbit: float) -> Iterator[Made]:
+def made_for_now[Made: "Hosts"](made: Made, rate_mbit: float) -> Iterator[Made]:
     """Make hosts, and remove them at the end."""
     try:
         made.make(rate_mbit)
@@ -218,7 +214,7 @@ def ray_hosts(
     k: int,
     rate_mbit: float = 1000,
     cpus: int = 1,
-    network: contextlib.AbstractContextManager["Hosts"] | None = None,
+    network: contextlib.AbstractContextManager[Hosts] | None = None,
 ) -> Iterator[tuple[Hosts, dict[str, str]]]:
     """k hosts that are the nodes of one Ray cluster with token authentication.
 

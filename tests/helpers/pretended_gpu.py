@@ -249,7 +249,7 @@ def _start_coalescing(group: dist.ProcessGroup, device: torch.device) -> None:
     _own.works = []
 
 
-def _end_coalescing(group: dist.ProcessGroup, device: torch.device) -> "Work | None":
+def _end_coalescing(group: dist.ProcessGroup, device: torch.device) -> Work | None:
     """As ProcessGroupNCCL::endCoalescing, which returns nullptr for an empty batch."""
     works = _own.__dict__.pop("works")
     return Work(works, group) if works else None
@@ -269,12 +269,12 @@ class Stream:
 
     synchronize = _wait
 
-    def wait_event(self, event: "Event") -> None:
+    def wait_event(self, event: Event) -> None:
         pass
 
     wait_stream = wait_event
 
-    def record_event(self, event: "Event | None" = None) -> "Event":
+    def record_event(self, event: Event | None = None) -> Event:
         return event or Event()
 
     def __enter__(self) -> None:
@@ -293,7 +293,7 @@ class Event:
     def record(self, stream: Stream | None = None) -> None:
         pass
 
-    def elapsed_time(self, other: "Event") -> float:
+    def elapsed_time(self, other: Event) -> float:
         return 1.0
 
 

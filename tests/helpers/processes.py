@@ -52,7 +52,7 @@ class _Process:
         """Whether it has collected the garbage of its last call, and can take the next one."""
         try:
             return self.connection.poll(CLEAN_S) and self.connection.recv()
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return False
 
     def is_worn(self) -> bool:

@@ -15,7 +15,7 @@ class SharedCluster:
     def __init__(self) -> None:
         self._own = ExitStack()
 
-    def up(self) -> "SharedCluster":
+    def up(self) -> SharedCluster:
         import ray  # here, because most tests do not need it
 
         from decentral.engines.cluster.processes.fork_server import fork_server

@@ -14,7 +14,7 @@ from decentral.utils.messages import sent_to
 @pytest.fixture
 def limit(monkeypatch, tmp_path):
     """Pretend to have an affinity of 16 cores, and return a function that writes cgroup files."""
-    monkeypatch.setattr(os, "sched_getaffinity", lambda _: range(16), raising=False)
+    monkeypatch.setattr(os, "process_cpu_count", lambda: 16)
     monkeypatch.delenv("SLURM_CPUS_ON_NODE", raising=False)
     monkeypatch.setattr(resources, "CGROUPS", tmp_path)
     monkeypatch.setattr(resources, "MEMBERSHIP", tmp_path / "self")

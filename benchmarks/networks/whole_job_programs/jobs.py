@@ -61,7 +61,7 @@ class Recipe(NamedTuple):
     clip_norm: float | None = None
 
     @classmethod
-    def of(cls, run: dict[str, Any]) -> "Recipe":
+    def of(cls, run: dict[str, Any]) -> Recipe:
         """Return the recipe of a stored run."""
         return cls(**{key: run[key] for key in cls._fields if key in run})
 
@@ -111,7 +111,7 @@ JOBS = {
 }
 
 
-def task(workers: int, seed: int, job: str, folder: str, step_s: float) -> "decentral.Task":
+def task(workers: int, seed: int, job: str, folder: str, step_s: float) -> decentral.Task:
     train, test = torch.load(f"{folder}/data.pt", mmap=True)
     return decentral.Task(JOBS[job].model(step_s, seed), JOBS[job].loss, train, test)
 

@@ -29,7 +29,7 @@ def load(folder: str) -> tuple[nn.Module, Any, Any]:
     return AutoModelForSequenceClassification.from_pretrained(folder), train, test
 
 
-def task(workers: int, seed: int, folder: str) -> "decentral.Task":
+def task(workers: int, seed: int, folder: str) -> decentral.Task:
     model, train, test = load(folder)
     return decentral.Task(model, train=train, test=test)
 

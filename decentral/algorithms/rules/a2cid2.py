@@ -39,12 +39,12 @@ class A2CiD2(AsynchronousRule):
     def __init__(self, exchanges: float, eta: float | None = None, alpha: float | None = None):
         self.exchanges, self.eta, self.alpha = exchanges, eta, alpha
 
-    def prepared(self, matchings: Matchings) -> "A2CiD2":
+    def prepared(self, matchings: Matchings) -> A2CiD2:
         """Return a copy with defaults for eta and alpha, derived from how often workers pair up."""
         laplacian = matchings.laplacian(max(self.exchanges, MIN_EXCHANGES))
         return self.accelerated(*acceleration(laplacian))
 
-    def accelerated(self, chi1: float, chi2: float) -> "A2CiD2":
+    def accelerated(self, chi1: float, chi2: float) -> A2CiD2:
         """Return a copy of the rule in which an unset eta or alpha has the paper's value.
 
         `chi1` and `chi2` are the paper's measures of how poorly the workers are connected.

@@ -1,7 +1,6 @@
 """Write the charts and topologies of a report as PNG and SVG files."""
 
 import io
-import sys
 from collections.abc import Callable, Generator, Mapping, Sequence
 from concurrent.futures import BrokenExecutor
 from contextlib import closing, suppress
@@ -84,15 +83,15 @@ def write(
 
 def _rendered(
     figures: Mapping[str, Callable[[], StyledFigure]],
-) -> Generator[dict[str, bytes], None, None]:
+) -> Generator[dict[str, bytes]]:
     """Yield the files of each figure, drawn on all cores. If a process dies, draw the rest here."""
     # Other processes lack the settings that the caller has changed.
     settings = {key: matplotlib.rcParams[key] for key in matplotlib.rcParams if key != "backend"}
     waiting = dict(figures)
     processes = min(allowed_cores(), len(figures) // MIN_FIGURES_PER_CORE)
-    # Without PYTHONSAFEPATH (Python 3.11), joblib's processes would import modules from the working
-    # directory, which may be someone else's run.
-    if processes > 1 and sys.version_info >= (3, 11):
+    # Without PYTHONSAFEPATH, joblib's processes would import modules from the working directory,
+    # which may be someone else's run.
+    if processes > 1:
         parallel = Parallel(processes, backend="loky", return_as="generator_unordered")
         with suppress(BrokenExecutor, OSError), with_variables({"PYTHONSAFEPATH": "1"}):
             drawn: Any = parallel(delayed(_files)(settings, *job) for job in figures.items())

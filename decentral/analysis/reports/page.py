@@ -111,7 +111,7 @@ def html(
         descriptions=[*dict.fromkeys(run.data for run in runs if run.data)],
         crossed=crossed,
         chosen=chosen,
-        date=datetime.datetime.now(datetime.timezone.utc).strftime("%Y-%m-%d %H:%M UTC"),
+        date=datetime.datetime.now(datetime.UTC).strftime("%Y-%m-%d %H:%M UTC"),
         version=VERSION,
         looks=looks_of(results),
         dashes=DASHES,

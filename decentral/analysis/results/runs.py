@@ -409,7 +409,7 @@ def _summary(path: Path) -> tuple[str, str | None, list[str]]:
         warnings = [str(line) for line in summary.get("warnings", ())]
     except FileNotFoundError:
         return "unfinished", None, []
-    except (ValueError, RecursionError, KeyError, TypeError):
+    except ValueError, RecursionError, KeyError, TypeError:
         raise UserError("summary.json is damaged") from None
     if status not in STATUSES:
         raise UserError(f"summary.json has the status {status!s:.40}, not {', '.join(STATUSES)}")
@@ -435,7 +435,7 @@ def _labels(split: Path, workers: int) -> tuple[np.ndarray, np.ndarray] | None:
             classes, counts = content["classes"], content["label_counts"]
     except FileNotFoundError:
         return None
-    except (OSError, UserError):
+    except OSError, UserError:
         raise
     except Exception:  # zipfile and numpy do not document what they raise
         raise UserError("split.npz is damaged") from None

@@ -58,7 +58,7 @@ class Comparison:
         """The upper end of the 95% interval before the correction."""
         return self.difference + self._margin(LEVEL)
 
-    def reversed(self) -> "Comparison":
+    def reversed(self) -> Comparison:
         """Return the same test with the two groups swapped."""
         return replace(self, difference=-self.difference)
 

@@ -78,7 +78,7 @@ def read_stored_sweep(directory: Path) -> StoredSweep:
     """Read a sweep without running any of its code. An unfinished sweep lacks some files."""
     try:
         compare = CompareConfig.model_validate(read(directory / "compare.yaml").get("compare", {}))
-    except (UserError, ValidationError):
+    except UserError, ValidationError:
         say(f"{directory / 'compare.yaml'}: left out, because it is damaged")
         compare = CompareConfig()
     picked = None

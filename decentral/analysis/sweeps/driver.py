@@ -522,7 +522,7 @@ def _why_not_all_data(config: Config, workers: int) -> str | None:
     return None
 
 
-def _runner(sweep: Sweep) -> "Processes | Cluster":
+def _runner(sweep: Sweep) -> Processes | Cluster:
     compare = sweep.compare
     uses_gpus = any(point.config.sim.device == "cuda" for point in sweep.points)
     if compare.on == "processes":

@@ -44,7 +44,7 @@ def batches_matter(configs: Sequence[Config]) -> bool | None:
             with forked_generators(), muted():
                 if loss_depends_on_batch(with_evaluation(build(config, check=False)), size, other):
                     return True
-        except (UserError, OSError):  # the data are gone; a new sweep's check reports any error
+        except UserError, OSError:  # the data are gone; a new sweep's check reports any error
             result = None
     return result
 

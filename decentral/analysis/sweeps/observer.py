@@ -29,7 +29,7 @@ class Observer:
             left_s: Estimated remaining time in seconds, or None if unknown.
         """
 
-    def failure(self, point: "Point", error: str) -> None:
+    def failure(self, point: Point, error: str) -> None:
         """Handle the failure of the run `point`. The sweep continues with the other runs."""
 
     def end(self) -> None:
@@ -54,7 +54,7 @@ class Recording(Observer):
             write_atomically(self._path, json.dumps(counts | {"left_s": left_s}).encode())
         self._observer.advance(done, running, failed, left_s)
 
-    def failure(self, point: "Point", error: str) -> None:
+    def failure(self, point: Point, error: str) -> None:
         self._observer.failure(point, error)
 
     def end(self) -> None:

@@ -86,7 +86,7 @@ class Processes:
             try:
                 error = ready.recv()
                 self._idle.append(process)
-            except (EOFError, OSError):
+            except EOFError, OSError:
                 error = f"its process died ({process.end()})"
                 record_failure(job, error, started)
             outcomes.append(Outcome(job, error))

@@ -4,7 +4,6 @@ An option is shared if the base config or the grid sets it. An option that a met
 never skipped, and neither is an option that no method has, because it is probably misspelt.
 """
 
-import inspect
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any
 
@@ -14,6 +13,7 @@ from decentral.config.options import UnknownOption
 from decentral.config.reading import load
 from decentral.config.schema import Config
 from decentral.errors import UserError
+from decentral.utils.signatures import signature
 
 
 class SharedOptions:
@@ -27,7 +27,7 @@ class SharedOptions:
         section = base.get("algorithm")
         name = section.get("name") if isinstance(section, Mapping) else section
         preset = PRESETS.get(name) if isinstance(name, str) else None
-        self._valid = {*inspect.signature(preset).parameters} if preset else set[str]()
+        self._valid = {*signature(preset).parameters} if preset else set[str]()
         self._skipped_by: dict[str, dict[str, None]] = {}  # the methods, by option
         self._errors: dict[str, UserError] = {}
         self._warmup_error: UserError | None = None  # of a method without `ddp_recipe`

@@ -50,7 +50,7 @@ class Terminal(Observer):
             print_line(self._console, f"{done}/{self._points} runs done  {line}")
             self._next_line = done + failed + max(1, self._points // PLAIN_LINES)
 
-    def failure(self, point: "Point", error: str) -> None:
+    def failure(self, point: Point, error: str) -> None:
         print_line(self._console, f"failed: {point.label}: {error}")
 
     def end(self) -> None:
@@ -69,7 +69,7 @@ class Notebook(Observer):
         line = f"{done + failed}/{self._points} runs done  {_status_line(running, failed, left_s)}"
         self._picture.show(bar_of(done + failed, self._points, line), line)
 
-    def failure(self, point: "Point", error: str) -> None:
+    def failure(self, point: Point, error: str) -> None:
         print(f"failed: {point.label}: {error}")
 
 

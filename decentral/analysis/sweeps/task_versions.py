@@ -117,7 +117,7 @@ def review(
         before = [version for version in before if version.runs]
         try:
             _review_task(members, done, starting, before, result)
-        except (UserError, OSError):  # the data are gone; the sweep's check reports any other error
+        except UserError, OSError:  # the data are gone; the sweep's check reports any other error
             result.versions += before
     return result
 

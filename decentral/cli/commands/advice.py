@@ -175,7 +175,7 @@ def doctor(
         raise typer.Exit(1)
 
 
-def _check_gpus(cluster: "RayConfig", timeout_s: float, as_json: bool, has_config: bool) -> bool:
+def _check_gpus(cluster: RayConfig, timeout_s: float, as_json: bool, has_config: bool) -> bool:
     """Run the checks of `doctor --gpus`, print the report, and return whether none has failed."""
     from decentral.cli.tools.doctor.gpus import GpuChecks
     from decentral.engines.cluster.processes.ray_cluster import connect

@@ -60,7 +60,7 @@ def run(
 
 def _run(
     words: list[str], out: Path | None, resume: Path | None, auto_resume: bool, watcher: Watcher
-) -> "Result":
+) -> Result:
     """Start or resume a run for the command `decentral run`, and return its result.
 
     `words` holds the config path and KEY=VALUE overrides. `out` is the directory of a new run, and
@@ -94,7 +94,7 @@ def _run(
     return execute(checked, out, watcher, auto_resume=auto_resume, warnings=warnings)
 
 
-def _summary_table(result: "Result") -> Table:
+def _summary_table(result: Result) -> Table:
     """Format the summary of a finished run as a table for the terminal."""
     from decentral.engines.runner import result_rows
 

@@ -112,7 +112,7 @@ def compare(
         raise typer.Exit(1)
 
 
-def _remedies(sweep: "Sweep", arguments: list[str], figures: bool, is_resumed: bool) -> str:
+def _remedies(sweep: Sweep, arguments: list[str], figures: bool, is_resumed: bool) -> str:
     """Return the commands that work if the directory of `sweep` holds another sweep.
 
     `arguments` are those of the refused command, with a config and without a directory.

@@ -91,7 +91,7 @@ def measure(config: Config, seconds: float = 60) -> nx.Graph:
         task=config.task.name,
         batch_size=config.task.batch_size,
         backend=config.ray.peer_backend,
-        date=datetime.datetime.now(datetime.timezone.utc).isoformat(timespec="seconds"),
+        date=datetime.datetime.now(datetime.UTC).isoformat(timespec="seconds"),
         versions={
             "python": platform.python_version(),
             **{name: importlib.metadata.version(name) for name in ("decentral", "torch", "ray")},

@@ -67,7 +67,7 @@ def _state_of(directory: Path) -> tuple[str, str, str]:
     try:
         last = next(reversed(read(directory / "metrics.jsonl")), {})
         steps = read_config(directory).steps
-    except (OSError, UserError):
+    except OSError, UserError:
         return "unreadable", "", ""
     loss = f"{last['loss']:.4f}" if isinstance(last.get("loss"), float) else ""
     step = summary.get("step", last.get("step", 0))
@@ -150,5 +150,5 @@ class _Run:
             return "ended without a summary: its process was killed" if ended else None
         except OSError as error:
             return f"ended, but {path} cannot be read: {error.strerror}"
-        except (ValueError, TypeError, LookupError, ArithmeticError, RecursionError):
+        except ValueError, TypeError, LookupError, ArithmeticError, RecursionError:
             return f"ended, but {path} is damaged"

@@ -49,5 +49,5 @@ def _read_progress(directory: Path) -> tuple[int, int, int, int, int] | None:
             int(known[key]) for key in ("points", "done", "running", "failed")
         )
         return points, done, running, failed, int(known["left_s"] or 0)
-    except (OSError, ValueError, TypeError, LookupError, ArithmeticError, RecursionError):
+    except OSError, ValueError, TypeError, LookupError, ArithmeticError, RecursionError:
         return None  # no run has started yet

@@ -211,7 +211,7 @@ class CheckpointFolders:
         """Return whether the checkpoint in `folder` is known to be that of its run's last step."""
         try:
             return is_of_last_step(self._checkpoints.read(folder))
-        except (StorageError, UserError):
+        except StorageError, UserError:
             return False
 
     def _complete(self, contents: Contents, worker_files: Sequence[Written]) -> set[str]:

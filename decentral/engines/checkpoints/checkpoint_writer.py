@@ -46,7 +46,7 @@ class _Upload(NamedTuple):
     """A checkpoint that has begun. `commit` ends when it is complete, or has failed."""
 
     contents: Contents
-    commit: "Future[None]"
+    commit: Future[None]
 
 
 class CheckpointWriter:
@@ -83,7 +83,7 @@ class CheckpointWriter:
         self._cleanup: Future[None] | None = None  # removes the files of a failed checkpoint
 
     @classmethod
-    def of(cls, config: CheckpointConfig, run: Path) -> "CheckpointWriter":
+    def of(cls, config: CheckpointConfig, run: Path) -> CheckpointWriter:
         """Create the writer for `config.path`, or by default for the run directory `run`."""
         return cls(Checkpoints.of(config, run), config.keep, run if config.path else None)
 
@@ -370,7 +370,7 @@ class CheckpointWriter:
         if self._cleanup is not None:
             self._cleanup.result()
 
-    def _discard(self, contents: Contents, previous_cleanup: "Future[None] | None") -> None:
+    def _discard(self, contents: Contents, previous_cleanup: Future[None] | None) -> None:
         """Remove the files of a failed checkpoint. This runs in a background thread."""
         if previous_cleanup is not None:
             previous_cleanup.result()
@@ -382,7 +382,7 @@ def _fails_only_the_checkpoint(error: Exception) -> bool:
     return not (isinstance(error, RunError) or is_device_fault(error))
 
 
-def _fail_after(files: "Future[list[Written]]", error: Exception) -> None:
+def _fail_after(files: Future[list[Written]], error: Exception) -> None:
     """Raise `error` once the workers have stopped writing, so that their files can be removed."""
     files.exception()
     raise error

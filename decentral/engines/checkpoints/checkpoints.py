@@ -85,7 +85,7 @@ class Checkpoints:
         self.storage = storage
 
     @classmethod
-    def of(cls, config: CheckpointConfig, run: Path) -> "Checkpoints":
+    def of(cls, config: CheckpointConfig, run: Path) -> Checkpoints:
         """Open the checkpoints at `config.path`, or by default in the run directory `run`."""
         default_path = run / DEFAULT_FOLDER
         # In an untrusted directory, a link could point to the checkpoints of any other run.
@@ -262,7 +262,7 @@ def step_of(folder: str) -> int:
 def _json(content: bytes) -> Any:
     try:
         return json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

@@ -30,7 +30,7 @@ CHANGED = "changed_tensors"  # the key in a saved state; see model/changed_tenso
 
 def start_writing(
     storage: StateStorage, folder: str, state: Any, contents: Mapping[str, Any], processes: int = 1
-) -> "Future[list[Written]]":
+) -> Future[list[Written]]:
     """Copy the `contents` of some files now, and write them to `folder` in a background thread.
 
     The files hold a replica's `state`. If it is not finite, the future raises StorageError instead,
@@ -59,7 +59,7 @@ def start_writing(
     return background(write_all)
 
 
-def _failed(error: StorageError) -> "Future[list[Written]]":
+def _failed(error: StorageError) -> Future[list[Written]]:
     future: Future[list[Written]] = Future()
     future.set_exception(error)
     return future

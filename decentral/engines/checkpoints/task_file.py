@@ -123,7 +123,7 @@ def _check_unchanged(
         if ":" in experiment.config.task.name:
             warn(f"cannot verify that the task is unchanged, because the run has no {NAME}")
         return
-    except (OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError):
+    except OSError, ValueError, RecursionError, KeyError, TypeError, ZeroDivisionError:
         raise UserError(f"{directory / NAME} is damaged; delete it", "--resume") from None
     if other_weights is not None:
         raise UserError(

@@ -5,16 +5,13 @@ import pickle
 from collections.abc import Callable
 from contextlib import suppress
 from multiprocessing.connection import Connection
-from typing import TypeVar
 
 from decentral.engines.inheritance import Inheritance
 from decentral.utils.environment import with_variables
 from decentral.utils.messages import muted
 
-T = TypeVar("T")
 
-
-def in_fresh_process(function: Callable[[], T], hash_seed: int, timeout_s: float) -> T | None:
+def in_fresh_process[T](function: Callable[[], T], hash_seed: int, timeout_s: float) -> T | None:
     """Return `function()` from a child with `hash_seed`, or None if it fails or times out."""
     dumps = pickle.dumps
     if multiprocessing.parent_process() is None:  # a Ray task cannot import the user's script

@@ -31,13 +31,13 @@ class Cables:
     def __len__(self) -> int:
         return len(self.start)
 
-    def reversed(self) -> "Cables":
+    def reversed(self) -> Cables:
         """Return the graph with the direction of every cable reversed."""
         if self._is_symmetric:
             return self
         return Cables(self.n, self._ends[:, ::-1], self._links, is_symmetric=False)
 
-    def with_reversed(self) -> "Cables":
+    def with_reversed(self) -> Cables:
         """Return one graph of 2n nodes that holds this graph and its reverse, unconnected.
 
         Node v becomes node 2v in the forward copy, and node 2v + 1 in the reversed copy.
@@ -45,7 +45,7 @@ class Cables:
         ends = np.concatenate([2 * self._ends, 2 * self._ends[:, ::-1] + 1])
         return Cables(2 * self.n, ends, np.tile(self._links, (2, 1)), self._is_symmetric)
 
-    def within(self, nodes: np.ndarray) -> "Cables":
+    def within(self, nodes: np.ndarray) -> Cables:
         """Return the subgraph on `nodes`, bool [n], with the nodes renumbered in order."""
         kept = nodes[self.start] & nodes[self.end]
         numbers = np.cumsum(nodes) - 1

@@ -48,7 +48,7 @@ class GossipStep:
                 card[index] = max(card[index], bandwidth)
         self._share_bandwidth()
 
-    def without(self, lost: np.ndarray) -> "GossipStep":
+    def without(self, lost: np.ndarray) -> GossipStep:
         """Return a copy without the messages in the bool mask `lost`, with bandwidths updated."""
         remaining = copy.copy(self)
         for name in PER_MESSAGE:

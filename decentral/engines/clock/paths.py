@@ -78,7 +78,7 @@ class Paths:
         return Cables(len(self._graph), ends, links, not self._graph.is_directed())
 
     @cached_property
-    def _bidirectional(self) -> "_Bidirectional":
+    def _bidirectional(self) -> _Bidirectional:
         """The shortest-path search that starts from both ends of many pairs at once."""
         return _Bidirectional(self._arrays)
 

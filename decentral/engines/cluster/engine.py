@@ -19,7 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any
 
 import numpy as np
 import ray
@@ -56,12 +56,6 @@ from decentral.tasks import Stream
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.segment import Report, Segment, merge_processes, merge_workers
 from decentral.utils.wall_clock import REAL_TIME, WallClock
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeVarTuple, Unpack
-
-    Ts = TypeVarTuple("Ts")
-T = TypeVar("T")
 
 Orders = dict[int, DataOrder]  # by the first step to which each applies
 # The result of `ClusterWorker.run` in each process of each worker.
@@ -403,7 +397,7 @@ class RayEngine(Engine):
     def checkpoint_bytes(self) -> int:
         return self._transfers.checkpoint_bytes()
 
-    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
+    def save(self, storage: Storage, folder: str) -> Future[list[Written]]:
         files = self._transfers.save(storage, folder)
         self._saved_drains = self._drains.nodes
         return files
@@ -424,9 +418,7 @@ class RayEngine(Engine):
         self._evaluation.forget_mean()
         self._transfers.load(storage, folder, files, sources)
 
-    def ask(
-        self, function: "Callable[[ClusterWorker, Unpack[Ts]], T]", *arguments: "Unpack[Ts]"
-    ) -> list[T]:
+    def ask[*Ts, T](self, function: Callable[[ClusterWorker, *Ts], T], *arguments: *Ts) -> list[T]:
         """Run `function(worker, *arguments)` on every `ClusterWorker` concurrently.
 
         Returns:
@@ -444,10 +436,10 @@ class RayEngine(Engine):
         """Send a newly started worker its first remote call."""
         self._startup.send_first_call(handle, is_late=bool(self.members))
 
-    def _call_members(
+    def _call_members[*Ts, T](
         self,
-        method: "Callable[[ClusterWorker, Unpack[Ts]], T]",
-        *arguments: "Unpack[Ts]",
+        method: Callable[[ClusterWorker, *Ts], T],
+        *arguments: *Ts,
         phase: str = "the run",
         earliest_stop: int | None = None,
         only: int | None = None,

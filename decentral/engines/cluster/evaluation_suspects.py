@@ -26,7 +26,7 @@ class Position(NamedTuple):
         return json.dumps(self)
 
     @classmethod
-    def decode(cls, text: str) -> "Position":
+    def decode(cls, text: str) -> Position:
         return cls(*json.loads(text))
 
 

@@ -76,7 +76,7 @@ class FileRelay:
                 self._answer(stream)
 
     @contextmanager
-    def _accept(self) -> Iterator["_Stream"]:
+    def _accept(self) -> Iterator[_Stream]:
         """Yield the next connection. Raise Aborted unless it begins with the token."""
         connection, _ = self._listening.accept()
         with closing(_Stream(connection)) as stream:
@@ -94,7 +94,7 @@ class FileRelay:
                 with self._lock:
                     self._connections.remove(connection)
 
-    def _answer(self, stream: "_Stream") -> None:
+    def _answer(self, stream: _Stream) -> None:
         """Write or read the requested file, and send its metadata or the storage's error."""
         request = stream.receive()
         try:
@@ -108,14 +108,14 @@ class FileRelay:
         else:
             stream.send({"written": written})
 
-    def _read(self, stream: "_Stream", name: str, written: Written) -> None:
+    def _read(self, stream: _Stream, name: str, written: Written) -> None:
         try:
             stream.send_file(lambda file: self._storage.download(name, written, file))
         except StorageError:
             stream.end_file()  # so that the worker reads the error
             raise
 
-    def _write(self, stream: "_Stream", name: str) -> Written:
+    def _write(self, stream: _Stream, name: str) -> Written:
         def fill(file: IO[bytes]) -> None:
             stream.send(READY)
             blocks = stream.receive_file()
@@ -174,7 +174,7 @@ class RelayedStorage:
             return load_verified(name, file)
 
     @contextmanager
-    def _connect(self, verb: str, name: str) -> Iterator["_Stream"]:
+    def _connect(self, verb: str, name: str) -> Iterator[_Stream]:
         """Connect to the relay, and convert any error in the context into StorageError."""
         try:
             connection = socket.create_connection(self._address, CONNECT_S)

@@ -6,7 +6,7 @@ So a frozen base is only transferred where training has changed it.
 """
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -30,7 +30,7 @@ class TensorSpec(NamedTuple):
     dtype: torch.dtype
 
 
-Checksums: TypeAlias = Mapping[TensorSpec, Sequence[int]]  # one for each block
+type Checksums = Mapping[TensorSpec, Sequence[int]]  # one for each block
 
 
 def model_pieces(entries: Iterable[tuple[list[str], Any]], known: Checksums) -> Iterator[Piece]:

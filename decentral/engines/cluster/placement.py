@@ -6,7 +6,6 @@ nodes; `choose_actors` then decides which actor becomes which worker.
 
 from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
-from typing import TypeVar
 
 import networkx as nx
 import numpy as np
@@ -18,7 +17,6 @@ from decentral.algorithms import Algorithm
 from decentral.network.comm import consecutive_groups
 from decentral.topology import Topology
 
-Node = TypeVar("Node", bound=Hashable)
 SHUFFLE_BUDGET = 1000  # maximum of (number of random starts) x (number of workers)
 ROUND_OFF = 1e-9  # tolerance when comparing sums of traffic
 
@@ -75,7 +73,7 @@ def _ring(n: int, members: np.ndarray) -> csr_array:
     return csr_array(hops + hops.T)
 
 
-def place(traffic: csr_array, slots: Mapping[Node, int]) -> list[Node]:
+def place[Node: Hashable](traffic: csr_array, slots: Mapping[Node, int]) -> list[Node]:
     """Choose a node for each worker so that little traffic crosses between nodes.
 
     Nodes and workers are bisected recursively, and each split is improved by the exchanges of
@@ -108,7 +106,7 @@ def place(traffic: csr_array, slots: Mapping[Node, int]) -> list[Node]:
     return next(f for f, cut in zip(candidates, cuts, strict=True) if cut <= min(cuts) + ROUND_OFF)
 
 
-def _bisect(
+def _bisect[Node: Hashable](
     graph: nx.Graph,
     workers: list[int],
     nodes: Sequence[Node],

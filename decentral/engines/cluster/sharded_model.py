@@ -3,7 +3,7 @@
 import math
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 import torch.distributed as dist
@@ -14,8 +14,6 @@ from torch.distributed.tensor import DTensor
 
 from decentral.training.model.flat_model import FlatModel, copy_tensors, distinct_values, local
 from decentral.training.model.module_copies import cast_module, frozen_base
-
-T = TypeVar("T")
 
 
 class ShardedModel(FlatModel):
@@ -55,7 +53,7 @@ class ShardedModel(FlatModel):
                 unit.register_forward_pre_hook(uncompiled(partial(_call_all, self.after_gather)))
                 _keep_changes_of_frozen(unit)
 
-    def __call__(
+    def __call__[T](
         self,
         parameters: dict[str, Tensor],
         buffers: dict[str, Tensor],

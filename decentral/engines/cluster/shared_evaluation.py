@@ -12,7 +12,7 @@ import math
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from itertools import count
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from torch import Tensor, nn
 
@@ -28,12 +28,6 @@ from decentral.tasks.data import tensors_of
 from decentral.training.freed_memory import release_freed_memory
 from decentral.utils.messages import say_once, warn_once
 
-if TYPE_CHECKING:
-    from typing_extensions import TypeVarTuple, Unpack
-
-    Ts = TypeVarTuple("Ts")
-T = TypeVar("T")
-
 MAX_ATTEMPTS = 3  # if each attempt kills a worker, the evaluation itself is probably the cause
 UNUSED_COUNTER = "num_batches_tracked"  # BatchNorm does not read it in evaluation mode
 
@@ -43,10 +37,10 @@ Answers = dict[int, list[Any]]  # by worker, with one value per process
 class Call(Protocol):
     """Calls a method of `ClusterWorker` on all members, or `only` on one, and returns answers."""
 
-    def __call__(
+    def __call__[*Ts, T](
         self,
-        method: "Callable[[ClusterWorker, Unpack[Ts]], T]",
-        *arguments: "Unpack[Ts]",
+        method: Callable[[ClusterWorker, *Ts], T],
+        *arguments: *Ts,
         only: int | None = None,
     ) -> dict[int, list[T]]: ...
 

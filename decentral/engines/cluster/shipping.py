@@ -6,6 +6,7 @@ import pickle
 import runpy
 import sys
 import tempfile
+from annotationlib import Format, get_annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import cache
@@ -136,6 +137,11 @@ class _ScriptPickler(cloudpickle.CloudPickler):
             names = getattr(obj, "__globals__", {})
             if is_script and names.get("__name__") == module and names.get("__file__"):
                 self.files[module] = names["__file__"]
+        if isinstance(obj, FunctionType):
+            try:
+                get_annotations(obj)  # as cloudpickle will
+            except NameError:  # only type checkers know a name
+                obj.__annotations__ = get_annotations(obj, format=Format.STRING)
         return super().reducer_override(obj)
 
 

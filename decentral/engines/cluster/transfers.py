@@ -99,7 +99,7 @@ class Transfers:
         answers = self._call(ClusterWorker.file_bytes, shared, len(self._group.members))
         return sum(chain(*answers.values()))
 
-    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
+    def save(self, storage: Storage, folder: str) -> Future[list[Written]]:
         """Make each worker start writing its state to `folder`. See `Engine.save`."""
         candidates = self._find_shared(None)  # compares samples, so that few are hashed whole
         shared = self._find_shared(candidates) if any(candidates) else candidates

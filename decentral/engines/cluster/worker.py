@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 import torch
@@ -66,8 +66,6 @@ from decentral.utils.states import copy_to_host
 
 # Fields of a `Report` that cannot be measured again after a failed exchange.
 UNREPEATABLE_FIELDS = ("moved", "gradient_square", "variance")
-
-T = TypeVar("T")
 
 
 class ClusterWorker:
@@ -388,7 +386,7 @@ class ClusterWorker:
         piece = self._evaluation.next_piece(known, self._replica.counters)
         return piece if self._local_rank == 0 else None
 
-    def _collective(self, purpose: str, exchange: Callable[[], T]) -> T | None:
+    def _collective[T](self, purpose: str, exchange: Callable[[], T]) -> T | None:
         """Run the collective operation `exchange`, and retry it if a worker fails meanwhile.
 
         `purpose` labels the operation, such as "evaluation". Return the result of `exchange`, or

@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from functools import partial
 from socket import gethostname
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import ray
 import torch
@@ -43,12 +43,6 @@ from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
 from decentral.training.model.module_copies import copy_module
 from decentral.utils.messages import warn
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeVarTuple, Unpack
-
-    Ts = TypeVarTuple("Ts")
-T = TypeVar("T")
 
 OTHER_TASK = (
     "has built another task than the driver. They differ in {}. A worker lacks the settings that"
@@ -244,10 +238,10 @@ def join_rendezvous(process: ProcessActor) -> None:
     process.state.rendezvous()
 
 
-def on_worker(
+def on_worker[*Ts, T](
     process: ProcessActor,
-    function: "Callable[[ClusterWorker, Unpack[Ts]], T]",
-    *arguments: "Unpack[Ts]",
+    function: Callable[[ClusterWorker, *Ts], T],
+    *arguments: *Ts,
 ) -> T:
     """Call `function` with the `ClusterWorker` that `join` has built as the first argument."""
     return function(process.state, *arguments)

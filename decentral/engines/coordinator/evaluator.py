@@ -120,7 +120,7 @@ class Evaluator:
             with self._time.excluding("evaluation"):
                 metrics = self._engine.evaluate_workers(grace_s)
                 self._before_average.add_metrics(step, metrics)
-        except (WorkerError, EvaluationInterrupted):
+        except WorkerError, EvaluationInterrupted:
             raise
         except Exception as error:
             warn(

@@ -169,7 +169,7 @@ class Membership:
         elif state["links"]:
             try:
                 self._clock.restore_links(state["links"])
-            except (TypeError, ValueError, OverflowError):
+            except TypeError, ValueError, OverflowError:
                 raise StorageError("the state of the simulated clock is invalid") from None
         # Other policies replace failed workers later, or continue without them.
         first = 0 if config.on_worker_failure == "stop" else before

@@ -31,7 +31,7 @@ class Epoch(NamedTuple):
     samples: int
 
     @classmethod
-    def of(cls, config: Config, data_size: int, order: DataOrder) -> "Epoch":
+    def of(cls, config: Config, data_size: int, order: DataOrder) -> Epoch:
         """Return the epoch of `config`, which may be a pass of the initial or of all workers."""
         steps = config.steps_per_epoch or 0
         batch = config.task.batch_size * config.gradient.accumulate

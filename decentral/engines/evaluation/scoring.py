@@ -78,7 +78,7 @@ class Scores(NamedTuple):
 class FailedValue(float):
     """The NaN of a metric that has raised an error, as opposed to a NaN that a metric returns."""
 
-    def __new__(cls, reason: str) -> "FailedValue":
+    def __new__(cls, reason: str) -> FailedValue:
         return super().__new__(cls, math.nan)
 
     def __init__(self, reason: str):
@@ -253,7 +253,7 @@ class Scoring:
                     # A tensor that the pass leaves in an attribute is unusable outside of vmap.
                     with restoring(module.parameters(), model=module, loss=loss):
                         return stacked(model.parameters.views(x), buffers, batch)
-                except (RuntimeError, NotImplementedError):
+                except RuntimeError, NotImplementedError:
                     say_once("models are evaluated one by one, because a metric cannot be stacked")
                     model.evaluates_stacked = False
                 except Exception:  # the loop below finds out whether the loss or a metric fails

@@ -11,7 +11,7 @@ import sys
 import traceback
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakKeyDictionary
 
 import torch.distributed as dist
@@ -23,8 +23,6 @@ from torch.overrides import TorchFunctionMode
 from decentral.config.schema import Config
 from decentral.errors import UserError, first_line
 from decentral.network.tcp.sockets import LOCAL, interface_of
-
-T = TypeVar("T")
 
 RULE = (
     "each process evaluates in a default process group of its own, so do not store a group or its"
@@ -56,7 +54,7 @@ def single_process() -> Iterator[None]:
         dist.group.WORLD = world
 
 
-def retry_in_group(function: Callable[[], T], config: Config) -> T:
+def retry_in_group[T](function: Callable[[], T], config: Config) -> T:
     """Call `function`, which runs the user's code. If it fails, call it in a group of one process.
 
     Workers on Ray have a default process group, so the user's code may require one. Code that works

@@ -26,6 +26,7 @@ from decentral.records.run_directory import locked
 from decentral.records.signals import Interruptible
 from decentral.records.storage import Storage
 from decentral.utils.messages import sent_to
+from decentral.utils.signatures import signature
 from decentral.wrapper.saving.folder import remove_incomplete
 
 if TYPE_CHECKING:
@@ -35,7 +36,7 @@ __all__ = ["launch"]
 
 
 def launch(
-    train: "Callable[[Worker], Any]",
+    train: "Callable[[Worker], Any]",  # noqa: UP037 for `inspect.signature`
     workers: int,
     *,
     processes_per_worker: int | None = None,
@@ -139,7 +140,7 @@ def launch(
     request.check()
     bound = train if isinstance(train, partial) else partial(train)
     try:
-        inspect.signature(bound.func).bind(*bound.args, None, **bound.keywords)
+        signature(bound.func).bind(*bound.args, None, **bound.keywords)
     except TypeError as error:
         raise UserError(f"cannot be called with a worker: {error}", "train") from None
     with ExitStack() as stack:

@@ -54,7 +54,7 @@ class Batches:
                     return generator.initial_seed()
         return self._seed
 
-    def with_seed(self, seed: int) -> "Batches":
+    def with_seed(self, seed: int) -> Batches:
         """Return the batches of the same source in the order that `seed` gives."""
         return self if seed == self._seed else Batches(self._data.source, seed)
 

@@ -45,7 +45,7 @@ class Driver:
         self._paused: dict[str, float] = {}  # the seconds of those that have finished this pause
 
     @converting_ray_errors()
-    def __enter__(self) -> "Driver":
+    def __enter__(self) -> Driver:
         config = self._request.config
         with ExitStack() as stack:
             stays_connected = ray.is_initialized()

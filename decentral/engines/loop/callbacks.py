@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from types import MappingProxyType
-from typing import Any, TypeAlias
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -59,7 +59,7 @@ class Progress:
         self.stopped = True
 
 
-Callback: TypeAlias = Callable[[Progress], Mapping[str, Any] | None]
+type Callback = Callable[[Progress], Mapping[str, Any] | None]
 
 
 def check_callbacks(callbacks: Sequence[Callback]) -> None:
@@ -131,7 +131,7 @@ def _to_float(value: Any, column: object, callback: str) -> float:
     try:
         if isinstance(column, str) and not isinstance(value, str):
             return float(value.detach() if isinstance(value, Tensor) else value)
-    except (TypeError, ValueError, RuntimeError):  # RuntimeError: a tensor with several numbers
+    except TypeError, ValueError, RuntimeError:  # RuntimeError: a tensor with several numbers
         pass
     raise TypeError(
         f"the callback {callback} must return names with one number each; got {column!r}:"

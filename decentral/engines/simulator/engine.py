@@ -299,7 +299,7 @@ class Simulator(Engine):
         with failing_only_the_checkpoint():
             return state_bytes(self._state())
 
-    def save(self, storage: Storage, folder: str) -> "Future[list[Written]]":
+    def save(self, storage: Storage, folder: str) -> Future[list[Written]]:
         """Start writing the state of all workers to one file in `folder`, in the background."""
         with failing_only_the_checkpoint():
             state = self._state()

@@ -8,7 +8,7 @@ from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from itertools import chain
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 import torch
@@ -60,7 +60,6 @@ from decentral.utils.messages import say, say_once, warn
 
 log = logging.getLogger(__name__)
 
-T = TypeVar("T")
 Mode = Literal["set", "add", "none"]  # what to do with the gradient of a micro-batch
 NOTHING_FIXED = Fixed()
 # With more passes the GPU is busy even without a CUDA graph, and each pass adds to a graph's
@@ -727,7 +726,7 @@ def _in_groups(keys: Sequence[Hashable], compute: Callable[[list[int]], Tensor])
     return results if len(groups) == 1 else results[np.argsort(places)]
 
 
-def _at(values: Sequence[T], places: Sequence[int]) -> list[T]:
+def _at[T](values: Sequence[T], places: Sequence[int]) -> list[T]:
     return [values[place] for place in places]
 
 

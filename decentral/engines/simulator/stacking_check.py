@@ -153,7 +153,7 @@ def obstacle_from_error(error: Exception) -> Obstacle:
 
 
 def _compare(
-    model: FlatModel, trial: "_Trial", expected: Tensors, chunk: Callable[[], int]
+    model: FlatModel, trial: _Trial, expected: Tensors, chunk: Callable[[], int]
 ) -> Obstacle | None:
     """Run `trial` as a stacked pass; return why it differs from `expected`, or None if equal.
 
@@ -209,7 +209,7 @@ class _Trial:
             "set of used parameters",
         ]
 
-    def in_float64(self) -> "_Trial":
+    def in_float64(self) -> _Trial:
         """Return a copy of this trial that computes in float64, without autocast."""
         model = FlatModel(copy_module(self.model.module), torch.float64, self.model.device)
         return _Trial(model, replace(self._stacked, autocast=None), self._batch)

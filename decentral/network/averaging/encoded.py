@@ -65,12 +65,12 @@ class Stages:
     reduce: Callable[[Any], Tensor] | None = None
     wait: Callable[[], Any] | None = None
 
-    def send(self, step: int) -> "Stages":
+    def send(self, step: int) -> Stages:
         """Start the current stage, unless it has started."""
         self.wait = self.wait or self.start(self.messages, step)
         return self
 
-    def advance(self) -> "Stages":
+    def advance(self) -> Stages:
         """Finish the first of two stages, and prepare the second."""
         if self.reduce is not None and len(self.messages) == 1:
             self.messages.append(self.reduce(self()))

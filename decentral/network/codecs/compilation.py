@@ -12,7 +12,7 @@ import warnings
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import Any, Generic, ParamSpec, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -22,8 +22,6 @@ from decentral.utils.messages import receiver, warn_once
 NOTICE_S = 10.0  # loading code from torch's cache takes less time
 GET_COMPILER = "install one, as with `apt-get install g++`, or set CXX to its path"
 
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _MAY_COMPILE = ContextVar("may_compile", default=False)
 _STANCE_LOCK = threading.Lock()  # torch has one compiler stance for all threads
@@ -42,7 +40,7 @@ def has_compiler() -> bool:
     return shutil.which(os.environ.get("CXX", default)) is not None
 
 
-class Compilable(Generic[P, T]):
+class Compilable[**P, T]:
     """A function of tensors that uses compiled code if there is code for its arguments."""
 
     def __init__(self, function: Callable[P, T]):
@@ -77,7 +75,7 @@ def compiling(subject: str) -> Iterator[None]:
         _MAY_COMPILE.reset(token)
 
 
-def _compile(function: Callable[..., T]) -> Callable[..., T]:
+def _compile[T](function: Callable[..., T]) -> Callable[..., T]:
     """Wrap `function` with `torch.compile`. Its first argument must be a tensor."""
     compiled = torch.compile(function, dynamic=True, options=_OPTIONS)
 

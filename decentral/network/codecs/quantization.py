@@ -59,7 +59,7 @@ class Quantizer(NamedTuple):
     unbiased: bool = True
 
     @classmethod
-    def for_rows(cls, bits: Bits, width: int) -> "Quantizer":
+    def for_rows(cls, bits: Bits, width: int) -> Quantizer:
         """Return the quantizer that needs the fewest bytes for rows of `width` numbers."""
         limit = round_up(width, min(BLOCK_SIZES)) + MAX_PADDING * width
         block = next(size for size in BLOCK_SIZES if round_up(width, size) <= limit)

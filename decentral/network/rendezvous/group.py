@@ -7,7 +7,7 @@ state, and a missed global average is repeated.
 
 import weakref
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import numpy as np
 import torch
@@ -20,8 +20,6 @@ from decentral.network.rendezvous.rendezvous import Assignment, RendezvousClient
 from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
-
-T = TypeVar("T")
 
 
 class ConnectionPlan(NamedTuple):
@@ -161,7 +159,7 @@ class ElasticGroup:
                 self.owes_average = False
                 return True
 
-    def together(self, purpose: str, exchange: Callable[[], T]) -> tuple[T, bool]:
+    def together[T](self, purpose: str, exchange: Callable[[], T]) -> tuple[T, bool]:
         """Run the collective `exchange`, and repeat it with the remaining workers if it fails.
 
         Args:

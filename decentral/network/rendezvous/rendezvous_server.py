@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch.distributed as dist
 
@@ -64,9 +64,6 @@ class Participant:
         return self.requests[0]["step"]
 
 
-G = TypeVar("G", bound=Participant)
-
-
 class RendezvousResult(NamedTuple):
     """A rendezvous whose workers have all connected.
 
@@ -85,7 +82,7 @@ class RendezvousResult(NamedTuple):
     failures: list[tuple[int, dict[str, Any]]]
 
 
-class RendezvousServer(Generic[G]):
+class RendezvousServer[G: Participant]:
     """Coordinates the rendezvous of the workers of a run.
 
     Args:

@@ -43,7 +43,7 @@ def setting(name: str, usual: int) -> int:
     """
     try:
         return int((TCP_SETTINGS / name).read_text().split()[-1])
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return usual
 
 

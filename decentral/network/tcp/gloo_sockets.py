@@ -30,7 +30,7 @@ class OwnSockets:
     def __init__(self) -> None:
         self._sockets: list[socket.socket] = []
 
-    def __enter__(self) -> "OwnSockets":
+    def __enter__(self) -> OwnSockets:
         """Note which sockets this process already has open."""
         self._before = _open_sockets()
         return self

@@ -10,11 +10,10 @@ import weakref
 from collections.abc import Callable
 from concurrent import futures
 from queue import SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 from decentral.network.timeout import AdaptiveTimeout
 
-T = TypeVar("T")
 Jobs = SimpleQueue[tuple[Callable[[], Any], futures.Future[Any]] | None]
 
 THREAD_NAME = "decentral-waiter"
@@ -44,13 +43,13 @@ class Waiter:
         thread.start()
         weakref.finalize(self, self._jobs.put, None)
 
-    def submit(self, call: Callable[[], T]) -> futures.Future[T]:
+    def submit[T](self, call: Callable[[], T]) -> futures.Future[T]:
         """Start `call` after all earlier calls, without waiting for it."""
         result: futures.Future[T] = futures.Future()
         self._jobs.put((call, result))
         return result
 
-    def wait(self, call: Callable[[], T], timeout: AdaptiveTimeout | None = None) -> T:
+    def wait[T](self, call: Callable[[], T], timeout: AdaptiveTimeout | None = None) -> T:
         """Return the result of `call`.
 
         Args:

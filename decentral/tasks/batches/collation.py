@@ -6,13 +6,12 @@ batch is a tuple of one `Nested`.
 """
 
 import copy
-import inspect
 from collections import UserDict, UserList
 from collections.abc import Callable, Mapping, MutableMapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeAlias, cast
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -24,9 +23,10 @@ from decentral.tasks.batches.nests import is_flat, is_numeric, is_object, nodes,
 from decentral.tasks.batches.own_generators import generators_of, seeding
 from decentral.utils.generators import generator_states, set_generator_states
 from decentral.utils.messages import say_once
+from decentral.utils.signatures import signature
 
-Batch: TypeAlias = tuple[Any, ...]
-Collate: TypeAlias = Callable[[list[Any]], Any]
+type Batch = tuple[Any, ...]
+type Collate = Callable[[list[Any]], Any]
 TARGET_KEYS = ("labels", "label", "targets", "target", "y")  # the first one present is the target
 
 
@@ -61,7 +61,7 @@ class Collator:
         return vars(self) | {"_generators": None}  # another process has its own global variables
 
     @classmethod
-    def for_samples(cls, sample: Any, names: Sequence[str], is_open: bool) -> "Collator | None":
+    def for_samples(cls, sample: Any, names: Sequence[str], is_open: bool) -> Collator | None:
         """Return a collator that stacks samples like `sample`, or None if they are flat tuples.
 
         Of a dict, it keeps all tensors and numbers, and the entries `names`. `is_open` says that
@@ -93,7 +93,7 @@ class Collator:
     @classmethod
     def for_loader(
         cls, sample: Any, names: Sequence[str], is_open: bool, may_stack: bool
-    ) -> "Collator | None":
+    ) -> Collator | None:
         """Return a collator for the batches of a DataLoader without `collate_fn`.
 
         Stacking is faster, and gives the same batches if all entries are tensors, arrays or
@@ -192,7 +192,7 @@ def _stack_columns(optional: set[str], samples: list[Any]) -> dict[str, Any]:
     for key in samples[0]:
         try:
             batch |= stack_nests([{key: sample[key]} for sample in samples])
-        except (UserError, TypeError, RuntimeError):  # other shapes, or missing values
+        except UserError, TypeError, RuntimeError:  # other shapes, or missing values
             if key not in optional:
                 raise
             batch[key] = UserList(sample[key] for sample in samples)  # a leaf of the nest
@@ -275,7 +275,7 @@ def call_with_dict(
     needs_target: bool,
 ) -> Any:
     """Call `model`, whose signature is that of `forward`, with the entries of `batch`."""
-    accepted = inspect.signature(forward).parameters
+    accepted = signature(forward).parameters
     inputs = {key: value for key, value in batch.items() if _is_input(value) or key in accepted}
     target = {}
     if (key := target_key(batch)) is not None:
@@ -295,7 +295,7 @@ def for_loss(batch: Any, forward: Callable[..., Any]) -> Any:
     """Return `batch` for a loss that takes the model, so that `model(**batch)` passes no texts."""
     if not isinstance(batch, Mapping) or all(map(_is_input, batch.values())):
         return batch
-    accepted = inspect.signature(forward).parameters
+    accepted = signature(forward).parameters
     shown = _WithTexts(
         {k: value for k, value in batch.items() if _is_input(value) or k in accepted}
     )

@@ -46,7 +46,7 @@ class DataOrder(NamedTuple):
         """Return the number of batches that all workers read before their batch `batch`."""
         return self.drawn + (batch - self.since) * len(self.members)
 
-    def changed(self, batch: int, members: Sequence[int]) -> "DataOrder":
+    def changed(self, batch: int, members: Sequence[int]) -> DataOrder:
         """Return the order in which `members` read, starting at their batch `batch`."""
         if tuple(members) == self.members:
             return self
@@ -54,7 +54,7 @@ class DataOrder(NamedTuple):
         drawn = self.drawn_before(batch)
         return self._replace(members=tuple(members), since=batch, drawn=drawn, first_change=first)
 
-    def with_accumulation(self, old: int, new: int) -> "DataOrder":
+    def with_accumulation(self, old: int, new: int) -> DataOrder:
         """Return the same position for steps of `new` batches instead of `old` larger ones."""
         first = self.first_change * new // old if self.has_changed else UNCHANGED
         return self._replace(
@@ -66,7 +66,7 @@ class DataOrder(NamedTuple):
         return self._asdict() | {"members": [*self.members]}
 
     @classmethod
-    def from_state(cls, state: dict[str, Any]) -> "DataOrder":
+    def from_state(cls, state: dict[str, Any]) -> DataOrder:
         order = cls(**state)
         return order._replace(members=tuple(order.members))
 

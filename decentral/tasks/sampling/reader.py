@@ -125,7 +125,7 @@ class Reader:
         self._is_compared = True
         return self._take_compared(self._prefetched, step)
 
-    def _take_compared(self, prefetched: "_Prefetcher", step: int) -> Batch:
+    def _take_compared(self, prefetched: _Prefetcher, step: int) -> Batch:
         """Take the first batch. Raise RuntimeError if it differs in a tensor that is repeatable."""
         began = time.monotonic()
         own = self._try_reading(step)
@@ -196,7 +196,7 @@ class _Prefetcher:
         return batch
 
 
-def _pin_next(process: "_Process", max_wait_s: float) -> Batch:
+def _pin_next(process: _Process, max_wait_s: float) -> Batch:
     return pinned(process.receive(max_wait_s))
 
 
@@ -234,7 +234,7 @@ class _Process:
             if not self._connection.poll():
                 raise EOFError
             message = self._connection.recv()
-        except (EOFError, OSError):  # receiving a tensor also needs the process
+        except EOFError, OSError:  # receiving a tensor also needs the process
             raise RuntimeError("it has ended, or was killed") from None
         if isinstance(message, str):
             raise RuntimeError(message)

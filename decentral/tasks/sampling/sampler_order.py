@@ -241,7 +241,7 @@ class SamplerOrder:
             )
         return epoch
 
-    def _extend(self, indices: "array[int]", new: Any) -> None:
+    def _extend(self, indices: array[int], new: Any) -> None:
         """Append the `new` indices. An error of the sampler's own code passes unchanged."""
         values: Any = [*new] if isinstance(new, Iterable) else new
         try:
@@ -259,7 +259,7 @@ class SamplerOrder:
             return len(self._sampler)  # pyright: ignore
         except OverflowError:
             return MAX_SAMPLES + 1
-        except (TypeError, NotImplementedError, AttributeError):
+        except TypeError, NotImplementedError, AttributeError:
             return 0
 
     def _limit(self) -> int:

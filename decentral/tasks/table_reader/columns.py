@@ -70,7 +70,7 @@ class Samples:
     owners: Values | None
     left_out: Sequence[str]
 
-    def take(self, rows: np.ndarray) -> "Samples":
+    def take(self, rows: np.ndarray) -> Samples:
         """Return the samples at the indices `rows`."""
         labels, owners = (
             column and column._replace(values=column.values[rows])
@@ -258,7 +258,7 @@ def _vector(value: Any, max_length: int) -> np.ndarray | None:
         else:
             is_dense = isinstance(value, dict) and value["type"] == 1
             vector = np.asarray(value["values"] if is_dense else value, dtype=np.float64)
-    except (KeyError, IndexError, TypeError, ValueError):
+    except KeyError, IndexError, TypeError, ValueError:
         return None
     is_valid = vector.ndim == 1 and 0 < len(vector) <= max_length and np.isfinite(vector).all()
     return vector if is_valid else None

@@ -86,7 +86,7 @@ class ChangedTensors:
         held = _HeldTensors(model, None, with_parameters=False)
         return self._changed_in(held) | self.values.state_dict(model, None, frozen, for_cpu=True)
 
-    def _changed_in(self, held: "_HeldTensors") -> dict[str, Tensor]:
+    def _changed_in(self, held: _HeldTensors) -> dict[str, Tensor]:
         still_aliases = dict(held.aliases().items() & self._aliases.items())
         return {
             name: tensor.contiguous()  # `load_safely` refuses a tensor that is much expanded

@@ -6,7 +6,7 @@ import math
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -23,8 +23,7 @@ from decentral.training.model.user_objects import functions_of
 from decentral.utils.dtypes import by_dtype
 from decentral.utils.states import copy_to_host
 
-T = TypeVar("T")
-Tensors: TypeAlias = tuple[Tensor, ...]
+type Tensors = tuple[Tensor, ...]
 QUEUES = "_decentral_queues"  # the attribute of a model that names its queues
 
 
@@ -136,7 +135,7 @@ class FlatModel:
             self.x = self.parameters.flatten(trainable, dtype).to(device)  # [D], as initialised
         self.b = self.buffers.flatten(floating, dtype).to(device)  # [B]
 
-    def __call__(
+    def __call__[T](
         self,
         parameters: dict[str, Tensor],
         buffers: dict[str, Tensor],
@@ -218,7 +217,7 @@ class FlatModel:
         current = {name: self.module.get_buffer(name) for name in given}
         return {name: buffer for name, buffer in current.items() if buffer is not given[name]}
 
-    def copy(self, shared: Iterable[Tensor] = ()) -> "FlatModel":
+    def copy(self, shared: Iterable[Tensor] = ()) -> FlatModel:
         """Return a copy for another thread or worker, without copying the `shared` tensors.
 
         A call swaps the tensors of the module, so two threads cannot call one model concurrently.
@@ -355,7 +354,7 @@ class _Caller(nn.Module):
         super().__init__()
         self.module = module
 
-    def forward(self, function: Callable[[nn.Module], T]) -> T:
+    def forward[T](self, function: Callable[[nn.Module], T]) -> T:
         """Return `function(self.module)`."""
         return function(self.module)
 

@@ -26,7 +26,7 @@ class FrozenParameters:
             layer, _, attribute = name.rpartition(".")
             self._places[name] = module.get_submodule(layer), attribute
 
-    def of_copy(self, module: nn.Module) -> "FrozenParameters":
+    def of_copy(self, module: nn.Module) -> FrozenParameters:
         """Return an object that watches the same parameters in `module`, a copy of the model."""
         return FrozenParameters(module, self._places)
 

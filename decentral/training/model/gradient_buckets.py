@@ -5,7 +5,6 @@ from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack
 from functools import partial
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -18,8 +17,6 @@ from decentral.utils.messages import warn
 BUCKETS = 8  # for models between BUCKETS * MIN_BUCKET_BYTES and BUCKETS * MAX_BUCKET_BYTES
 MIN_BUCKET_BYTES = 2**18  # limits the overhead per message; this size takes 0.2 ms at 10 Gbit/s
 MAX_BUCKET_BYTES = 25 * 2**20  # as in DDP
-
-T = TypeVar("T")
 
 
 def bucket_bytes(model_bytes: float) -> float:
@@ -53,7 +50,7 @@ def split_buckets(sizes: Sequence[int], full: float | None = None) -> list[slice
     return buckets
 
 
-def merge_buckets(buckets: Sequence[T]) -> list[Sequence[T]]:
+def merge_buckets[T](buckets: Sequence[T]) -> list[Sequence[T]]:
     """Group consecutive `buckets` into at most BUCKETS quantized messages.
 
     Each call of the codec launches dozens of kernels, whatever the size of its message.

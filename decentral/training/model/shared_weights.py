@@ -21,7 +21,6 @@ from decentral.utils.messages import say_once
 
 GPU_ALIGNMENT = 16  # bytes; kernels with vectorized loads may assume it
 OPAQUE_NODES = ("CppFunction", "CopySlices")  # they do not show the tensors that they have saved
-SHOWS_SAVED_TENSORS = hasattr(torch.autograd.SavedTensor, "unpack_hook")  # not in torch 2.9
 
 
 class SharedWeights:
@@ -100,8 +99,6 @@ class SharedWeights:
 
     def _late_reader(self, nodes: Collection[Node]) -> str | None:
         """Name what may read a weight after its gradient is final, if anything."""
-        if not SHOWS_SAVED_TENSORS:
-            return f"torch {torch.__version__}, which is too old to show when a weight is read"
         has_new_hooks = RemovableHandle.next_id != self._next_hook
         if has_new_hooks or any(any(hooks_of(parameter)) for parameter in self._parameters):
             return "backward hooks"

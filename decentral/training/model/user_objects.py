@@ -34,7 +34,7 @@ class OwnFunctions(dict[str, Metric]):
         super().__init__()
         self.originals = originals
 
-    def __deepcopy__(self, memo: dict[int, Any]) -> "OwnFunctions":
+    def __deepcopy__(self, memo: dict[int, Any]) -> OwnFunctions:
         self.originals.share_in(memo)
         copied = memo[id(self)] = OwnFunctions(self.originals)
         copied.update({name: copy.deepcopy(function, memo) for name, function in self.items()})

@@ -1,7 +1,6 @@
 """Learning-rate schedules: those of torch, two that follow the run's length, or a user's own."""
 
 import copy
-import inspect
 import math
 from collections.abc import Callable, Sequence
 from fractions import Fraction
@@ -27,6 +26,7 @@ from decentral.training.optim.own_schedule import (
     start_own_schedule,
     without_own_warmup,
 )
+from decentral.utils.signatures import signature
 
 MAX_CHECKED_STEPS = 100_000  # whenever a config is built; schedule_preview.py checks more
 
@@ -154,7 +154,7 @@ def length_option(name: str, options: dict[str, Any]) -> str | None:
 
 def has_own_length(name: str) -> bool:
     """Return whether `name` is a user's schedule that is not told the length of the run."""
-    return ":" in name and "steps" not in inspect.signature(own_function(name)).parameters
+    return ":" in name and "steps" not in signature(own_function(name)).parameters
 
 
 def warmup_length(options: dict[str, Any], total: int) -> int:
@@ -329,7 +329,7 @@ class Extensible:
 class PerEpoch:
     """Advances `schedule` once in every `unit` steps, up to its epoch `last`."""
 
-    def __init__(self, schedule: "Scheduler", unit: Fraction, last: int):
+    def __init__(self, schedule: Scheduler, unit: Fraction, last: int):
         self._schedule = schedule
         self._steps, self._epochs = unit.as_integer_ratio()
         self._last = last
@@ -364,7 +364,7 @@ class WarmUp:
 
     def __init__(
         self,
-        schedule: "Scheduler",
+        schedule: Scheduler,
         optimizer: torch.optim.Optimizer,
         steps: int,
     ):
@@ -454,7 +454,7 @@ def lr_schedule(
     has_peaks = "max_lr" in own
     if name == "one_cycle":
         own.setdefault("max_lr", [*lrs])
-    given = next(iter(inspect.signature(kind).parameters)), "steps"
+    given = next(iter(signature(kind).parameters)), "steps"
     bound = bind(kind, own, "lr_schedule", given, name, common, LR_SCHEDULES)
     integers = converted_integers(kind, own) if is_own else {}
     if length <= 0:
@@ -463,7 +463,7 @@ def lr_schedule(
             f" schedule follows it; got {warmup}",
             "lr_schedule.warmup",
         )
-    if "steps" in inspect.signature(kind).parameters:
+    if "steps" in signature(kind).parameters:
         bound["steps"] = original or length
     peaks = _peaks(bound["max_lr"], lrs) if name == "one_cycle" and lrs else None
     if (_early_end(name, options, steps, steps_per_epoch) or 0) >= MAX_CHECKED_STEPS:

@@ -86,7 +86,7 @@ def obstacle_between_steps(
     try:
         torch.save(first.state_dict(), file := io.BytesIO())
         resumed.load_state_dict(load_safely(file))
-    except (pickle.PickleError, AttributeError, TypeError):
+    except pickle.PickleError, AttributeError, TypeError:
         return "has other state than tensors, numbers and strings, which a checkpoint cannot hold"
     if not is_plain(take_steps(resumed, resumed_x, gradients[2:])):
         return (

@@ -5,7 +5,6 @@ of an element depends only on that element's history, steps this tensor directly
 which parameter_groups.py passes the shapes of the matrices. Any other optimizer is `NeedsShapes`.
 """
 
-import inspect
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any, Literal
 
@@ -23,6 +22,7 @@ from decentral.training.optim.muon import Muon
 from decentral.training.optim.needs_shapes import NeedsShapes
 from decentral.training.optim.own_optimizer import Inexact, own_class, own_factory
 from decentral.training.optim.without_compiler import without_compiler
+from decentral.utils.signatures import signature
 
 OPTIMIZERS: dict[str, type[torch.optim.Optimizer]] = {
     name.lower(): kind
@@ -70,7 +70,7 @@ def optimizer(name: str, options: dict[str, Any], key: str = "optimizer") -> Mak
     bind(_exclude_schema, {EXCLUDE: excluded(options)}, key)
     if excluded(options) != "none" and "weight_decay" not in (
         *bound,
-        *inspect.signature(kind).parameters,
+        *signature(kind).parameters,
     ):
         raise UserError(f"{name} has no weight_decay; remove this key", f"{key}.{EXCLUDE}")
     if "lr" not in bound:
@@ -103,7 +103,7 @@ def _check_adafactor(kind: type, options: Mapping[str, Any], key: str) -> None:
             f" steps by the size of the parameters; set {key}.name=transformers:Adafactor",
             f"{key}.{min(given)}",
         )
-    has_relative_step = "relative_step" in inspect.signature(kind).parameters
+    has_relative_step = "relative_step" in signature(kind).parameters
     if has_relative_step and options.get("lr") is None and options.get("relative_step", True):
         raise UserError(
             f"must be a number; set it, and {key}.relative_step=false. For the first 10,000 steps,"

@@ -1,6 +1,5 @@
 """Runs a user's learning-rate schedule: a function or class that takes the optimizer."""
 
-import inspect
 import warnings
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -14,6 +13,7 @@ from decentral.config.objects import ObjectName
 from decentral.config.user_code import error_with_line, import_function, retry_with_integers
 from decentral.errors import UserError
 from decentral.training.local_optimizer import SCHEDULED
+from decentral.utils.signatures import signature
 
 KEY = "lr_schedule.name"
 EXAMPLE = "such as lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, ...)"
@@ -31,14 +31,14 @@ def plateau_refusal() -> UserError:
 def own_function(name: str) -> Callable[..., Any]:
     """Return the function that `name` stands for. Raise UserError if it takes no argument."""
     function = name.object if isinstance(name, ObjectName) else import_function(name, KEY)
-    if not callable(function) or not inspect.signature(function).parameters:
+    if not callable(function) or not signature(function).parameters:
         raise UserError(f"must be a function that takes the optimizer, {EXAMPLE}; got {name}", KEY)
     return function
 
 
 def without_own_warmup(name: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return a schedule's `options` without the warm-up, if a user's function takes that itself."""
-    own = inspect.signature(own_function(name)).parameters if ":" in name else ()
+    own = signature(own_function(name)).parameters if ":" in name else ()
     return {k: v for k, v in options.items() if k not in own or k not in ("warmup", "warmup_ratio")}
 
 

@@ -152,5 +152,5 @@ def _read(store: Store, folder: str, max_bytes: int) -> Tensors | None:
     content = store.get(f"{folder}/{FILE}", max_bytes + HEADER_BYTES)
     try:
         return None if content is None else load(content)
-    except (SafetensorError, KeyError, RuntimeError, ValueError):  # KeyError: an unknown dtype
+    except SafetensorError, KeyError, RuntimeError, ValueError:  # KeyError: an unknown dtype
         return None

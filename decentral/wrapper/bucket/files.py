@@ -23,7 +23,7 @@ import json
 import re
 import zlib
 from functools import lru_cache, partial
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from pydantic import ValidationError
@@ -33,7 +33,6 @@ from decentral.records.storage import Damaged
 from decentral.wrapper.bucket.manifests import Closed, Contribution, Heartbeat, Manifest, Saved
 from decentral.wrapper.bucket.store import Store
 
-M = TypeVar("M", bound=Manifest)
 RUN = "run.json"
 UPGRADE = "upgrade.json"  # holds the `Run` in an upgraded bucket of format 1
 MAX_JSON_BYTES = 2**24
@@ -46,7 +45,7 @@ def buffers_file(run: str) -> str:
     return f"{run}/buffers.json"
 
 
-def read(store: Store, name: str, kind: type[M]) -> M | None:
+def read[M: Manifest](store: Store, name: str, kind: type[M]) -> M | None:
     """Read the manifest in file `name`. Return None if it is absent; raise Damaged if invalid."""
     content = store.get(name, MAX_JSON_BYTES)
     try:
@@ -56,7 +55,7 @@ def read(store: Store, name: str, kind: type[M]) -> M | None:
 
 
 @lru_cache(maxsize=16)
-def _parsed(content: bytes, kind: type[M]) -> Any:
+def _parsed[M: Manifest](content: bytes, kind: type[M]) -> Any:
     """Parse and validate the JSON `content` as a manifest of the class `kind`."""
     return kind.model_validate_json(content)
 
@@ -71,7 +70,7 @@ def read_json(store: Store, name: str) -> Any:
     content = store.get(name, MAX_JSON_BYTES)
     try:
         return None if content is None else json.loads(content)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise Damaged(f"{name} is not valid JSON") from None
 
 

@@ -180,7 +180,7 @@ class Fragment:
             return message.view(self.dtype)
         try:
             return Whole(self.plan.wire, self.phi[self.pieces[number]]).decode(message)
-        except (IndexError, RuntimeError):  # the message has an index outside the piece
+        except IndexError, RuntimeError:  # the message has an index outside the piece
             return None
 
     def _gradient(self, number: int) -> Tensor:

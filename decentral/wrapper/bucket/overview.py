@@ -97,7 +97,7 @@ class Overview:
             done, total, unit = head.tokens, run.total_tokens, "tokens"
         return None if total is None else f"{done:,} of {total:,} {unit} ({done / total:.0%})"
 
-    def sites(self) -> list["SiteFigures"]:
+    def sites(self) -> list[SiteFigures]:
         """Return statistics for each site that has contributed or has a heartbeat.
 
         Processes with the same label count as one site.
@@ -169,7 +169,7 @@ class SiteFigures:
         self.loss = mean_loss(contributions)
         self.steps_per_s = steps / seconds if seconds else math.nan
 
-    def state(self, date: float) -> "State":
+    def state(self, date: float) -> State:
         """Return the status of the site at `date`, in seconds since 1970."""
         heartbeat = self.heartbeat
         if heartbeat is None:

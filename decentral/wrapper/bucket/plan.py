@@ -38,7 +38,7 @@ class RoundPlan(NamedTuple):
     decay: float = 1.0
     clips: Clipping | None = None
 
-    def turns(self) -> list["Turn"]:
+    def turns(self) -> list[Turn]:
         """Create a step counter for each model fragment, which determines when it is sent.
 
         The counters start at different values, so that the sends are spread evenly over the period.

@@ -45,7 +45,7 @@ class Work:
     lr: float = 0.0
     seconds: float = 0.0
 
-    def __add__(self, other: "Work") -> "Work":
+    def __add__(self, other: Work) -> Work:
         pairs = zip(vars(self).values(), vars(other).values(), strict=True)
         return Work(*(value + added for value, added in pairs))
 

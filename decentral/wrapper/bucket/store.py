@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import fsspec
 from fsspec.asyn import AsyncFileSystem
@@ -18,7 +18,6 @@ from decentral.errors import UserError
 from decentral.records.storage import SHORT_PAUSES_S, Storage, StorageError, background, retried
 from decentral.utils.files import atomic
 
-T = TypeVar("T")
 MAX_CONCURRENT = 4  # concurrent requests of a site
 CREDENTIALS = re.compile(r"://[^/@]*:[^@]*@|://.*\?")  # a password, or a query with a signature
 ATOMIC = "use Amazon S3, Google Cloud Storage, Azure, or a folder on a file system with hard links"
@@ -53,7 +52,7 @@ class Store(Protocol):
         """Remove a file, or a folder with its content."""
         ...
 
-    def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+    def each[T](self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Run `calls`, up to `MAX_CONCURRENT` at a time, and return their results in order."""
         ...
 
@@ -86,7 +85,7 @@ class RetryingStore:
         """Remove a file or a folder, without retries."""
         self._store.remove(name)
 
-    def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+    def each[T](self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Run `calls` concurrently through the wrapped store, and return their results in order."""
         return self._store.each(calls)
 
@@ -151,7 +150,7 @@ class BucketStore(Storage):
         with self._translating_errors("remove", name):
             self._delete(name)
 
-    def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+    def each[T](self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Run `calls` in threads, `MAX_CONCURRENT` at a time; return their results in order."""
         results: list[T] = []
         for start in range(0, len(calls), MAX_CONCURRENT):

@@ -92,7 +92,7 @@ def unwatch(parameters: Iterable[Tensor]) -> None:
             handle.remove()
 
 
-def _on_gradient(reference: "weakref.ref[BackwardHooks]", _: Tensor) -> None:
+def _on_gradient(reference: weakref.ref[BackwardHooks], _: Tensor) -> None:
     if (hooks := reference()) is not None:
         hooks.notice()
         if compiled_autograd.in_compiled_autograd_region:

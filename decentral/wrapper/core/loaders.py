@@ -58,7 +58,7 @@ class Data(NamedTuple):
     shuffles: bool = False
 
     @classmethod
-    def of(cls, source: Source, caller: str) -> "Data":
+    def of(cls, source: Source, caller: str) -> Data:
         """Validate `source`, a DataLoader or a function from index to batch, and wrap it in `Data`.
 
         Raises:

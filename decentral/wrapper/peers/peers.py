@@ -6,7 +6,7 @@ from concurrent.futures import Future
 from contextlib import contextmanager
 from dataclasses import replace
 from functools import partial
-from typing import Any, ClassVar, TypeVar
+from typing import Any, ClassVar
 
 import numpy as np
 import torch
@@ -37,8 +37,6 @@ from decentral.wrapper.peers.method_state import MethodState
 from decentral.wrapper.peers.pace import StepTimer
 from decentral.wrapper.peers.pruned_weights import PrunedWeights
 from decentral.wrapper.peers.skipped_steps import SkippedSteps, only_averages_models
-
-T = TypeVar("T")
 
 
 class Peers(Strategy):
@@ -550,7 +548,7 @@ class Peers(Strategy):
         of_workers = partial(self.comm.mean, step=self.steps, counted=False)
         return self.replica_groups.mean_of_all(value, of_workers)
 
-    def together(self, purpose: str, exchange: Callable[[], T]) -> T:
+    def together[T](self, purpose: str, exchange: Callable[[], T]) -> T:
         """Run the collective `exchange`, and return its result.
 
         `purpose` is a label with which the workers verify that they all make the same call.

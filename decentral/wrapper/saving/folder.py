@@ -118,7 +118,7 @@ class Unfinished:
             if self.disks.here or (self.disks.store is None and worker == process == 0):
                 self._complete()
             self._wait(self._is_committed)
-        except (WorkersChanged, TimeoutError):
+        except WorkersChanged, TimeoutError:
             raise
         except Exception as error:  # safetensors and torch have errors of their own
             if self._parts.exists():
@@ -260,7 +260,7 @@ def _uncommitted(path: Path) -> set[Path]:
     folders = set(path.glob("parts-*"))
     try:
         return folders - {path / f"parts-{_read(path).get('id')}"}
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return set()
 
 

@@ -28,7 +28,7 @@ from decentral.wrapper.site.weights import SiteWeights
 
 MAX_WAIT_S = 30.0  # for other sites or an unreachable bucket; the site's own transfers do not count
 PAUSE_S = 0.005  # polling interval for the results of the threads
-_departures: "WeakSet[Departure | ShardDeparture]" = WeakSet()
+_departures: WeakSet[Departure | ShardDeparture] = WeakSet()
 
 
 class Departure:
@@ -54,7 +54,7 @@ class Departure:
             return
         if self._machine.open_steps and (own := self._weights.copy()) is not None:
             self._buffers.use_copy()
-            with suppress(RuntimeError):  # Python 3.12 may refuse to start a thread at exit
+            with suppress(RuntimeError):  # Python may refuse to start a thread at exit
                 self._running = background(partial(self._contribute, own))
         if self._running is None:
             self._stop()

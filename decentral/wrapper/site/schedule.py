@@ -62,7 +62,7 @@ class Follower:
     @classmethod
     def of_each_optimizer(
         cls, schedulers: Sequence[Any], groups: list[dict[str, Any]]
-    ) -> list["Follower"]:
+    ) -> list[Follower]:
         """Create one `Follower` for each optimizer that `schedulers` control.
 
         Schedulers of the same optimizer are chained. A plain function applies to the parameter

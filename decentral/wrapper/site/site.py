@@ -205,7 +205,7 @@ class SiteStrategy(Strategy):
     def _check_tokens(self, tokens: float | Tensor) -> int:
         try:
             count = float(tokens)
-        except (TypeError, ValueError, RuntimeError):
+        except TypeError, ValueError, RuntimeError:
             count = math.nan
         if not 0 <= count < 1e15:
             raise UserError(f"must be one number, at least 0; got {tokens!r:.80}", "tokens")

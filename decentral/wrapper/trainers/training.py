@@ -38,7 +38,7 @@ class Arguments(NamedTuple):
     options: Mapping[str, Any]
 
     @classmethod
-    def checked(cls, algorithm: Any, topology: Any, options: Mapping[str, Any]) -> "Arguments":
+    def checked(cls, algorithm: Any, topology: Any, options: Mapping[str, Any]) -> Arguments:
         """Create the `Arguments`. Raise UserError if `options` lets slow workers skip steps."""
         if options.get("pace", "equal") != "equal":
             raise UserError("the trainer's loop cannot skip steps; remove it", "pace")

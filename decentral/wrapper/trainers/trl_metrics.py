@@ -35,7 +35,7 @@ class LocalMetrics:
         replaced.add(trainer, "compute_loss", self._compute_loss)
 
     @classmethod
-    def of(cls, trainer: Any, replaced: Replaced) -> "LocalMetrics | None":
+    def of(cls, trainer: Any, replaced: Replaced) -> LocalMetrics | None:
         """Create an instance for `trainer` if it is an unmodified TRL SFT or DPO trainer.
 
         Otherwise return None, because the loss of other trainers may depend on gathered values.

@@ -27,6 +27,6 @@ def test_each_figure_is_drawn_once_without_code_from_the_folder(tmp_path, monkey
     figure = SimpleNamespace(savefig=save, set_layout_engine=len)
     names = "abcdefghijkl"
     drawn = figure_files._rendered(dict.fromkeys(names, lambda: figure))
-    place = b"here" if dies or sys.version_info < (3, 11) else b"elsewhere"
+    place = b"here" if dies else b"elsewhere"
     assert sorted(drawn, key=min) == [{f"{n}.png": place, f"{n}.svg": place} for n in names]
     assert not (tmp_path / "imported").exists()

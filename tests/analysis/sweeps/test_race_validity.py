@@ -111,7 +111,7 @@ def test_a_stretched_schedule_keeps_its_shape_and_its_final_rate(name, steps):
     options = SCHEDULES[name] | {"warmup": 100}
     written = rates(options, 1000)
     stretched = rates(options | stretch_options(name, options, 1000, steps), steps)
-    assert stretched[-1] == pytest.approx(written[-1], abs=0.011)  # one step of a linear decay
+    assert abs(stretched[-1] - written[-1]) <= 0.011  # one step of a linear decay
     positions = torch.linspace(0, 999, steps).round().long()
     assert (stretched - written[positions]).abs().mean() < 0.002 + 2 / steps
 

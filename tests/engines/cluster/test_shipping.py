@@ -163,3 +163,41 @@ def test_stored_weights_overwrite_others_except_equal_expanded_ones():
     expected, found = weights(), weights()
     StoredTensors(expected).copy_to(found)
     torch.testing.assert_close(found, expected, rtol=0, atol=0)
+
+
+TYPED_SCRIPT = """
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+import torch
+import decentral
+if TYPE_CHECKING:
+    from collections.abc import Sequence
+    from torch import Tensor
+
+@dataclass
+class Scale:
+    factor: Tensor | float
+
+class Line(torch.nn.Linear):
+    scale: Scale | Tensor = Scale(2.0)
+
+    def forward(self, x: Tensor) -> Tensor:
+        return self.scale.factor * super().forward(x)
+
+def loss(output: Tensor, target: Tensor) -> Tensor:
+    return (output - target).square().mean()
+
+def error(output: Tensor, target: Tensor) -> Tensor:
+    return (output - target).abs().mean()
+
+def task(workers: int, seed: int, shape: Sequence[int] | None = None) -> decentral.Task:
+    data = torch.ones(shape), torch.ones(shape)
+    return decentral.Task(Line(1, 1), loss, data, data, metrics={"error": error})
+"""
+
+
+def test_annotations_may_have_names_that_only_type_checkers_know():
+    exec(TYPED_SCRIPT, script := {"__name__": "__main__"})
+    config = CONFIG | {"task": {"name": script["task"], "shape": [64, 1]}}
+    simulated, on_ray = (decentral.run(config, engine=engine) for engine in ("sim", "ray"))
+    assert [*on_ray.metrics.loss] == pytest.approx([*simulated.metrics.loss])

@@ -10,7 +10,6 @@ from decentral.config.reading import load
 from decentral.engines.experiment import build
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.module_gradient import ModuleGradient
-from decentral.training.model.shared_weights import SHOWS_SAVED_TENSORS
 
 LR = 0.3
 
@@ -131,7 +130,7 @@ def test_steps_during_the_backward_pass_equal_a_plain_loop(use, mean_over, said)
     torch.testing.assert_close(model.x, expected, rtol=1e-12, atol=1e-14)
     assert was_early[0]
     sharing = [each.untyped_storage().data_ptr() == model.x.data_ptr() for each in net.parameters()]
-    assert sum(sharing) == (USES[use][1] if SHOWS_SAVED_TENSORS else 0)
+    assert sum(sharing) == USES[use][1]
     assert sum("second copy" in line for line in said) == (not any(sharing))
 
 

@@ -82,12 +82,11 @@ def test_stacked_matrices_take_the_steps_of_each(shape, nesterov, adjust):
         np.testing.assert_allclose(x[i, j], expected, rtol=1e-11, atol=1e-12)
 
 
-@pytest.mark.skipif(not hasattr(torch.optim, "Muon"), reason="this torch has no Muon")
 @SHAPES
 @OPTIONS
 def test_steps_are_those_of_torch(monkeypatch, shape, nesterov, adjust):
     """torch orthogonalizes in bfloat16. Here it stays in float64, so that the steps are equal."""
-    monkeypatch.setattr(torch.Tensor, "bfloat16", torch.Tensor.clone)
+    monkeypatch.setattr(torch, "bfloat16", torch.float64)
     start, gradients = array(1, 1, *shape), array(4, 1, 1, *shape, seed=1)
     options: dict[str, Any] = {"nesterov": nesterov, "adjust_lr_fn": adjust}
     ours = stacked_steps(start, gradients, **options)

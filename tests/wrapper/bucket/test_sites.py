@@ -215,7 +215,10 @@ def test_what_sites_cannot_do_is_refused(tmp_path):
 
 
 @pytest.mark.usefixtures("alone")
-def test_a_site_that_starts_again_keeps_its_optimizer_and_takes_the_model_of_all(tmp_path):
+@pytest.mark.parametrize("keeps_dtypes", [False, True])
+def test_a_site_that_starts_again_keeps_its_optimizer_and_takes_the_model_of_all(
+    tmp_path, keeps_dtypes
+):
     model = nn.Linear(2, 1)
     optimizer = joined(tmp_path, model, torch.optim.Adam)
     take_step(model, optimizer)
@@ -223,7 +226,8 @@ def test_a_site_that_starts_again_keeps_its_optimizer_and_takes_the_model_of_all
     optimizer.average()  # which contributes this step
     again = nn.Linear(2, 1)
     own = torch.optim.Adam(again.parameters(), lr=0.1)
-    own.load_state_dict(optimizer.state_dict())
+    with torch.optim.preserve_state_dtype_on_load(keeps_dtypes):
+        own.load_state_dict(optimizer.state_dict())
     resumed = joined(tmp_path, again, lambda *_, lr: own)
     resumed.close()
     assert resumed.steps == 1
@@ -238,7 +242,8 @@ def test_a_site_says_that_it_does_not_take_an_outer_momentum(tmp_path, caplog):
     worker = decentral.wrap(model, torch.optim.Adam(model.parameters()), "diloco", period=1)
     take_step(model, worker)
     own = torch.optim.Adam(model.parameters())
-    own.load_state_dict(worker.state_dict())
+    with torch.optim.preserve_state_dtype_on_load(False):
+        own.load_state_dict(worker.state_dict())
     joined(tmp_path / "second", model, lambda *_, lr: own).close()
     assert "not what a method has stored in it" in caplog.text
     assert own.state[model.weight].keys() == {"step", "exp_avg", "exp_avg_sq"}

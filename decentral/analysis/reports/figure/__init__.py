@@ -41,6 +41,7 @@ from decentral.errors import UserError
 from decentral.utils.files import atomic
 from decentral.utils.imports import install_command
 from decentral.utils.messages import sent_to
+from decentral.utils.signatures import signature
 from decentral.utils.units import without_folders
 
 try:
@@ -81,7 +82,7 @@ def write(directories: Sequence[str | Path], out: Path, **options: Any) -> None:
     out = expand_home(out)
     suffix = out.suffix.removeprefix(".").lower()
     if suffix in TABLES:
-        defaults = {name: p.default for name, p in inspect.signature(figure).parameters.items()}
+        defaults = {name: p.default for name, p in signature(figure).parameters.items()}
         content = TABLES[suffix]([table(directories, defaults, **options)])
     elif suffix in FORMATS:
         content = figure(directories, **options)

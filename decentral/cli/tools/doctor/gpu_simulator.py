@@ -119,7 +119,7 @@ def _compare(body: str, cuda_graph: bool) -> Comparison:
     return Comparison(float(torch.tensor(differences).max()), replay.called)  # keeps a NaN
 
 
-def _simulate(body: str, **sim: object) -> "decentral.Result":
+def _simulate(body: str, **sim: object) -> decentral.Result:
     keys = {"task": CONFIG["task"] | {"body": body}, "sim": sim}
     return decentral.run(CONFIG | keys, watcher=Watcher())
 

@@ -9,7 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from functools import partial
-from typing import Any, Literal, NamedTuple, TypeVar
+from typing import Any, Literal, NamedTuple
 
 import ray
 import torch
@@ -64,7 +64,6 @@ TWO_PROCESSES = {"ray.processes_per_worker": 2, "ray.fsdp": False}
 TWO_GPUS = TWO_PROCESSES | {"ray.gpus_per_worker": 2}
 ADDRESS = r"\b\d{1,3}(\.\d{1,3}){3}\b|(?<![\w:])([0-9a-f]{0,4}:){2,7}[0-9a-f]{1,4}\b"
 
-T = TypeVar("T")
 Status = Literal["passed", "failed", "not shown"]
 Outcome = tuple[Status, str]
 
@@ -136,7 +135,7 @@ class GpuChecks:
             details = redact(details, hosts)
         return Row(name, status, details, round(time.monotonic() - began))
 
-    def _train(self, keys: dict[str, Any], **options: Any) -> "decentral.Result":
+    def _train(self, keys: dict[str, Any], **options: Any) -> decentral.Result:
         return decentral.run(load(self._config, keys), watcher=Watcher(), **options)
 
     def _compare(self, keys: dict[str, Any], tolerance: float) -> Outcome:
@@ -194,7 +193,7 @@ class GpuChecks:
             return "not shown", f"{details}; the resume needs a folder that all machines share"
         return "passed", details
 
-    def _timed_run(self, keys: dict[str, Any], **options: Any) -> "decentral.Result":
+    def _timed_run(self, keys: dict[str, Any], **options: Any) -> decentral.Result:
         """Train the larger model whose steps are timed."""
         width, batch_size = TIMED_SIZE[any(self._gpus)]
         size = {"task.width": width, "task.batch_size": batch_size, "dtype": "float32"}
@@ -233,7 +232,7 @@ class GpuChecks:
         timed = partial(ddp_step_seconds, width=width, batch_size=batch_size, fp16=fp16)
         return self._call_on_worker(self._config.workers, timed)
 
-    def _call_on_worker(self, processes: int, function: Callable[[ProcessActor], T]) -> T:
+    def _call_on_worker[T](self, processes: int, function: Callable[[ProcessActor], T]) -> T:
         """Call `function` in all `processes` of a new worker, and return the first one's result."""
         config = self._config
         needs = Needs(
@@ -253,7 +252,7 @@ class GpuChecks:
         return handle.answers[0]
 
 
-def _step_seconds(result: "decentral.Result") -> float:
+def _step_seconds(result: decentral.Result) -> float:
     """Return the mean seconds of a run's steps after its first record."""
     first, last = result.metrics.iloc[0], result.metrics.iloc[-1]
     return (last["time_s"] - first["time_s"]) / (last["step"] - first["step"])

@@ -67,7 +67,7 @@ class Candidate:
     ddp_overlap: bool = False
     ddp_recipe: bool = False
 
-    def tuned(self, steps: float | None, workers: int) -> "Candidate":
+    def tuned(self, steps: float | None, workers: int) -> Candidate:
         """Return a copy whose outer optimizer suits the training's length and number of workers.
 
         Methods other than diloco are returned unchanged.

@@ -48,7 +48,7 @@ class Cluster:
         return {**self.network, **({"file": self.file} if self.file is not None else {})}
 
     @classmethod
-    def build(cls, options: ClusterOptions, size: int = 0) -> "Cluster":
+    def build(cls, options: ClusterOptions, size: int = 0) -> Cluster:
         """Build the cluster that `options` describe, for a model of `size` bytes.
 
         A measured all-reduce of t seconds and a measured exchange of e seconds give the bandwidths.

@@ -12,7 +12,7 @@ from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from statistics import mean, stdev
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from decentral.analysis.sweeps.job import Job, run_jobs
 from decentral.analysis.sweeps.observer import Observer
@@ -32,7 +32,6 @@ FIRST_SHARE = 1 / 16  # the first budget lets the fastest candidate run this sha
 MIN_ARMS = 4  # keep at least this many arms until one reaches the target
 MAX_FINALISTS = 4  # arms that are repeated with more seeds
 MAX_TIME_RATIO = 1.5  # a finalist needs at most this multiple of the best time
-A = TypeVar("A", bound=Hashable)
 
 
 class Target(NamedTuple):
@@ -42,7 +41,7 @@ class Target(NamedTuple):
     value: float
 
     @classmethod
-    def parse(cls, text: str) -> "Target":
+    def parse(cls, text: str) -> Target:
         """Parse `accuracy=0.95` or `loss=0.2`, and raise UserError for anything else."""
         metric, _, number = text.partition("=")
         try:
@@ -140,10 +139,13 @@ class Found(NamedTuple):
         return 1, -len(self.reached_s), math.inf if self.shortfall is None else self.shortfall
 
 
-Advance = Callable[[Sequence[A], float], list[ArmProgress]]  # runs arms up to a simulated time
+# Runs arms up to a simulated time.
+type Advance[A] = Callable[[Sequence[A], float], list[ArmProgress]]
 
 
-def race(arms: Sequence[A], advance: Advance[A], budget_s: float) -> dict[A, ArmProgress]:
+def race[A: Hashable](
+    arms: Sequence[A], advance: Advance[A], budget_s: float
+) -> dict[A, ArmProgress]:
     """Run successive halving over `arms` until one reaches the target or all have ended.
 
     After each round, the better half of the arms, but at least MIN_ARMS, continue with twice the

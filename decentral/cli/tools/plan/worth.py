@@ -13,11 +13,9 @@ use this model. It is fitted to small models: see benchmarks/methods/README.md.
 
 import math
 from collections.abc import Mapping
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from decentral.cli.tools.plan.candidates import GOSSIP_PERIOD, Candidate
-
-T = TypeVar("T")
 
 TIME_TOLERANCE = 0.1  # times that differ by at most this fraction count as equal
 # The method whose updates are closest to DDP's is preferred if it is slower by at most this
@@ -37,7 +35,7 @@ class Range(NamedTuple):
         """The geometric mean of the two ends."""
         return math.sqrt(self.low * self.high)
 
-    def times(self, factor: float) -> "Range":
+    def times(self, factor: float) -> Range:
         """Multiply both ends by `factor`."""
         return Range(self.low * factor, self.high * factor)
 
@@ -129,7 +127,7 @@ def worth(of_ddp: float, share: Range, typical_drift: float) -> Range:
     )
 
 
-def mildest(seconds: Mapping[T, float], tolerance: float = MAX_SLOWDOWN) -> T:
+def mildest[T](seconds: Mapping[T, float], tolerance: float = MAX_SLOWDOWN) -> T:
     """Return the first key whose time exceeds the shortest by at most the fraction `tolerance`."""
     limit = (1 + tolerance) * min(seconds.values())
     return next(key for key, value in seconds.items() if value <= limit)

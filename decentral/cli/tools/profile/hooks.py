@@ -48,7 +48,7 @@ class Hooks:
         averages: The number of DDP's gradient averages, including those of the current step.
     """
 
-    def __init__(self, begin_step: Callable[["Hooks"], bool]):
+    def __init__(self, begin_step: Callable[[Hooks], bool]):
         self.ddp: DistributedDataParallel | None = None
         self.optimizers: list[Optimizer] = []
         self.has_scaler = False

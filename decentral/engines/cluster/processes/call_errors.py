@@ -162,7 +162,7 @@ def missing_module(error: BaseException | None) -> str | None:
 def _has_module(name: str) -> bool:
     try:
         return importlib.util.find_spec(name) is not None
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return False
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Collection, Iterable
 
 import ray
-from ray._private import state, worker
+from ray._private import worker
 from ray.exceptions import RayError
 
 from decentral.utils.messages import say, warn_once
@@ -51,12 +51,10 @@ class Drains:
 
 
 def _draining_ids() -> Iterable[str]:
-    """Ask Ray for the ids of its draining nodes. Only private functions know them."""
+    """Ask Ray for the ids of its draining nodes. Only a private function knows them."""
     client = getattr(worker.global_worker, "gcs_client", None)
     if request := getattr(client, "get_draining_nodes", None):
         return request(timeout=CHECK_S)
-    if request := getattr(state.state, "get_draining_nodes", None):  # as in Ray 2.52
-        return request()
     warn_once(
         f"Ray {ray.__version__} has no get_draining_nodes, so the run cannot save before a node"
         " shuts down; upgrade decentral"

@@ -171,7 +171,7 @@ def _serve(listener: socket.socket) -> tuple[dict[str, Any], list[int]]:
                 if len(os.listdir("/proc/self/task")) == 1 and os.fork() == 0:
                     _confirm(connection, request["group"])
                     return request, files
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 pass  # the launcher gets no answer, and becomes the worker itself
             for file in files:
                 os.close(file)

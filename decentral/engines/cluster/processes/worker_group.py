@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from ray.exceptions import RayError
 
@@ -33,12 +33,6 @@ from decentral.network.rendezvous.rendezvous_server import RendezvousResult, Ren
 from decentral.records.failures import Failure
 from decentral.utils.messages import receiver, say, warn
 from decentral.utils.wall_clock import REAL_TIME, WallClock
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeVarTuple, Unpack  # typing has them from Python 3.11
-
-    Ts = TypeVarTuple("Ts")  # the arguments of a remote call
-T = TypeVar("T")
 
 POLL_S = 0.02  # polling interval for answers and messages
 GRACE_S = 3.0  # delay before an error is handled: another process of the worker may have died
@@ -320,11 +314,11 @@ class WorkerGroup:
             if not self.server.is_requested and all(handle.has_state for handle in handles):
                 return
 
-    def ask(
+    def ask[*Ts, T](
         self,
         workers: Iterable[int],
-        function: "Callable[[ProcessActor, Unpack[Ts]], T]",
-        *arguments: "Unpack[Ts]",
+        function: Callable[[ProcessActor, *Ts], T],
+        *arguments: *Ts,
         phase: str = "the run",
         on_poll: Callable[[], None] = lambda: None,
         keeps_state: bool = False,

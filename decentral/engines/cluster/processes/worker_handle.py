@@ -2,17 +2,12 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import CallError, converting_ray_errors
 from decentral.errors import StepError
 from decentral.network.rendezvous.rendezvous_server import Participant
-
-if TYPE_CHECKING:
-    from typing_extensions import TypeVarTuple, Unpack  # typing has them from Python 3.11
-
-    Ts = TypeVarTuple("Ts")  # the arguments of a remote call
 
 
 @dataclass
@@ -41,9 +36,7 @@ class WorkerHandle(Participant):
     is_spread: bool = False
     joined_at: float | None = None
 
-    def call(
-        self, function: "Callable[[ProcessActor, Unpack[Ts]], Any]", *arguments: "Unpack[Ts]"
-    ) -> None:
+    def call[*Ts](self, function: Callable[[ProcessActor, *Ts], Any], *arguments: *Ts) -> None:
         """Start `function(process, *arguments)` on each process, without waiting for it."""
         self.answers = {}
         self.is_idle = False

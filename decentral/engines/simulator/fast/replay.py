@@ -8,7 +8,7 @@ times as long as usual, since its code has been evicted from the processor's cac
 from collections import defaultdict
 from collections.abc import Callable
 from functools import cache, partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from torch import _VF, Tensor, UntypedStorage
@@ -19,7 +19,7 @@ from decentral.engines.simulator.fast.recording import Memory, Operation, Record
 from decentral.training.model.flat_model import Tensors
 
 aten = torch.ops.aten
-Call: TypeAlias = Callable[[], object]
+type Call = Callable[[], object]
 
 # Operations for which torch has no `out=` overload, or only one that copies the result.
 WITH_OUT: dict[OpOverload, Callable[..., Call]] = {

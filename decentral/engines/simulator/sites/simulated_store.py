@@ -2,11 +2,9 @@
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from decentral.wrapper.bucket.store import MAX_CONCURRENT
 
-T = TypeVar("T")
 Folders = dict[str, dict[str, bytes | None]]
 """The entries of each folder: the content of a file, or None for a subfolder."""
 
@@ -61,7 +59,7 @@ class SimulatedStore:
         self._count("remove", 0)
         remove(self.folders, name)
 
-    def each(self, calls: Sequence[Callable[[], T]]) -> list[T]:
+    def each[T](self, calls: Sequence[Callable[[], T]]) -> list[T]:
         """Run `calls` in order and return their results, but simulate concurrent requests.
 
         In simulated time, the requests share the bandwidth and their latencies overlap.

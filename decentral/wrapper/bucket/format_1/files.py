@@ -55,7 +55,7 @@ class Contribution(NamedTuple):
         return f"{self.site}_{self.steps}_{self.tokens}_{self.loss:.4f}_{self.size}"
 
     @classmethod
-    def named(cls, name: object) -> "Contribution | None":
+    def named(cls, name: object) -> Contribution | None:
         """Parse a file name. Return None if it is not the name of a contribution."""
         match = CONTRIBUTION.fullmatch(name) if isinstance(name, str) else None
         if match is None or int(match[2]) == 0:

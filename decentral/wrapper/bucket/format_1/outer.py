@@ -81,5 +81,5 @@ class OuterModel:
             return message.view(self.phi.dtype)
         try:
             return Whole(self._plan.wire, self.phi).decode(message)
-        except (IndexError, RuntimeError):  # the message has an index outside the fragment
+        except IndexError, RuntimeError:  # the message has an index outside the fragment
             return None
