@@ -352,7 +352,7 @@ def test_the_optimum_is_that_of_scikit_learn_also_with_features_of_very_differen
     task = table(2, 0, sklearn="breast_cancer", model={"name": "logistic", "bias": False}, l2=0.01)
     x, y = task.train.tensors
     theirs = LogisticRegression(
-        alpha=0.01, fit_intercept=False, solver="newton-cholesky", tol=1e-12
+        alpha=0.01 * len(x), fit_intercept=False, solver="newton-cholesky", tol=1e-12
     ).fit(x.numpy(), y.numpy())
     np.testing.assert_allclose(task.solve(x, y), theirs.coef_[0], atol=1e-7)
 

@@ -12,8 +12,7 @@ from decentral.training.model.flat_model import FlatModel
 # the size of the largest saved tensor. A larger pass would hardly be cheaper per worker, and would
 # no longer fit the processor's caches. The limits are constants instead of being measured at the
 # start of a run, because the grouping of workers affects dropout and rounding: two runs with the
-# same seed would differ. benchmarks/simulator/simulator_rate.py compares with half and twice the
-# workers.
+# same seed would differ.
 PASS_BYTES = {"cpu": 2**27, "cuda": 2**33}
 # A GPU's limit is lower if it has little free memory. The peak of a pass may be 2.7 times the saved
 # bytes, and the optimizer's state is allocated later.
@@ -31,7 +30,7 @@ THREAD_BYTES = 2**22
 # one pass of 64 workers takes a third of the time of four passes of 16
 # (benchmarks/simulator/gpu_rate.py). On a CPU, smaller passes run in parallel, which balances the
 # threads even if a core is busy.
-CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 16, "cuda": 64}
+CHUNK_WORKERS_WITH_CONVOLUTIONS = {"cpu": 8, "cuda": 64}
 # If fewer workers with convolutions fit into a pass on a CPU, the grouped convolution costs more
 # than stacking saves: ResNet-20 with batches of 16 is a quarter faster one worker at a time.
 MIN_STACKED_WITH_CONVOLUTIONS = 4

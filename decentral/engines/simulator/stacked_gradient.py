@@ -140,6 +140,7 @@ class StackedGradient:
         self._unused_by_recorded: Sequence[int] = ()  # a replay does not report them
         self._lock = threading.Lock()  # of `reduction`, for parallel passes
         self._check_next_pass = False
+        self._seeds: dict[int, int] = {}  # of the current pass by row, if workers have own draws
         self.modules = modules
         self.chunk = 1  # workers per pass
         self._untrained = untrained_tensors(model.module, task.loss_for(model.module))
@@ -160,7 +161,7 @@ class StackedGradient:
                 self._use_modules(obstacle)
             elif self.scaling is not None:
                 self._use_modules(Obstacle("float16 needs a loss scale for each worker", False))
-            elif (self._is_collated or model.kept_activations) and not self._gains(chunk()):
+            elif not self._gains(chunk()):
                 model.pass_bytes = 0  # the modules then get all threads
                 reason = "stacking would not make this model faster"
                 self._use_modules(Obstacle(reason, has_state=bool(model.kept_activations)))
@@ -181,15 +182,18 @@ class StackedGradient:
         # A user's code between the passes could change what a user's model reads.
         may_record &= not (task.hooks or has_own_step) and in_memory(task.train)
         is_small = self.chunk * model.pass_bytes <= MAX_REPLAYED_BYTES
-        if self.chunk > 1 and (records or (may_record and is_small)):
+        if self.chunk > 1 and (records or (may_record and is_small)) and not model.has_own_draws:
             self._recorded = RecordedPasses(code_of(task, model.module))
 
     def _gains(self, chunk: int) -> bool:
-        """Return whether stacking speeds up a model with collated batches or kept activations.
+        """Return whether passes of `chunk` workers are faster than a module for each worker.
 
-        Convolutions on a CPU gain only through `ParallelPasses`, which supports neither.
+        Convolutions on a CPU gain only through `ParallelPasses`, which supports neither collated
+        batches nor kept activations.
         """
-        return chunk > 1 and not (self._convolves and self._model.device == "cpu")
+        if self._is_collated or self._model.kept_activations:
+            return chunk > 1 and not (self._convolves and self._model.device == "cpu")
+        return chunk > 1 or not self._model.recurrent
 
     @contextmanager
     def segment(self) -> Iterator[None]:
@@ -527,6 +531,10 @@ class StackedGradient:
         self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
     ) -> Tensor:
         """Compute `batch` on the module that all workers share, and return the losses."""
+        if self._model.has_own_draws:
+            workers = rows or range(len(self.parameters))
+            micros = [micro] * len(workers) if isinstance(micro, int) else micro
+            self._seeds = {r: self.sampler.seed(m, r) for m, r in zip(micros, workers, strict=True)}
         first = micro if isinstance(micro, int) else max(micro)
         has_groups = self.sampler.is_uneven or self._is_collated  # each needs its own seed
         row = rows[0] if rows is not None and has_groups else 0
@@ -586,14 +594,16 @@ class StackedGradient:
         if isinstance(workers, int):
             where, others = slice(workers, workers + self.chunk), batch
             fixed = self._fixed_of(where, mode)
+            workers = range(workers, workers + len(batch[0]))
         else:
             where, others = workers, (*_rows(self._models, workers), *batch)
             fixed = NOTHING_FIXED
         unused, parts = self._unused_by_recorded, {}
+        seeds = [self._seeds[row] for row in workers] if self._seeds else ()
 
         def compute(*tensors: Tensor) -> Tensors:
             nonlocal unused, parts
-            results, unused, parts = self._compute(model, mode != "none", *tensors)
+            results, unused, parts = self._compute(model, mode != "none", seeds, tensors)
             return results
 
         if self._recorded is None or mode == "none":
@@ -663,7 +673,9 @@ class StackedGradient:
             self._fixed[key] = Fixed(_rows(self._models, where), places)
         return self._fixed[key]
 
-    def _compute(self, model: FlatModel, differentiates: bool, *tensors: Tensor) -> PassResults:
+    def _compute(
+        self, model: FlatModel, differentiates: bool, seeds: Sequence[int], tensors: Tensors
+    ) -> PassResults:
         """Run one pass on `tensors`, which are `(*parameters, *buffers, *batch)`.
 
         The results include gradients only if `differentiates`.
@@ -671,7 +683,7 @@ class StackedGradient:
         models, batch = tensors[: len(self._models)], tensors[len(self._models) :]
         vmaps = len(batch[0]) > 1 if self._is_collated else self.chunk > 1
         with self._kept.removing():
-            return self._stacked(model, models, self._samples(batch), vmaps, differentiates)
+            return self._stacked(model, models, self._samples(batch), vmaps, differentiates, seeds)
 
     def _batch(
         self, micro: int | Sequence[int], rows: Sequence[int] | None = None

@@ -3,7 +3,7 @@
 import math
 import warnings
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Literal
@@ -15,6 +15,7 @@ from torch.func import vmap
 from torch.nn.attention import SDPBackend, sdpa_kernel
 
 from decentral.engines.simulator.collated_batches import stacked_tensors, with_tensors
+from decentral.engines.simulator.fast.own_draws import OwnDraws
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
 from decentral.tasks import Task
 from decentral.tasks.batches.collation import Batch
@@ -53,7 +54,7 @@ class StackedPass:
         buffers: The names of both kinds of buffers.
         autocast: The autocast dtype for passes without vmap, or None.
         least_target: A lower bound of the targets; see `StackedLayers`.
-        randomness: Whether workers draw "different" or the "same" random numbers.
+        randomness: Whether vmap draws "different" or the "same" random numbers for the workers.
         counts_targets: Whether a loss is the pair (loss, number of targets), float64 [2].
     """
 
@@ -61,19 +62,26 @@ class StackedPass:
     buffers: tuple[str, ...]
     autocast: str | None = None
     least_target: float = -math.inf
-    randomness: Literal["different", "same"] = "different"
+    randomness: Literal["different", "same", "error"] = "different"
     counts_targets: bool = False
 
     def __call__(
-        self, model: FlatModel, models: Tensors, batch: Tensors, vmaps: bool, differentiates: bool
+        self,
+        model: FlatModel,
+        models: Tensors,
+        batch: Tensors,
+        vmaps: bool,
+        differentiates: bool,
+        seeds: Sequence[int] = (),
     ) -> PassResults:
         """Run a forward pass, and optionally a backward pass, for several workers at once.
 
         `models` is `(*parameters, *buffers)`. All tensors are stacked over the workers. Without
-        `vmaps`, there must be a single worker.
+        `vmaps`, there must be a single worker. With their `seeds`, the workers have `OwnDraws`.
         """
         parameters, buffers = self._split_by_name(model, models, differentiates)
-        with torch.set_grad_enabled(differentiates):
+        draws = OwnDraws(seeds, vmaps) if seeds else nullcontext()
+        with torch.set_grad_enabled(differentiates), draws:
             losses = self.vmapped if vmaps else self._single
             loss, parts, assigned = losses(model, parameters, buffers, batch)
             total = (loss[:, 0] if self.counts_targets else loss).sum()

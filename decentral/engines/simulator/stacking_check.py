@@ -4,6 +4,7 @@ vmap and functional_call silently differ from a plain loop for some models. No l
 is complete, so the first gradient of two workers is computed both ways.
 """
 
+import copy
 import logging
 import random
 from collections.abc import Callable, Container, Sequence
@@ -20,11 +21,14 @@ from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import CheckpointError
 
 from decentral.engines.simulator.collated_batches import unstackable_part
+from decentral.engines.simulator.fast.own_draws import DRAW_LIKE, DROPOUTS
+from decentral.engines.simulator.fast.recurrent_layers import gains_from_stacking
 from decentral.engines.simulator.kept_activations import (
     KeptActivations,
     new_activations,
     replace_with_nan,
 )
+from decentral.engines.simulator.pass_sizes import has_convolutions
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.errors import first_line
 from decentral.tasks import Task
@@ -48,18 +52,11 @@ TOLERANCE_FLOAT64, TOLERANCE = 1e-10, 1e-4
 # A true gradient may be zero, so this share of the largest gradient norm is added to each norm.
 FLOOR = 1e-2
 
-DROPOUTS = (
-    *(getattr(functional, f"dropout{kind}") for kind in ("", "1d", "2d", "3d")),
-    functional.alpha_dropout,
-    functional.feature_alpha_dropout,
-    torch.dropout,
-)
 # The position of `dropout_p` among the arguments of each attention function.
 ATTENTIONS = {
     functional.scaled_dot_product_attention: 4,
     functional.multi_head_attention_forward: 10,
 }
-DRAW_LIKE = (torch.rand_like, torch.randn_like, torch.randint_like)
 
 
 class Obstacle(NamedTuple):
@@ -119,7 +116,7 @@ def find_obstacle(
     """Return why the workers cannot be computed together with vmap, or None if they can.
 
     The stacked pass is compared with an ordinary pass per worker. As a side effect, the measured
-    memory of a pass and the names of its kept activations are stored in `model`.
+    memory of a pass, the names of its kept activations and `has_own_draws` are stored in `model`.
 
     `batch` is the first batch of two workers, or of the only worker. `chunk` returns the number of
     workers per pass, once the memory is measured.
@@ -136,10 +133,9 @@ def find_obstacle(
             # `_SameDraws` does not reach the forward pass that a backward pass repeats.
             obstacle = trial.plain(nullcontext)[1] or Obstacle("the model checkpoints activations")
         else:
-            # In their own modules, these workers draw the same numbers as on Ray.
-            if not obstacle and (trial.kept or isinstance(batch[0], list)) and trial.draws():
-                obstacle = Obstacle("a pass draws random numbers", has_state=bool(trial.kept))
-            obstacle = obstacle or _compare(model, trial, expected, chunk)
+            obstacle = (
+                obstacle or _unsupported(model) or _choose_draws(model, trial, expected, chunk)
+            )
     if obstacle and trial.kept and not obstacle.has_state:  # a pass may have read the last one's
         return _changing(trial.kept[0])
     model.kept_activations = () if obstacle else trial.kept
@@ -152,6 +148,38 @@ def obstacle_from_error(error: Exception) -> Obstacle:
     return Obstacle("the model or the loss uses an operation that cannot be stacked")
 
 
+def _unsupported(model: FlatModel) -> Obstacle | None:
+    """Return a part of `model` that rules out stacking without a trial, or None."""
+    if hooked := [name for name, p in model.module.named_parameters() if any(hooks_of(p))]:
+        return Obstacle(f"the parameter {hooked[0]} has a hook")
+    if model.base_dtype is not None:
+        return Obstacle(f"the frozen parameters are {model.base_dtype}")
+    for name in model.recurrent:
+        if not gains_from_stacking(layer := model.module.get_submodule(name), model.device):
+            return Obstacle(f"stacking would not make its {type(layer).__name__} faster")
+    return None
+
+
+def _choose_draws(
+    model: FlatModel, trial: _Trial, expected: Tensors, chunk: Callable[[], int]
+) -> Obstacle | None:
+    """Compare stacked and plain passes, with `OwnDraws` if the model needs or gains from them.
+
+    Workers with kept activations, collated batches or recurrent layers always draw the same numbers
+    as on Ray, if need be in their own modules. Convolutions need own draws for parallel passes.
+    """
+    needs_own = bool(trial.kept or trial.is_collated or model.recurrent)
+    is_cpu = model.device == "cpu"
+    if (needs_own or (is_cpu and has_convolutions(model))) and trial.draws():
+        own = trial.with_own_draws()
+        model.has_own_draws = is_cpu and not _compare(model, own, own.plain()[0], chunk)
+        if model.has_own_draws:
+            return None
+        if needs_own:
+            return Obstacle("a pass draws random numbers", has_state=bool(trial.kept))
+    return _compare(model, trial, expected, chunk)
+
+
 def _compare(
     model: FlatModel, trial: _Trial, expected: Tensors, chunk: Callable[[], int]
 ) -> Obstacle | None:
@@ -159,10 +187,6 @@ def _compare(
 
     `expected` holds the results of ordinary passes. See `find_obstacle` for `model` and `chunk`.
     """
-    if hooked := [name for name, p in model.module.named_parameters() if any(hooks_of(p))]:
-        return Obstacle(f"the parameter {hooked[0]} has a hook")
-    if model.base_dtype is not None:
-        return Obstacle(f"the frozen parameters are {model.base_dtype}")
     tolerance = TOLERANCE_FLOAT64 if model.dtype == torch.float64 else TOLERANCE
     try:
         trial.measure(model)
@@ -194,6 +218,8 @@ class _Trial:
 
     def __init__(self, model: FlatModel, stacked: StackedPass, batch: Tensors):
         self.model, self._stacked, self._batch = model, stacked, model.cast(batch)
+        self.is_collated = isinstance(batch[0], list)
+        self._has_own_draws = False
         self.kept: list[str] = []  # the attributes in which `plain` has found activations
         workers = len(batch[0])
         rng = torch.Generator(model.device).manual_seed(SEED)
@@ -212,12 +238,22 @@ class _Trial:
     def in_float64(self) -> _Trial:
         """Return a copy of this trial that computes in float64, without autocast."""
         model = FlatModel(copy_module(self.model.module), torch.float64, self.model.device)
-        return _Trial(model, replace(self._stacked, autocast=None), self._batch)
+        trial = _Trial(model, replace(self._stacked, autocast=None), self._batch)
+        return trial.with_own_draws() if self._has_own_draws else trial
+
+    def with_own_draws(self) -> _Trial:
+        """Return a copy of this trial in which stacked workers must draw what plain modules do."""
+        trial = copy.copy(self)
+        trial._has_own_draws = True
+        return trial
+
+    def _draws(self) -> AbstractContextManager[Any]:
+        return nullcontext() if self._has_own_draws else _SameDraws()
 
     def plain(self, draws: Callable[[], Any] | None = None) -> tuple[Tensors, Obstacle | None]:
         """Compute reference results with an ordinary forward and backward pass per worker.
 
-        Each pass runs in the context `draws()`, by default `_SameDraws`.
+        Each pass runs in the context `draws()`, by default that of this trial.
 
         Returns:
             The tensors of `_flat`, and None. If a pass has a side effect that rules out
@@ -235,7 +271,7 @@ class _Trial:
         for worker in range(workers):
             models, batch = self._copy_inputs(slice(worker, worker + 1))
             try:
-                with (draws or _SameDraws)():
+                with (draws or self._draws)():
                     results.append(self._flat(module.of_row(models, batch, SEED, True)))
             except Exception:
                 if not counts:
@@ -287,11 +323,12 @@ class _Trial:
         """
         workers = len(self._batch[0])
         results = []
-        stacked = replace(self._stacked, randomness="same")
+        stacked = replace(self._stacked, randomness="error" if self._has_own_draws else "same")
         for rows in [slice(workers)] if vmaps else [slice(i, i + 1) for i in range(workers)]:
             seed_generators(SEED, self.model.device)
-            with _SameDraws(), self._removing_activations():
-                found = stacked(self.model, *self._copy_inputs(rows), vmaps, True)
+            seeds = [SEED] * workers if self._has_own_draws else []
+            with self._draws(), self._removing_activations():
+                found = stacked(self.model, *self._copy_inputs(rows), vmaps, True, seeds[rows])
             results.append(self._flat(found))
         return tuple(map(torch.cat, zip(*results, strict=True)))
 

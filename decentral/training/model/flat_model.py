@@ -85,6 +85,7 @@ class FlatModel:
         shard: The layout of `x`, which differs only if the worker has several processes.
         buffers: The layout of the float buffers.
         not_persistent: The names of the float buffers with `persistent=False`.
+        recurrent: The names of the recurrent layers, such as an LSTM.
         caller: A wrapper module through which `functional_call` runs any function of the module.
         base_dtype: The dtype of a frozen base that stays in the precision of `autocast`, or None.
         has_collective_passes: Whether all processes of a worker take part in a forward pass.
@@ -114,7 +115,9 @@ class FlatModel:
         self.device = device
         self.takes_vmap: bool | None = None  # None until stacking_check.py has tested vmap
         self.kept_activations: Sequence[str] = ()  # the attributes that stacking_check.py found
-        self.evaluates_stacked = True  # whether vmap also supports the task's metrics
+        self.has_own_draws = False  # whether stacked workers draw their random numbers one by one
+        self.recurrent = [n for n, m in self.module.named_modules() if isinstance(m, nn.RNNBase)]
+        self.evaluates_stacked = not self.recurrent  # whether vmap also supports an evaluation
         # Bytes that autograd saves for one stacked worker: in total, in the largest tensor, and per
         # sample. stacking_check.py measures them.
         self.pass_bytes = self.tensor_bytes = self.sample_bytes = 0
@@ -168,9 +171,13 @@ class FlatModel:
 
     @contextmanager
     def _forgetting_caches(self) -> Iterator[None]:
-        """Restore the attributes beside a buffer, since what an evaluation caches there is lost."""
+        """Restore the attributes of layers that would keep what they derive from the given tensors.
+
+        A recurrent layer lists its weights, and an evaluation may fill a cache beside a buffer.
+        """
         names = () if self.module.training else self.not_persistent
         layers = [self.layer_of(name) for name in names if name not in self.caches]
+        layers += map(self.module.get_submodule, self.recurrent)
         attributes = [dict(vars(layer)) for layer in layers]
         try:
             yield

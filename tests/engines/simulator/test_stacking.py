@@ -1,6 +1,7 @@
-"""Collated batches and kept activations are stacked, with unchanged results."""
+"""Collated batches, kept activations and recurrent layers are stacked, with unchanged results."""
 
 import random
+import threading
 from collections import UserDict
 from dataclasses import dataclass
 
@@ -13,6 +14,7 @@ from torch.utils.data import default_collate
 
 import decentral
 from decentral.engines.experiment import build
+from decentral.engines.simulator import pass_sizes
 from decentral.engines.simulator.stacked_pass import StackedPass
 
 pytestmark = pytest.mark.slow
@@ -42,7 +44,8 @@ def assert_plain(result, model, loss, data, collate=default_collate, accumulate=
     for step in range(STEPS):
         optimizer.zero_grad()
         for micro in range(step * accumulate, (step + 1) * accumulate):
-            for indices in sampler.indices(micro):
+            for row, indices in enumerate(sampler.indices(micro)):
+                torch.manual_seed(sampler.seed(micro, row))
                 (loss(model, collate([data[i] for i in indices])) / WORKERS / accumulate).backward()
         optimizer.step()
     torch.testing.assert_close(result.model.state_dict(), model.state_dict(), rtol=1e-9, atol=1e-12)
@@ -252,3 +255,96 @@ def test_an_own_schedule_may_change_what_the_loss_reads():
     task = decentral.Task(network(), loss, (X, Y))
     short, long = (run(task, steps=n, lr_schedule={"name": schedule}).model for n in (70, 90))
     torch.testing.assert_close(long.state_dict(), short.state_dict())
+
+
+class Sequences(nn.Module):
+    """Reads each sample as two time steps, and uses all results of its recurrent layer."""
+
+    def __init__(self, kind, learns_start=False, **options):
+        super().__init__()
+        torch.manual_seed(0)
+        self.layer = kind(2, options.pop("hidden_size", 3), **options).double()
+        count = self.layer.num_layers * (1 + self.layer.bidirectional)
+        self.start = nn.Parameter(torch.randn(count, 1, 3).double()) if learns_start else None
+
+    def forward(self, x):
+        x = x.view(-1, 2, 2)
+        start = None if self.start is None else self.start.expand(-1, len(x), -1).contiguous()
+        output, final = self.layer(x if self.layer.batch_first else x.transpose(0, 1), start)
+        output = output if self.layer.batch_first else output.transpose(0, 1)
+        final = torch.cat(final if isinstance(final, tuple) else [final], -1)
+        weights = torch.arange(1, len(final) + 1).view(-1, 1, 1)  # so that their order matters
+        return torch.cat([output.flatten(1), (weights * final).sum(0)], 1)
+
+
+DEEP = {"num_layers": 2, "bidirectional": True}
+RECURRENT = {  # the model, and whether it is stacked
+    "lstm": (lambda: Sequences(nn.LSTM, batch_first=True), True),
+    "deep lstm": (lambda: Sequences(nn.LSTM, **DEEP, dropout=0.3), True),
+    "gru": (lambda: Sequences(nn.GRU, learns_start=True, **DEEP), True),
+    "gru without biases": (lambda: Sequences(nn.GRU, bias=False, batch_first=True), True),
+    "tanh": (lambda: Sequences(nn.RNN, **DEEP), True),
+    "relu": (lambda: Sequences(nn.RNN, nonlinearity="relu"), True),
+    "projected": (lambda: Sequences(nn.LSTM, proj_size=2), False),
+    "large": (lambda: Sequences(nn.LSTM, hidden_size=200), False),
+}
+
+
+@pytest.mark.parametrize("name", RECURRENT)
+def test_recurrent_layers_are_stacked(name, widths):
+    make, is_stacked = RECURRENT[name]
+    result = run(decentral.Task(make(), cross_entropy, (X, Y), (X, Y)), record={"every": 2})
+    assert widths.count(WORKERS) == STEPS * is_stacked
+    assert_plain(result, make(), of_pair, PAIRS)
+
+
+class Noisy(nn.Module):
+    def __init__(self, noise):
+        super().__init__()
+        self.network, self.noise = network(), noise
+
+    def forward(self, x):
+        return self.noise(self.network[1:](self.noise(self.network[0](x))))
+
+
+def drop_in_place(x):
+    nn.functional.dropout(x, 0.3, inplace=True)
+    return x
+
+
+NOISES = {  # the function, and whether it is stacked
+    "dropout": (nn.Dropout(0.3), True),
+    "in place": (drop_in_place, True),
+    "randn_like": (lambda x: x + 0.1 * torch.randn_like(x), True),
+    "randn": (lambda x: x + 0.1 * torch.randn(x.shape), False),
+}
+
+
+@pytest.mark.parametrize("name", NOISES)
+def test_collated_workers_draw_the_numbers_of_a_plain_loop(name, widths):
+    noise, is_stacked = NOISES[name]
+    task = decentral.Task(Noisy(noise), of_sequences, RAGGED, collate=padded)
+    result = run(task, accumulate=2)
+    assert (max(widths) > 2) == is_stacked
+    assert_plain(result, Noisy(noise), of_sequences, RAGGED, padded, accumulate=2)
+
+
+def convolutional():
+    torch.manual_seed(0)
+    layers = nn.Unflatten(1, (1, 2, 2)), nn.Conv2d(1, 4, 1), nn.Dropout2d(0.3), nn.Flatten()
+    return nn.Sequential(*layers, nn.Linear(16, 3), nn.Dropout(0.3)).double()
+
+
+@pytest.mark.parametrize("chunk", [1, 2])
+def test_convolutions_with_dropout_run_in_threads_and_equal_a_plain_loop(chunk, monkeypatch):
+    monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", chunk)
+    threads, call = set(), StackedPass.__call__
+
+    def noting(*arguments):
+        threads.add(threading.current_thread())
+        return call(*arguments)
+
+    monkeypatch.setattr(StackedPass, "__call__", noting)
+    result = run(decentral.Task(convolutional(), cross_entropy, (X, Y)), sim={"threads": 2})
+    assert threads - {threading.current_thread()}
+    assert_plain(result, convolutional(), of_pair, PAIRS)

@@ -24,8 +24,8 @@ Pass = Callable[[FlatModel], Tensor]
 class ParallelPasses:
     """Runs passes in a thread pool, with one copy of the model per thread.
 
-    Threads share the random number generators. If the first passes draw random numbers, all passes
-    therefore run sequentially.
+    Threads share the random number generators. If the first passes draw from these, rather than
+    with `OwnDraws`, all passes therefore run sequentially.
     """
 
     def __init__(self, model: FlatModel, threads: int):

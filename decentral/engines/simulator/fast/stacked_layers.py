@@ -11,6 +11,8 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
+from decentral.engines.simulator.fast.recurrent_layers import CELLS, recurrent
+
 MIN_CHANNELS_LAST = 4  # from this number of channels, a CPU pools faster in channels-last layout
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
 PRODUCTS = (torch.matmul, Tensor.matmul, Tensor.__matmul__)
@@ -52,8 +54,8 @@ class StackedLayers(TorchFunctionMode):
     ) -> Any:
         """Call `func`, or an equivalent that is faster or more correct under vmap.
 
-        This affects linear layers, matrix-vector products, cross entropy, max pooling, views and
-        embeddings.
+        This affects linear layers, matrix-vector products, cross entropy, max pooling, views,
+        embeddings and recurrent layers.
         """
         options = kwargs or {}
         if func == SET_REQUIRES_GRAD:  # vmap would ignore it, unlike `requires_grad_`
@@ -99,6 +101,8 @@ class StackedLayers(TorchFunctionMode):
                 return func(args[0].contiguous(), *args[1:], **options)
         if func is nn.functional.embedding:
             return _embedding(*args, **options)
+        if func in CELLS and args[0].is_cpu and isinstance(args[3], bool):  # not a PackedSequence
+            return recurrent(CELLS[func], *args)
         return func(*args, **options)
 
 

@@ -1,0 +1,116 @@
+"""LSTM, GRU and RNN layers of stacked workers. vmap has no rule for torch's own.
+
+In the loop over time, tensors are [workers, features, batch], so each gate is contiguous.
+"""
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import batched
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from decentral.engines.simulator.fast.worker_axis import with_worker_axis
+
+type State = tuple[Tensor, ...]  # h, and for an LSTM also c
+# The next state from the input's share of the gates, the state, W_hh and b_hh.
+type Cell = Callable[[Tensor, State, Tensor, Tensor], State]
+
+# Above this number of hidden units, a CPU is faster with one worker at a time.
+MAX_HIDDEN = {"LSTM": 64, "GRU": 128, "RNN_TANH": 128, "RNN_RELU": 128}
+
+
+def _lstm(x: Tensor, state: State, weight: Tensor, bias: Tensor) -> State:
+    h, c = state
+    i, f, g, o = torch.baddbmm(x, weight, h).chunk(4, 1)
+    c = torch.addcmul(f.sigmoid() * c, i.sigmoid(), g.tanh())
+    return o.sigmoid() * c.tanh(), c
+
+
+def _gru(x: Tensor, state: State, weight: Tensor, bias: Tensor) -> State:
+    (h,) = state
+    sizes = [2 * h.shape[1], h.shape[1]]
+    x_gates, x_new = x.split(sizes, 1)
+    h_gates, h_new = torch.baddbmm(bias, weight, h).split(sizes, 1)
+    reset, update = (x_gates + h_gates).sigmoid().chunk(2, 1)
+    new = torch.addcmul(x_new, reset, h_new).tanh()
+    return (torch.addcmul(new, update, h - new),)
+
+
+def _elman(
+    activation: Callable[[Tensor], Tensor], x: Tensor, state: State, weight: Tensor, bias: Tensor
+) -> State:
+    return (activation(torch.baddbmm(x, weight, state[0])),)
+
+
+CELLS: dict[Callable[..., Any], Cell] = {
+    torch.lstm: _lstm,
+    torch.gru: _gru,
+    torch.rnn_tanh: partial(_elman, torch.tanh),
+    torch.rnn_relu: partial(_elman, torch.relu),
+}
+
+
+def gains_from_stacking(layer: Any, device: str) -> bool:
+    """Return whether `recurrent` supports an `nn.RNNBase`, and is faster than torch's kernels."""
+    return device == "cpu" and not layer.proj_size and layer.hidden_size <= MAX_HIDDEN[layer.mode]
+
+
+def recurrent(
+    cell: Cell,
+    x: Tensor,
+    initial: Tensor | Sequence[Tensor],
+    weights: Sequence[Tensor],
+    has_biases: bool,
+    layers: int,
+    dropout: float,
+    is_training: bool,
+    is_bidirectional: bool,
+    is_batch_first: bool,
+) -> tuple[Tensor, ...]:
+    """Compute a function of `CELLS` within vmap. It has the arguments after `cell`."""
+    x = x.transpose(0, 1) if is_batch_first else x
+    states = zip(*([initial] if isinstance(initial, Tensor) else initial), strict=True)
+    of_directions = batched(weights, 4 if has_biases else 2, strict=True)
+    final = []
+    for layer in range(layers):
+        if layer:
+            x = nn.functional.dropout(x, dropout, is_training)
+        outputs = []
+        for is_reverse in [False, True][: 1 + is_bidirectional]:
+            own = next(of_directions)
+            biases = () if has_biases else [x.new_zeros(len(own[0]))] * 2
+            scan = partial(_scan, cell, is_reverse)
+            output, *state = with_worker_axis(scan, x, *own, *biases, *next(states))
+            outputs.append(output)
+            final.append(state)
+        x = torch.cat(outputs, -1)
+    return x.transpose(0, 1) if is_batch_first else x, *map(torch.stack, zip(*final, strict=True))
+
+
+def _scan(
+    cell: Cell,
+    is_reverse: bool,
+    x: Tensor,
+    w_ih: Tensor,
+    w_hh: Tensor,
+    b_ih: Tensor,
+    b_hh: Tensor,
+    *initial: Tensor,
+) -> list[Tensor]:
+    """Run one direction of a layer over `x`, [workers, time, batch, features].
+
+    Returns the outputs and the final state.
+    """
+    b_ih, b_hh = b_ih.unsqueeze(-1), b_hh.unsqueeze(-1)
+    # Only a GRU multiplies b_hh by a gate.
+    inputs = torch.baddbmm(b_ih if cell is _gru else b_ih + b_hh, w_ih, x.flatten(1, 2).mT)
+    order = slice(None, None, -1 if is_reverse else 1)
+    state = tuple(each.mT for each in initial)
+    w_hh = w_hh.contiguous()
+    outputs = []
+    for of_input in inputs.split(x.shape[2], -1)[order]:
+        state = cell(of_input, state, w_hh, b_hh)
+        outputs.append(state[0])
+    return [torch.stack(outputs[order], 1).mT, *(each.mT for each in state)]
