@@ -9,7 +9,6 @@ from typing import Any
 import numpy as np
 import torch
 from torch import Tensor
-from torch.jit import ScriptModule
 from torch.nn.parameter import is_lazy
 
 from decentral.config.objects import ObjectName
@@ -69,13 +68,6 @@ def build_task(chosen: TaskConfig, workers: int, seed: int) -> Task:
             raise UserError(
                 f"parameters must be real, and {key} of {name} is complex; store it as real,"
                 " and use torch.view_as_complex in forward",
-                "task.name",
-            )
-    for key, layer in task.model.named_modules():
-        if isinstance(layer, ScriptModule) and any(p.requires_grad for p in layer.parameters()):
-            raise UserError(
-                f"copies of a TorchScript module cannot be trained, and {key or 'the model'} of"
-                f" {name} is one; pass the plain module, and script result.model afterwards",
                 "task.name",
             )
     if task.shards is not None or task.test_shards is not None:

@@ -4,7 +4,6 @@ import copy
 import pickle
 import subprocess
 import sys
-import warnings
 from itertools import product
 
 import pytest
@@ -239,20 +238,17 @@ def test_reset_rows_renormed_embeddings_and_sam_count_as_training():
     run_on_ranks(3, editing)
 
 
-def scripting(rank):
+def exporting(rank):
     expected, x = train(*wrapped(BOTH), 4), torch.ones(32)
     model, optimizer = wrapped(BOTH)
     train(model, optimizer, 2)
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", DeprecationWarning)
-        traced = torch.jit.trace(model, x)
-        for each in copy.deepcopy(model), pickle.loads(pickle.dumps(model)), model:
-            assert torch.jit.script(each)(x).equal(traced(x))
+    for each in copy.deepcopy(model), pickle.loads(pickle.dumps(model)), model:
+        assert torch.export.export(each, (x,)).module()(x).equal(each(x))
     assert train(model, optimizer, 2).equal(expected)
 
 
-def test_a_model_and_its_copies_can_be_scripted_between_two_steps():
-    run_on_ranks(3, scripting)
+def test_a_model_and_its_copies_can_be_exported_between_two_steps():
+    run_on_ranks(3, exporting)
 
 
 def acting(rank):

@@ -4,10 +4,8 @@ A script's own collectives between two steps, such as an all-reduce of the loss,
 free. `PeerComm` starts the message before any other exchange, so the workers' passes may differ.
 """
 
-import weakref
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
 
 import torch
 from torch import nn
@@ -17,29 +15,12 @@ from decentral.errors import PeerError
 from decentral.network.peer import PeerComm
 from decentral.wrapper.core.checks import _Hook
 
-PREPARE = "__prepare_scriptable__"  # torch.jit.script calls this method of each module first
-
 
 class _HookRemover:
-    """Removes a hook from `module`, or from a copy of it, before TorchScript would compile it.
+    """Lets the models load that releases up to 0.14 have pickled between two steps."""
 
-    Pickled models refer to this class by its module and name.
-    """
-
-    def __init__(self, module: nn.Module, handle: RemovableHandle):
-        self._module: Any = weakref.ref(module)  # a cycle would keep discarded copies in memory
-        self._handle = handle
-
-    def remove(self) -> None:
-        self._handle.remove()
-        vars(self._module()).pop(PREPARE, None)
-
-    def __call__(self) -> nn.Module:
-        self.remove()
-        return getattr(self._module(), PREPARE, self._module)()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _HookRemover, (self._module(), self._handle)
+    def __init__(self, *fields: object):
+        pass
 
 
 class DeferredSend:
@@ -47,7 +28,7 @@ class DeferredSend:
 
     def __init__(self, module: nn.Module):
         self._modules = module, *module.children()
-        self._hooks: list[_HookRemover] = []
+        self._hooks: list[RemovableHandle] = []
         self._sees_passes = True
 
     def defer(self, comm: PeerComm, send: Callable[[], None]) -> None:
@@ -63,17 +44,13 @@ class DeferredSend:
                 comm.start_deferred()
 
         def on_forward() -> None:
-            is_traced = torch.compiler.is_compiling() or torch.jit.is_tracing()
-            if not is_traced and torch.is_grad_enabled():
+            if not torch.compiler.is_compiling() and torch.is_grad_enabled():
                 start_quietly()
 
         self._remove_hooks()
         comm.deferred = start
         for module in self._modules if self._sees_passes else ():
-            with suppress(RuntimeError):  # a scripted module takes no hooks
-                handle = module.register_forward_pre_hook(_Hook(on_forward))
-                vars(module)[PREPARE] = remover = _HookRemover(module, handle)
-                self._hooks.append(remover)
+            self._hooks.append(module.register_forward_pre_hook(_Hook(on_forward)))
         if not self._hooks:
             start_quietly()
 

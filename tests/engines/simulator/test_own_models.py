@@ -329,10 +329,8 @@ class Queue(nn.Linear):
         (lambda: (Queue(), F.cross_entropy), "must keep its shape.* queue"),
         (lambda: (nn.LazyLinear(CLASSES), F.cross_entropy), "weight .* has no shape yet"),
         (lambda: (nn.Linear(WIDTH, 1, dtype=torch.cfloat), F.cross_entropy), "must be real"),
-        (lambda: (torch.jit.script(nn.Linear(WIDTH, CLASSES)), F.cross_entropy), "TorchScript"),
     ],
 )
-@pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_what_no_copy_can_train_is_refused(make, told):
     model, loss = make()
     with pytest.raises(decentral.UserError, match=told):
