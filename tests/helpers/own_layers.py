@@ -279,7 +279,7 @@ LAYERS = {
     "activation checkpointing": (Saves, False),
     "growing cache": (Grows, False),
     "branch on values": (Branches, False),
-    "lstm": (Recurrent, False),
+    "lstm": (Recurrent, True),
     "autograd function": (Reverses, False),
     "hook on an activation": (ScalesGradient, False),
     "hook on a parameter": (hooked_parameter, False),

@@ -5,9 +5,10 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from itertools import chain
+from itertools import chain, starmap
 from typing import Any, Literal
 
 import numpy as np
@@ -15,6 +16,7 @@ import torch
 from torch import Tensor
 
 from decentral.engines.simulator.collated_batches import form_of
+from decentral.engines.simulator.fast.background_passes import backward_pool
 from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
 from decentral.engines.simulator.fast.parallel_passes import ParallelPasses
 from decentral.engines.simulator.fast.recorded_pass import (
@@ -37,10 +39,11 @@ from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.engines.simulator.stacking_check import (
     Obstacle,
     Watch,
+    allows_background_passes,
     find_obstacle,
     obstacle_from_error,
 )
-from decentral.engines.simulator.worker_modules import WorkerModules
+from decentral.engines.simulator.worker_modules import Job, WorkerModules
 from decentral.errors import RunError
 from decentral.tasks import Sampler, Stream, Task, fetch, read
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
@@ -136,6 +139,7 @@ class StackedGradient:
         self._stacked = StackedPass(task, tuple(self.buffers_by_name), autocast)
         self._graphs: CudaGraphs | None = None
         self._parallel: ParallelPasses | None = None
+        self._pool: Executor | None = None  # for the backward passes of `modules`
         self._recorded: RecordedPasses | None = None
         self._unused_by_recorded: Sequence[int] = ()  # a replay does not report them
         self._lock = threading.Lock()  # of `reduction`, for parallel passes
@@ -157,14 +161,15 @@ class StackedGradient:
             model.free_bytes = free_bytes(model.device)
             first = tuple(tensor[:2] for tensor in self._samples(self._first_batch()))
             model.takes_vmap = True
-            if obstacle := find_obstacle(model, self._stacked, first, chunk):
-                self._use_modules(obstacle)
-            elif self.scaling is not None:
-                self._use_modules(Obstacle("float16 needs a loss scale for each worker", False))
-            elif not self._gains(chunk()):
-                model.pass_bytes = 0  # the modules then get all threads
+            obstacle = find_obstacle(model, self._stacked, first, chunk)
+            if not obstacle and self.scaling is not None:
+                obstacle = Obstacle("float16 needs a loss scale for each worker")
+            if not obstacle and not self._gains(chunk()):
                 reason = "stacking would not make this model faster"
-                self._use_modules(Obstacle(reason, has_state=bool(model.kept_activations)))
+                obstacle = Obstacle(reason, has_state=bool(model.kept_activations))
+            if obstacle:
+                model.has_background_passes = allows_background_passes(model, self._stacked, first)
+                self._use_modules(obstacle)
             elif autocast is not None:
                 say_once("autocast rounds differently under vmap, so workers run one by one")
         if self.modules is not None:
@@ -335,9 +340,9 @@ class StackedGradient:
     def useful_threads(self, allowed: int) -> int:
         """Return how many CPU threads the gradient computation can use, at most `allowed`.
 
-        The thread count does not affect the results, unless workers are computed one at a time.
+        The thread count affects the results only if one worker's operations use several threads.
         """
-        if not self._model.pass_bytes:  # not measured for a model that vmap cannot run
+        if self.modules is not None:
             return allowed
         n = len(self.parameters)
         workers = n if self._convolves else workers_at_once(self._model, n)
@@ -357,6 +362,9 @@ class StackedGradient:
         Returns:
             The value for `torch.set_num_threads` during steps: 1 with a pool, otherwise `threads`.
         """
+        if self._model.has_background_passes:
+            self._pool = backward_pool() if threads > 1 else None
+            return 1
         parallel = self._max_parallel_passes(threads)
         if parallel == 1 or parallel < self._max_threads_per_pass(threads):
             return threads
@@ -425,18 +433,18 @@ class StackedGradient:
         self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None = None
     ) -> Tensor:
         """Run the forward and backward pass of one micro-batch, and return each worker's loss."""
+        if self._is_collated and self.modules is not None:
+            return self._module_passes(self.modules, None, micro, mode, rows)
         sampler = self.sampler
         is_even = not sampler.is_uneven
         if sampler.is_uneven and isinstance(micro, int):
             is_even = len({*sampler.sizes_at(micro)}) == 1
-        if is_even and not (self._is_collated and self.modules is not None):
+        if is_even:
             return self._pass_of_one_size(micro, mode, rows)
         # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
         rows = range(len(self.parameters)) if rows is None else rows
         micros = [micro] * len(rows) if isinstance(micro, int) else micro
-        keys: Sequence[int] = rows  # a batch that is not stacked is read just before its pass
-        if not (self._is_collated and self.modules is not None):
-            keys = [sampler.sizes_at(each)[row] for each, row in zip(micros, rows, strict=True)]
+        keys = [sampler.sizes_at(each)[row] for each, row in zip(micros, rows, strict=True)]
 
         def compute(places: list[int]) -> Tensor:
             return self._pass_of_one_size(_at(micros, places), mode, _at(rows, places))
@@ -511,21 +519,27 @@ class StackedGradient:
     def _module_passes(
         self,
         modules: WorkerModules,
-        batch: Tensors,
+        batch: Tensors | None,
         micro: int | Sequence[int],
         mode: Mode,
         rows: Sequence[int] | None,
     ) -> Tensor:
-        """Compute `batch` one worker at a time, each on its own module, and return the losses."""
-        losses = []
-        for place, row in enumerate(range(len(self.parameters)) if rows is None else rows):
-            where = slice(row, row + 1)
-            seed = self.sampler.seed(micro if isinstance(micro, int) else micro[place], row)
-            inputs = _rows(self._models, where), _rows(batch, slice(place, place + 1))
+        """Compute one worker at a time, each on its own module, and return the losses.
+
+        Without a `batch`, each worker's is read just before its pass.
+        """
+        rows = range(len(self.parameters)) if rows is None else rows
+        micros = [micro] * len(rows) if isinstance(micro, int) else micro
+
+        def job(place: int, row: int) -> Job:
+            own = _rows(batch, _one(place)) if batch else self._batch([micros[place]], [row])
+            seed = self.sampler.seed(micros[place], row)
             scale = None if self.scaling is None else self.scaling.scale[row]
-            results = modules(self.sampler.workers[row], *inputs, seed, mode != "none", scale)
-            losses.append(self._store_results(results, where, mode))
-        return torch.cat(losses)
+            return Job(self.sampler.workers[row], _rows(self._models, _one(row)), own, seed, scale)
+
+        passes = modules.passes(starmap(job, enumerate(rows)), mode != "none", self._pool)
+        losses = {k: self._store_results(results, _one(rows[k]), mode) for k, results in passes}
+        return torch.cat([losses[place] for place in range(len(rows))])
 
     def _stacked_passes(
         self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
@@ -744,3 +758,7 @@ def _at[T](values: Sequence[T], places: Sequence[int]) -> list[T]:
 
 def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:
     return tuple(tensor[where] for tensor in tensors)
+
+
+def _one(index: int) -> slice:
+    return slice(index, index + 1)

@@ -19,8 +19,14 @@ from torch.nn import functional
 from torch.nn.attention import SDPBackend, sdpa_kernel
 from torch.overrides import TorchFunctionMode
 from torch.utils.checkpoint import CheckpointError
+from torch.utils.hooks import RemovableHandle
 
 from decentral.engines.simulator.collated_batches import unstackable_part
+from decentral.engines.simulator.fast.background_passes import (
+    MAX_BYTES,
+    is_self_contained,
+    saved_bytes,
+)
 from decentral.engines.simulator.fast.own_draws import DRAW_LIKE, DROPOUTS
 from decentral.engines.simulator.fast.recurrent_layers import gains_from_stacking
 from decentral.engines.simulator.kept_activations import (
@@ -140,6 +146,14 @@ def find_obstacle(
         return _changing(trial.kept[0])
     model.kept_activations = () if obstacle else trial.kept
     return obstacle
+
+
+def allows_background_passes(model: FlatModel, stacked: StackedPass, batch: Batch) -> bool:
+    """Return whether a worker's backward pass may run beside the next worker's forward pass."""
+    if model.device != "cpu" or len(batch[0]) == 1 or 2 * model.x.nbytes > MAX_BYTES:
+        return False
+    with trials.isolated(stacked.task):
+        return _Trial(model, stacked, batch).allows_late_backward()
 
 
 def obstacle_from_error(error: Exception) -> Obstacle:
@@ -272,7 +286,7 @@ class _Trial:
             models, batch = self._copy_inputs(slice(worker, worker + 1))
             try:
                 with (draws or self._draws)():
-                    results.append(self._flat(module.of_row(models, batch, SEED, True)))
+                    results.append(self._flat(module.start_row(models, batch, SEED, True)()))
             except Exception:
                 if not counts:
                     raise
@@ -300,9 +314,31 @@ class _Trial:
         watch = Watch(module, self._stacked.task, SEED)
         seed_generators(SEED, device)
         without_draws = next_numbers()
-        module.of_row(*self._copy_inputs(slice(1)), SEED, True)
+        module.start_row(*self._copy_inputs(slice(1)), SEED, True)
         watch.snapshot.restore()
         return next_numbers() != without_draws
+
+    def allows_late_backward(self) -> bool:
+        """Return whether a small, self-contained backward pass survives another forward pass."""
+        task, losses = self._stacked.task, []
+        frozen = [each for each in self.model.module.parameters() if not each.requires_grad]
+        first, second = (
+            ModulePass(self.model.copy(frozen), task, self._stacked.autocast) for _ in range(2)
+        )
+        watch, next_hook = Watch(first, task, SEED), RemovableHandle.next_id
+        try:
+            first.start_row(*self._copy_inputs(slice(1)), SEED, True, backward=losses.append)
+            (loss,) = losses
+            is_small = saved_bytes(loss) + self.model.x.nbytes <= MAX_BYTES
+            if not (is_small and is_self_contained(loss, first.parameters, next_hook)):
+                return False
+            second.start_row(*self._copy_inputs(slice(1, 2)), SEED, True, backward=losses.append)
+            loss.backward()
+        except Exception:  # the second pass has overwritten a global tensor, or any pass would fail
+            return False
+        finally:
+            watch.snapshot.restore()
+        return True
 
     def _removing_activations(self) -> AbstractContextManager[None]:
         return KeptActivations(self.model, self._stacked.task, self.kept).removing()

@@ -1,13 +1,17 @@
 """One module per simulated worker: the fallback for models that cannot be stacked."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
+from torch.utils.hooks import RemovableHandle
 
+from decentral.engines.simulator.fast.background_passes import MAX_THREADS, is_self_contained
 from decentral.engines.simulator.histories import Histories
 from decentral.tasks import Task
+from decentral.tasks.batches.nests import cloned
 from decentral.tasks.snapshot import Snapshot, restoring
 from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
@@ -23,10 +27,21 @@ from decentral.training.step_hooks import Edit
 from decentral.utils.states import copy_to_host
 
 
+class Job(NamedTuple):
+    """The inputs of one worker's pass, as `ModulePass.start_row` takes them."""
+
+    worker: int
+    models: Tensors
+    batch: Tensors
+    seed: int
+    scale: Tensor | None
+
+
 class WorkerModules:
     """Gives each worker separate Python attributes of the model and the loss, as on a cluster.
 
     The modules share the tensors that are overwritten before each pass, so they need little memory.
+    With background passes there are several sets of these tensors, called lanes.
     All workers call the user's single loss object, because a stream may modify it. Attributes
     that the loss modifies itself are saved and restored per worker. A loss that refers to the model
     is instead a part of each module.
@@ -48,13 +63,18 @@ class WorkerModules:
         counts_targets: bool = False,
     ):
         self._counts_targets = counts_targets
-        self._model, self._task, self._autocast = model, task, autocast
+        self._task, self._autocast = task, autocast
         self._loss = None if "loss" in own_functions(model.module) else task.loss  # the shared one
         untrained = untrained_tensors(model.module, self._loss)
         small = without_large_base(untrained, model.module, workers)
         parameters = set() if has_state else {*model.module.parameters()}
         base = {name: t for name, t in untrained.items() if name not in small and t in parameters}
-        self._shared = [*ModulePass(model, task).tensors, *base.values()]
+        lanes = [
+            model.copy(base.values()) for _ in range(MAX_THREADS * model.has_background_passes)
+        ]
+        self._lanes = [
+            (each, [*ModulePass(each, task).tensors, *base.values()]) for each in (model, *lanes)
+        ]
         of_loss = {name: t for name, t in untrained.items() if name.startswith("loss.")}
         base |= {name: t for name, t in of_loss.items() if name not in small and not has_state}
         self.base = base | shared_tensors(model.module, task.loss_for(model.module))
@@ -67,28 +87,61 @@ class WorkerModules:
         self._per_worker_names: set[str] = set()  # attributes of the loss that passes have changed
         self._histories = Histories(self._loss, self._of_loss.keys())
 
-    def __call__(
-        self,
-        worker: int,
-        models: Tensors,
-        batch: Tensors,
-        seed: int,
-        differentiates: bool,
-        scale: Tensor | None,
-    ) -> PassResults:
-        """Run one pass on the module of `worker`.
+    def passes(
+        self, jobs: Iterable[Job], differentiates: bool, pool: Executor | None
+    ) -> Iterator[tuple[int, PassResults]]:
+        """Run the pass of each job, and yield its position and its results, in any order.
 
-        `models` holds the worker's parameters followed by its buffers. All tensors have a leading
-        axis of size 1. Gradients are computed only if `differentiates` is true, and multiplied by
-        the loss `scale`.
+        The results are valid until the next iteration. A `pool` runs the backward passes that are
+        self-contained.
         """
-        with self._changing_loss(worker):
-            module = self._pass_of(worker)
-            results = module.of_row(models, batch, seed, differentiates, scale)
-        # All workers run the same code, so the first one shows which values keep changing.
-        if worker == next(iter(self._passes)) and self._changed.values.is_due():
-            self._changed.values.observe(*self._with_loss(module.model), self._frozen(worker))
-        return results
+        running: dict[int, tuple[int, Callable[[], PassResults]]] = {}  # by lane
+        for place, job in enumerate(jobs):
+            if (earlier := running.pop(lane := job.worker % len(self._lanes), None)) is not None:
+                yield earlier[0], earlier[1]()
+            # All workers run the same code, so the first one shows which values keep changing.
+            is_first = job.worker == next(iter(self._passes), job.worker)
+            if is_first and self._changed.values.is_due():
+                results = self._start(job, differentiates, None)()
+                model = self._passes[job.worker].model
+                self._changed.values.observe(*self._with_loss(model), self._frozen(job.worker))
+                yield place, results
+            else:
+                running[lane] = place, self._start(job, differentiates, pool)
+            if len(self._lanes) == 1 and running:  # before the user's code reads the next batch
+                yield place, running.pop(lane)[1]()
+        for place, finish in running.values():
+            yield place, finish()
+
+    def _start(
+        self, job: Job, differentiates: bool, pool: Executor | None
+    ) -> Callable[[], PassResults]:
+        """Begin a pass, and return a function that waits for its results."""
+        futures = []
+        next_hook = RemovableHandle.next_id
+
+        def backward(loss: Tensor) -> None:
+            # The next pass may overwrite the tensors of the shared loss. A frozen parameter is
+            # unfrozen when this function returns.
+            is_alone = not (self._of_loss or self._per_worker_names)
+            is_alone = is_alone and all(each.requires_grad for each in module.parameters)
+            if pool and is_alone and is_self_contained(loss, module.parameters, next_hook):
+                futures.append(pool.submit(loss.backward))
+            else:
+                loss.backward()
+
+        def wait() -> PassResults:
+            for future in futures:
+                future.result()
+            return finish()
+
+        # Views of one tensor share a version, and `collate` may reuse its memory.
+        batch = cloned(job.batch) if pool else job.batch
+        with self._changing_loss(job.worker):
+            module = self._pass_of(job.worker)
+            inputs = job.models, batch, job.seed, differentiates, job.scale
+            finish = module.start_row(*inputs, backward)
+        return wait
 
     def edit(self, worker: int, values: Sequence[Tensor], function: Edit) -> None:
         """Call `function` with the model of `worker`, and keep its changes in `values`.
@@ -187,7 +240,8 @@ class WorkerModules:
     def _pass_of(self, worker: int) -> ModulePass:
         """Return the object that runs passes on `worker`'s own module, creating it on first use."""
         if worker not in self._passes:
-            model = self._model.copy(self._shared)
+            original, shared = self._lanes[worker % len(self._lanes)]
+            model = original.copy(shared)
             self._passes[worker] = ModulePass(
                 model, self._task, self._autocast, counts_targets=self._counts_targets
             )

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -157,18 +158,22 @@ class ModulePass:
                 setattr(model.module.get_submodule(layer), attribute, original)
         copy_tensors(self.tensors[first : len(places)], places[first:])
 
-    def of_row(
+    def start_row(
         self,
         models: Tensors,
         batch: Tensors,
         seed: int,
         differentiates: bool,
         scale: Tensor | None = None,
-    ) -> PassResults:
-        """Run a forward pass for one simulated worker, and a backward pass if `differentiates`.
+        backward: Callable[[Tensor], object] = Tensor.backward,
+    ) -> Callable[[], PassResults]:
+        """Run a forward pass for one simulated worker, and call `backward` if `differentiates`.
 
-        `models` holds the worker's parameters and then its buffers, and is updated in place. All
-        input and output tensors have a leading axis of size 1. `scale` multiplies the gradients.
+        `models` holds the worker's parameters and then its buffers. All input and output tensors
+        have a leading axis of size 1. `scale` multiplies the gradients.
+
+        Returns:
+            A function to call after the backward pass. It updates `models` and returns the results.
         """
         values = [tensor[0] for tensor in models]
         self.load(values)
@@ -176,7 +181,12 @@ class ModulePass:
             loss = self.loss([tensor[0] for tensor in batch], seed)
             if differentiates:
                 value = loss[0] if self._counts_targets else loss
-                (value if scale is None else value * scale).backward()
+                backward(value if scale is None else value * scale)
+        return partial(self._finish_row, models, values, loss, differentiates)
+
+    def _finish_row(
+        self, models: Tensors, values: Sequence[Tensor], loss: Tensor, differentiates: bool
+    ) -> PassResults:
         self.store(values)
         parameters = self.parameters if differentiates else ()
         buffers = models[len(self.parameters) :]

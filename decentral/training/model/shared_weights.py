@@ -7,6 +7,7 @@ before the passes of a step, and to x after them.
 import weakref
 from collections.abc import Collection, Sequence
 from functools import cache
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -103,15 +104,13 @@ class SharedWeights:
         if has_new_hooks or any(any(hooks_of(parameter)) for parameter in self._parameters):
             return "backward hooks"
         for node in nodes:
-            if (names := _saved_names(type(node))) is None:
+            if (entries := saved_by(node)) is None:
                 return f"the autograd function {node.name()}"
-            for name in names:
-                entry = getattr(node, name)
-                for saved in entry if isinstance(entry, tuple) else (entry,):
-                    if saved.unpack_hook is not None:
-                        return "activation checkpointing or offloading"
-                    if self._is_in_x(tensor := saved.data) and not _adds_gradient(node, tensor):
-                        return "a detached weight"
+            for saved in entries:
+                if saved.unpack_hook is not None:
+                    return "activation checkpointing or offloading"
+                if self._is_in_x(tensor := saved.data) and not _adds_gradient(node, tensor):
+                    return "a detached weight"
         return None
 
 
@@ -131,9 +130,16 @@ def _move(parameter: Tensor, view: Tensor) -> None:
         parameter.data = view.new_empty(0).set_(storage, *place)
 
 
+def saved_by(node: Node) -> list[Any] | None:
+    """Return the `SavedTensor`s of `node`, or None if it may read other tensors."""
+    if (names := _saved_names(type(node))) is None:
+        return None
+    entries = [getattr(node, name) for name in names]
+    return [each for entry in entries for each in (entry if isinstance(entry, tuple) else (entry,))]
+
+
 @cache
 def _saved_names(kind: type) -> list[str] | None:
-    """Return the attributes with a node's saved tensors, or None if it may read other tensors."""
     if issubclass(kind, BackwardCFunction) or kind.__name__ in OPAQUE_NODES:
         return None
     return [name for name in dir(kind) if name.startswith("_raw_saved_")]
