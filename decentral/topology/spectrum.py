@@ -1,8 +1,8 @@
 """Norms and eigenvalues of mixing matrices, avoiding dense [n, n] arrays for large n.
 
 A Fourier transform gives the eigenvalues of circulant matrices (rings, exponential graphs, shifts).
-Other matrices use a dense solver up to `MAX_DENSE_WORKERS`. Above that they use Lanczos iteration
-or, if it stalls, a sparse factorisation.
+Other matrices use a dense solver for small n. For large n they use Lanczos iteration or, if it
+stalls, a sparse factorisation.
 """
 
 import math
@@ -14,6 +14,7 @@ from scipy.sparse import csc_array, csr_array
 from scipy.sparse.linalg import ArpackNoConvergence, LinearOperator, eigsh
 
 MAX_DENSE_WORKERS = 1500  # a dense singular value decomposition of this size takes a second
+MAX_DENSE_RATE_WORKERS = 400  # the limit for doubly stochastic norms, where Lanczos has a fallback
 ZERO = 1e-12  # a smaller norm of P - J is round-off
 MIN_PRECISE_NORM = 1e-9  # round-off distorts a smaller norm of a product
 POWER_ITERATIONS = 10  # few suffice, because the root of a long product shrinks the error
@@ -33,7 +34,7 @@ def product_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
     eigenvalues = circulant_eigenvalues(matrices)
     if eigenvalues is not None:
         return float(np.abs(eigenvalues[:, 1:].prod(axis=0)).max(initial=0.0))
-    if _size(matrices[0]) <= MAX_DENSE_WORKERS:
+    if _size(matrices[0]) <= (MAX_DENSE_RATE_WORKERS if doubly_stochastic else MAX_DENSE_WORKERS):
         return _dense_norm(matrices)
     return _sparse_norm(matrices, doubly_stochastic)
 
@@ -66,7 +67,7 @@ def random_norm(matrices: Matrices) -> float:
         return float((np.abs(eigenvalues[:, 1:]) ** 2).mean(axis=0).max(initial=0.0))
     n, tau = _size(matrices[0]), len(matrices)
     mean = csr_array(sum((W.T @ W for W in matrices), start=csr_array((n, n))) / tau)
-    if n <= MAX_DENSE_WORKERS:
+    if n <= MAX_DENSE_RATE_WORKERS:
         return float(np.linalg.norm(mean.toarray() - 1 / n, 2))
     try:
         return _largest_eigenvalue(lambda x: mean @ x - x.mean(), n)
@@ -142,7 +143,7 @@ def _sparse_norm(matrices: Matrices, doubly_stochastic: bool) -> float:
         return reduce(lambda z, W: W @ z, transposed, y) - y.mean()
 
     start = _start_vector(n)
-    if np.linalg.norm(apply(start)) < ZERO * np.linalg.norm(start):
+    if np.linalg.norm(apply(start)) < ZERO**2 * np.linalg.norm(start):  # `apply` squares the norm
         return 0.0
     # If W is not doubly stochastic, the norm is not a convergence rate, and six digits suffice.
     tolerance = 0 if doubly_stochastic else 1e-6

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
+from itertools import chain
 
 import networkx as nx
 import numpy as np
@@ -232,7 +233,7 @@ def _require_undirected(graph: nx.Graph, rule: str) -> None:
 
 def _links(graph: nx.Graph) -> tuple[np.ndarray, np.ndarray]:
     """Return the edges as two arrays, (receivers, senders). Undirected edges appear both ways."""
-    edges = np.array(graph.edges(), dtype=np.int64).reshape(-1, 2)
+    edges = np.fromiter(chain.from_iterable(graph.edges()), dtype=np.int64).reshape(-1, 2)
     sender, receiver = edges[:, 0], edges[:, 1]
     if graph.is_directed():
         return receiver, sender

@@ -121,6 +121,12 @@ def test_three_ways_to_compute_beta_agree(name, n, weights):
     assert spectrum.product_norm(topology.matrices, True) == pytest.approx(dense, abs=1e-13)
 
 
+def test_the_sparse_solver_resolves_a_small_norm():
+    # a star with Metropolis weights has beta = 1 - 1/n, so the norm of this product is 2.8e-8
+    matrices = build(5, "star").matrices * 78
+    assert spectrum._sparse_norm(matrices, True) == pytest.approx(0.8**78, rel=1e-6)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["ring", "path"])
 def test_beta_of_ten_thousand_keeps_the_spectral_gap(name):
