@@ -69,8 +69,8 @@ class UserModel:
         """Select the parameters to average, and allocate new flat tensors for `gather` to fill."""
         self._averaged_ids = {id(parameter) for parameter in parameters.values()}
         # Read now, because FSDP swaps in unsharded parameters during forward and backward.
-        self._all = [*self.module.parameters()]
-        for parameter in self._all:
+        self._excluded = [p for p in self.module.parameters() if id(p) not in self._averaged_ids]
+        for parameter in self.module.parameters():
             if not parameter.requires_grad:
                 parameter.grad = None  # otherwise momentum and weight decay would keep updating it
         # Use the model's order, independent of the order of the parameter groups.
@@ -101,12 +101,12 @@ class UserModel:
     @property
     def frozen(self) -> list[Tensor]:
         """The floating-point parameters that the method does not average."""
-        return [p for p in self._all if id(p) not in self._averaged_ids and p.is_floating_point()]
+        return [p for p in self._excluded if p.is_floating_point()]
 
     def has_changed(self, groups: Sequence[Mapping[str, Any]]) -> bool:
         """Return whether the set of trainable parameters now differs from the averaged set."""
         trained = {id(p) for group in groups for p in group["params"] if p.requires_grad}
-        return not trained == {id(p) for p in self._all if p.requires_grad} == self._averaged_ids
+        return trained != self._averaged_ids or any(p.requires_grad for p in self._excluded)
 
     def gather(self, parameters: bool = True, buffers: bool = True) -> None:
         """Copy the model's parameters and/or buffers into the flat tensors."""
