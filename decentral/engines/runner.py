@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -74,14 +74,30 @@ class Result:
     """
 
     config: Config
-    metrics: "pandas.DataFrame"  # noqa: UP037 for `inspect.signature`
+    _records: Sequence[Mapping[str, Any]]
     model: torch.nn.Module
     summary: dict[str, Any]
     directory: Path | None
-    workers: "pandas.DataFrame"  # noqa: UP037
+    _worker_rows: Sequence[dict[str, Any]]
     best_model: torch.nn.Module | None = None
     loss_module: torch.nn.Module | None = None
     ema_model: torch.nn.Module | None = None
+
+    @cached_property
+    def metrics(self) -> "pandas.DataFrame":  # noqa: UP037 for `inspect.signature`
+        """Build the table of records on first use, because pandas is slow to import."""
+        import pandas
+
+        return pandas.DataFrame(self._records)
+
+    @cached_property
+    def workers(self) -> "pandas.DataFrame":  # noqa: UP037
+        """Build the table of the workers' metrics on first use."""
+        import pandas
+
+        frames = [pandas.DataFrame(row) for row in self._worker_rows]  # one row per worker in each
+        workers = pandas.concat(frames, ignore_index=True) if frames else pandas.DataFrame()
+        return workers.rename(columns={"workers": "worker"})
 
     def __repr__(self) -> str:
         rows = [f"  {name}: {value}" for name, value in result_rows(self)]
@@ -455,18 +471,14 @@ def _result(
     records: Sequence[Mapping[str, Any]],
     worker_rows: Sequence[dict[str, Any]],
 ) -> Result:
-    import pandas  # slow to import
-
-    frames = [pandas.DataFrame(row) for row in worker_rows]  # one row per worker in each
-    workers = pandas.concat(frames, ignore_index=True) if frames else pandas.DataFrame()
     model, loss_module = model_and_loss(with_one_dtype(model))
     return Result(
         config,
-        pandas.DataFrame(records),
+        records,
         model,
         summary,
         out,
-        workers.rename(columns={"workers": "worker"}),
+        worker_rows,
         _users_model(best),
         loss_module,
         None if ema_model is None else with_one_dtype(ema_model),

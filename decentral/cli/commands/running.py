@@ -78,8 +78,9 @@ def _run(
         return continue_run(resume, changes, watcher)
     if config is None:
         raise UserError("name a config, for example: decentral run quickstart")
-    from decentral.config.reading import with_expanded_path
-    from decentral.engines.choice_of_engine import load_run
+    with without_garbage_collection():
+        from decentral.config.reading import with_expanded_path
+        from decentral.engines.choice_of_engine import load_run
 
     checked, warnings = load_run(config, changes, out if auto_resume else None)
     checked = with_expanded_path(checked, config, changes)
