@@ -349,7 +349,7 @@ def public_names(names: Mapping[str, str]) -> str:
         # Users construct few of the classes that have members, and Config takes the config's keys.
         is_called = not members or name == "Average"
         shown = _signature(found) if is_called and found is not Config else ""
-        sections += [f"### {path}", f"`{name}{shown}`: {summary}" if signature else summary]
+        sections += [f"### {path}", f"`{name}{shown}`: {summary}" if shown else summary]
         is_brief = name not in ("Bucket", "Comparison", "RuleState")  # no page adds to these
         common = COMMON.get(path, members).split()
         sections += ["\n".join(_member_row(found, member, is_brief) for member in common)]

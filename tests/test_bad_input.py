@@ -231,7 +231,7 @@ FILES = {
     "aliases_that_multiply.yaml": "a0: &a0 [x, x, x, x, x, x, x, x, x, x]\n"
     + "".join(f"a{i}: &a{i} {TEN.replace('{}', str(i - 1))}\n" for i in range(1, 12)),
     "merges_that_multiply.yaml": "a0: &a0 {x: 1}\n"
-    + "".join(f"a{i}: &a{i} {{<<: {TEN.replace('{}', str(i - 1))}}}\n" for i in range(1, 12)),
+    + "".join(f"a{i}: &a{i} {{x{i}: 1, <<: *a{i - 1}}}\n" for i in range(1, 500)),
     "a_value_in_itself.yaml": "optimizer: &a {name: sgd, lr: *a}",
     "a_list_in_itself.yaml": "a: &a [*a]",
     "deep_lists.yaml": "a: " + "[" * 500 + "]" * 500,

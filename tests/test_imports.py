@@ -30,12 +30,12 @@ for keys in {}, {"over": {}, "algorithm": {"name": "diloco", "period": 2}, "topo
 
 
 @pytest.mark.slow
-def test_the_run_command_imports_neither_pandas_nor_bs4(tmp_path):
+def test_the_run_command_does_not_import_pandas(tmp_path):
     program = f"""
 import sys
 from decentral.cli import app
 words = ["run", "quickstart", "engine=sim", "steps=1", "--out", {str(tmp_path / "run")!r}]
 app(words, standalone_mode=False)
-print("imported:", *{{"pandas", "bs4"}} & {{*sys.modules}})
+print("imported:", *{{"pandas"}} & {{*sys.modules}})
 """
     assert python("-c", program).split()[-1] == "imported:"

@@ -22,7 +22,6 @@ from benchmarks.common import machine
 Workers = Annotated[list[int] | None, typer.Option(help="Number of workers. Can be repeated.")]
 Models = Annotated[list[str] | None, typer.Option(help="Model to measure. Can be repeated.")]
 Rounds = Annotated[int, typer.Option(min=1, help="Maximum number of timed rounds for each case.")]
-Threads = Annotated[int, typer.Option(min=1, help="Number of torch threads.")]
 Seed = Annotated[int, typer.Option(help="Seed for the times and the targets of the faults.")]
 Out = Annotated[Path | None, typer.Option(help="Write the results to this JSON file.")]
 

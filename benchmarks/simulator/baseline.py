@@ -16,7 +16,6 @@ def single_model(
     sgd_options: Mapping[str, Any],
     *,
     device: str = "cpu",
-    draw_batches: bool = True,
 ) -> Callable[[], None]:
     """Return a function that trains one model on the batches of all workers.
 
@@ -25,19 +24,17 @@ def single_model(
         steps: The number of steps in each call.
         sgd_options: The arguments of `torch.optim.SGD`.
         device: The device of the model. The task's data must be there too.
-        draw_batches: If False, reuse the first batch, so that sampling is not timed.
     """
     task = experiment.task
     model = copy.deepcopy(task.model).to(device)
     optimizer = torch.optim.SGD(model.parameters(), **sgd_options)
     sampler = experiment.data.sampler(list(range(experiment.config.workers)))
-    fixed_batch = None if draw_batches else fetch(task.train, sampler.indices(0))
     step = 0
 
     def train() -> None:
         nonlocal step
         for _ in range(steps):
-            batch = fixed_batch or fetch(task.train, sampler.indices(step))
+            batch = fetch(task.train, sampler.indices(step))
             inputs, target = (part.flatten(0, 1) for part in batch)
             optimizer.zero_grad()
             task.loss(model(inputs), target).backward()

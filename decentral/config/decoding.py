@@ -39,12 +39,9 @@ def as_text(file: IO[bytes]) -> IO[str]:
 
     Line endings are normalised. Raise ValueError if the file is not text.
     """
-    sample = _sample(file)
-    if sample.isascii() and b"\0" not in sample.rstrip(b"\0") and b"<?" not in sample:
-        file.seek(0)  # ASCII without an XML declaration has no encoding to detect
-        return io.TextIOWrapper(file, "utf-8")
     from bs4.dammit import EncodingDetector, UnicodeDammit  # slow to import
 
+    sample = _sample(file)
     declared = EncodingDetector.find_declared_encoding(sample) or "utf"  # by an XML file
     # A declared UTF is stale if an editor has saved the file again.
     definite = [] if declared.startswith("utf") else [declared]

@@ -145,7 +145,7 @@ class Transport:
             reason = f"NCCL did not start within {timeout.seconds:.0f} s"
             raise TransportError(None, reason) from None
         except RuntimeError as error:
-            raise TransportError(None, str(error)) from None
+            raise TransportError(None, aborted if is_aborted(group) else str(error)) from None
         if is_aborted(group):
             raise TransportError(None, aborted)
 
@@ -291,13 +291,15 @@ class Transport:
     def _post_together(self, incoming: Messages, outgoing: Messages) -> dist.Work:
         """Post all receives and sends as one coalesced operation, as NCCL requires."""
         group = self.group
+        if self._owns_group:  # a batch also expires at this timeout, but each wait has its own
+            group.set_timeout(timedelta(days=1))
         group._start_coalescing(self.device)
         try:
             for call, messages in ((group.recv, incoming), (group.send, outgoing)):
                 for peer, tensor in messages:
                     call([tensor], peer, 0)
         except BaseException:
-            # An open batch belongs to the thread, and would swallow the calls of later groups.
+            # An open batch would swallow later calls.
             with suppress(RuntimeError):
                 group._end_coalescing(self.device)
             raise
@@ -697,7 +699,7 @@ class Exchange:
             reason = wait() if self._waiter is None else self._waiter.wait(wait)
         except Disconnected:
             return "the connections were closed during a message"
-        if reason is None and not transport.in_host_memory and is_aborted(transport.group):
+        if not transport.in_host_memory and is_aborted(transport.group):
             return "the group was aborted before the exchange had finished"
         return reason
 

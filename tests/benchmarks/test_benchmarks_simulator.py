@@ -2,6 +2,7 @@
 
 import pytest
 
+from benchmarks.simulator.programs import OTHERS, TUNED
 from tests.helpers.small_benchmarks import check_fields, names_in
 
 pytestmark = pytest.mark.nightly
@@ -12,11 +13,7 @@ def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
     check_fields(name, outputs)
 
 
-def test_simulator_rate_measures_the_sizes_asked_for(outputs):
-    sizes = outputs["simulator_rate"][0]["sizes"]
-    models = ["mlp", "cnn", "gpt"]
-    assert [(row["model"], row["workers"]) for row in sizes] == [(model, 3) for model in models]
-    assert {row["parameters"] for row in sizes if row["model"] == "mlp"} == {19_210}
-    for row in sizes:
-        assert 1 < row["at_once"] <= row["workers"]
-        assert min(row[key] for key in ("step_ms", "ratio", "one_by_one_ratio")) > 0
+def test_own_models_measures_every_program(outputs):
+    sizes = outputs["own_models"][0]["sizes"]
+    assert [(row["model"], row["workers"]) for row in sizes] == [(m, 3) for m in TUNED | OTHERS]
+    assert all(row["ratio"] == pytest.approx(row["loop_ms"] / row["step_ms"]) for row in sizes)

@@ -133,7 +133,10 @@ def project(write_module, monkeypatch, request):
     monkeypatch.setattr(sys, "argv", ["train.py", "--scale", "3"])
     monkeypatch.setattr(lost_settings, "WITNESSES", 1)  # each takes seconds
     torch.set_default_dtype(torch.float64)
+    start_method = multiprocessing.get_start_method(allow_none=True)
+    multiprocessing.set_start_method("fork", force=True)
     yield __import__(name)
+    multiprocessing.set_start_method(start_method, force=True)
     torch.set_default_dtype(torch.float32)
 
 

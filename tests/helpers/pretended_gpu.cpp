@@ -5,6 +5,7 @@
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/native/transformers/attention.h>
 #include <ATen/ops/_reshape_alias_native.h>
 #include <ATen/ops/as_strided_native.h>
 #include <ATen/ops/set_native.h>
@@ -13,6 +14,8 @@
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
 #include <torch/library.h>
+
+#include <dlfcn.h>
 
 #include <atomic>
 #include <cstring>
@@ -26,6 +29,7 @@ using at::Tensor;
 
 const c10::Device kGpu(c10::DeviceType::CUDA, 0);
 constexpr c10::DispatchKeySet kKeys(c10::DispatchKey::CUDA);
+constexpr auto kImplSymbol = "_ZNR5torch7Library5_implEPKcONS_11CppFunctionENS_17_RegisterOrVerifyE";
 
 std::atomic<long> waits{0};           // of the host for the GPU
 std::atomic<long> held{0}, peak{0};   // bytes of tensors on the GPU
@@ -258,10 +262,20 @@ struct Guard final : c10::impl::NoOpDeviceGuardImpl<c10::DeviceType::CUDA> {
 
 }  // namespace
 
+// A build of torch for CUDA loads after this file. It must not replace anything with the real thing.
+
 namespace at {
-REGISTER_CUDA_HOOKS(CUDAHooks)
+C10_REGISTER_TYPED_CLASS_WITH_PRIORITY(
+    CUDAHooksRegistry, "CUDAHooks", c10::REGISTRY_PREFERRED, CUDAHooks)
 }
-C10_REGISTER_GUARD_IMPL(CUDA, Guard);
+
+torch::Library& torch::Library::_impl(const char* name, CppFunction&& f, _RegisterOrVerify how) & {
+  if (dispatch_key_ == c10::DispatchKey::CUDA && ns_ == "aten" && std::strcmp(file_, __FILE__))
+    return *this;
+  using Impl = Library& (*)(Library*, const char*, CppFunction&&, _RegisterOrVerify);
+  static auto original = reinterpret_cast<Impl>(dlsym(RTLD_NEXT, kImplSymbol));
+  return original(this, name, std::move(f), how);
+}
 
 TORCH_LIBRARY_IMPL(_, CUDA, m) {
   m.fallback(torch::CppFunction::makeFromBoxedFunction<&run_on_host>());
@@ -298,6 +312,11 @@ TORCH_LIBRARY_IMPL(c10d, CUDA, m) {
 }
 
 extern "C" {
+void become_gpu() {
+  c10::impl::registerDeviceGuard(c10::kCUDA, new Guard);
+  c10::SetAllocator(c10::kCUDA, &memory);
+  at::native::_fused_sdp_choice_stub.set_cuda_dispatch_ptr(nullptr);  // it would ask the driver
+}
 long gpu_waits() { return waits.exchange(0); }
 long gpu_bytes() { return held; }
 long gpu_peak() { return peak.exchange(held); }

@@ -173,6 +173,7 @@ def _run_alone(rank: int, function: Callable[..., Any], arguments: Any) -> Any:
 @functools.cache
 def pretend() -> None:
     """Let `torch.cuda` and `torch.distributed` find a GPU and NCCL in this process."""
+    _library().become_gpu()
     for name, pretended in {
         "_lazy_init": lambda: None,
         "is_available": lambda: True,
@@ -208,9 +209,10 @@ def pretend() -> None:
     stacked._sparse = lambda ends, columns, weights: None
     torch.cuda.nccl.version = lambda: (2, 27, 3)
     warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
-    warnings.filterwarnings("ignore", "PyTorch was compiled without cuDNN")
+    torch.backends.cudnn.is_acceptable = lambda tensor: False
     distributed_c10d._NCCL_AVAILABLE = True
     dist.ProcessGroupNCCL = distributed_c10d.ProcessGroupNCCL = Nccl  # pyright: ignore
+    distributed_c10d.ProcessGroupNCCL2 = Nccl  # pyright: ignore
     dist.Logger.set_runtime_stats_and_log = lambda self: None  # DDP has no timer for this GPU
     group = dist.ProcessGroup
     for name in ("allreduce", "broadcast", "send", "recv"):
@@ -309,6 +311,7 @@ class Options:
     """Those of a group of NCCL."""
 
     _timeout = timedelta(minutes=10)
+    lazy_init = False
 
 
 class Nccl(dist.ProcessGroupGloo):
@@ -317,7 +320,7 @@ class Nccl(dist.ProcessGroupGloo):
     Options = Options
     error: str | None = None  # with which each operation fails
 
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Options):
+    def __init__(self, store: dist.Store, rank: int, size: int, options: Options, device=None):
         own = dist.ProcessGroupGloo._Options()
         own._devices = [dist.ProcessGroupGloo.create_default_device()]
         own._timeout = options._timeout
@@ -329,6 +332,9 @@ class Nccl(dist.ProcessGroupGloo):
         self.store = store
         _KEPT[:] = [*_KEPT[-7:], self]
         if os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1":
+            assert options.lazy_init, "the start would block this thread"
+            assert device == torch.device("cuda", 0), "torch would derive the GPU from the rank"
+            assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0", "errors would be fatal"
             BLOCKING.append(self)
 
     def start(self) -> None:

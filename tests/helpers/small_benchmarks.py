@@ -23,6 +23,7 @@ HELPERS = {
     "long_job_program",
     "own_disks_program",
     "outer_tasks",
+    "programs",
     "race_figure",
     "recipe_jobs",
     "trials",
@@ -41,7 +42,7 @@ SUBCOMMANDS = {
     "long_job",
     "many_workers",
     "own_disks",
-    "simulator_rate",
+    "own_models",
 }
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
 SWEEPS = {"wire_formats"}  # for `decentral compare`
@@ -69,7 +70,7 @@ SMALL = {
     "open_rounds": ["--seeds", "1", "--period", "2", "--width", "4"],
     "outer_settings": ["--steps", "10", "--runs", "12"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
-    "simulator_rate": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
+    "own_models": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
     "slow_link": ["--race", "mlp", "--budget", "20"],
     "memory": ["--width", "64", "--case", "Local SGD"],
     "step": ["--model", "deep", "--pairs", "1"],

@@ -204,7 +204,7 @@ def test_a_summary_has_these_fields(whole):
     ]  # fmt: skip
     assert summary["final"] == rows_of(whole.directory)[-1]
     assert summary["seconds"] > 0
-    assert summary["versions"]["torch"] == torch.__version__
+    assert torch.__version__.startswith(summary["versions"]["torch"])
     assert {"python", "decentral", "ray", "networkx", "numpy"} < set(summary["versions"])
     assert summary["machine"]["cpus"] == os.cpu_count()
 

@@ -207,7 +207,8 @@ class Loop:
     def load(self, state, optimizer=None):
         parts = self.model, optimizer or self.optimizer, self.scheduler
         for part, saved in zip(parts, copy.deepcopy(state), strict=True):
-            part.load_state_dict(saved)
+            with torch.optim.preserve_state_dtype_on_load(False):
+                part.load_state_dict(saved)
         return self
 
     def end(self):
@@ -325,7 +326,8 @@ def test_adam_loads_a_state_in_which_a_layer_has_had_no_gradient(group_of_one):
         own = torch.optim.AdamW(model.parameters(), lr=0.1)
         if state is not None:
             model.load_state_dict(state[0])
-            own.load_state_dict(state[1])
+            with torch.optim.preserve_state_dtype_on_load(False):
+                own.load_state_dict(state[1])
         return model, decentral.wrap(model, own, "diloco", period=2)
 
     def train(model, optimizer, layer):

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from decentral.engines.simulator.collated_batches import form_of
-from decentral.engines.simulator.fast.background_passes import backward_pool
+from decentral.engines.simulator.fast.background_passes import MIN_BYTES, backward_pool
 from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
 from decentral.engines.simulator.fast.parallel_passes import ParallelPasses
 from decentral.engines.simulator.fast.recorded_pass import (
@@ -39,7 +39,7 @@ from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.engines.simulator.stacking_check import (
     Obstacle,
     Watch,
-    allows_background_passes,
+    background_bytes,
     find_obstacle,
     obstacle_from_error,
 )
@@ -168,7 +168,7 @@ class StackedGradient:
                 reason = "stacking would not make this model faster"
                 obstacle = Obstacle(reason, has_state=bool(model.kept_activations))
             if obstacle:
-                model.has_background_passes = allows_background_passes(model, self._stacked, first)
+                model.background_bytes = background_bytes(model, self._stacked, first)
                 self._use_modules(obstacle)
             elif autocast is not None:
                 say_once("autocast rounds differently under vmap, so workers run one by one")
@@ -343,7 +343,7 @@ class StackedGradient:
         The thread count affects the results only if one worker's operations use several threads.
         """
         if self.modules is not None:
-            return allowed
+            return 1 if 0 < self._model.background_bytes < MIN_BYTES else allowed
         n = len(self.parameters)
         workers = n if self._convolves else workers_at_once(self._model, n)
         threads = min(allowed, max(1, round(workers * self._model.pass_bytes / THREAD_BYTES)))
@@ -356,13 +356,13 @@ class StackedGradient:
     def use_threads(self, threads: int) -> int:
         """Decide how to use `threads` CPU threads, and create a thread pool if that helps.
 
-        For a convolutional model, chunks of workers run in parallel with one thread each, unless a
-        single chunk can use more threads.
+        Workers with their own modules may leave their backward passes to the pool. For a stacked
+        convolutional model, chunks run in parallel, unless a single chunk can use more threads.
 
         Returns:
             The value for `torch.set_num_threads` during steps: 1 with a pool, otherwise `threads`.
         """
-        if self._model.has_background_passes:
+        if self._model.background_bytes:
             self._pool = backward_pool() if threads > 1 else None
             return 1
         parallel = self._max_parallel_passes(threads)

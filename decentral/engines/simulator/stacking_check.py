@@ -148,12 +148,12 @@ def find_obstacle(
     return obstacle
 
 
-def allows_background_passes(model: FlatModel, stacked: StackedPass, batch: Batch) -> bool:
-    """Return whether a worker's backward pass may run beside the next worker's forward pass."""
+def background_bytes(model: FlatModel, stacked: StackedPass, batch: Batch) -> int:
+    """Return the memory of a pass, or 0 unless it may end while the next worker's has begun."""
     if model.device != "cpu" or len(batch[0]) == 1 or 2 * model.x.nbytes > MAX_BYTES:
-        return False
+        return 0
     with trials.isolated(stacked.task):
-        return _Trial(model, stacked, batch).allows_late_backward()
+        return _Trial(model, stacked, batch).background_bytes()
 
 
 def obstacle_from_error(error: Exception) -> Obstacle:
@@ -318,8 +318,8 @@ class _Trial:
         watch.snapshot.restore()
         return next_numbers() != without_draws
 
-    def allows_late_backward(self) -> bool:
-        """Return whether a small, self-contained backward pass survives another forward pass."""
+    def background_bytes(self) -> int:
+        """Run a backward pass after another worker's forward pass. See `background_bytes`."""
         task, losses = self._stacked.task, []
         frozen = [each for each in self.model.module.parameters() if not each.requires_grad]
         first, second = (
@@ -329,16 +329,16 @@ class _Trial:
         try:
             first.start_row(*self._copy_inputs(slice(1)), SEED, True, backward=losses.append)
             (loss,) = losses
-            is_small = saved_bytes(loss) + self.model.x.nbytes <= MAX_BYTES
-            if not (is_small and is_self_contained(loss, first.parameters, next_hook)):
-                return False
+            size = saved_bytes(loss) + self.model.x.nbytes
+            if size > MAX_BYTES or not is_self_contained(loss, first.parameters, next_hook):
+                return 0
             second.start_row(*self._copy_inputs(slice(1, 2)), SEED, True, backward=losses.append)
             loss.backward()
         except Exception:  # the second pass has overwritten a global tensor, or any pass would fail
-            return False
+            return 0
         finally:
             watch.snapshot.restore()
-        return True
+        return size
 
     def _removing_activations(self) -> AbstractContextManager[None]:
         return KeptActivations(self.model, self._stacked.task, self.kept).removing()

@@ -69,9 +69,8 @@ class WorkerModules:
         small = without_large_base(untrained, model.module, workers)
         parameters = set() if has_state else {*model.module.parameters()}
         base = {name: t for name, t in untrained.items() if name not in small and t in parameters}
-        lanes = [
-            model.copy(base.values()) for _ in range(MAX_THREADS * model.has_background_passes)
-        ]
+        count = MAX_THREADS if model.background_bytes else 0
+        lanes = [model.copy(base.values()) for _ in range(count)]
         self._lanes = [
             (each, [*ModulePass(each, task).tensors, *base.values()]) for each in (model, *lanes)
         ]
@@ -108,8 +107,6 @@ class WorkerModules:
                 yield place, results
             else:
                 running[lane] = place, self._start(job, differentiates, pool)
-            if len(self._lanes) == 1 and running:  # before the user's code reads the next batch
-                yield place, running.pop(lane)[1]()
         for place, finish in running.values():
             yield place, finish()
 

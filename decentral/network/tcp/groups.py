@@ -16,9 +16,11 @@ from decentral.network.tcp import pipelined
 from decentral.network.tcp.distance import connections_for, needs_pipeline, needs_ring, send_buffer
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.sockets import LOCAL
+from decentral.utils.environment import with_variables
 
 _Gloo: Any = dist.ProcessGroupGloo  # torch's type stubs are incomplete
-BLOCKING_WAIT = "TORCH_NCCL_BLOCKING_WAIT"
+# Waits have deadlines, as with gloo, and an error raises instead of ending the process.
+NCCL_VARIABLES = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
 _aborted: WeakSet[dist.ProcessGroup] = WeakSet()
 
 
@@ -69,20 +71,27 @@ def open_group(
     group._set_default_backend(kinds.GLOO)
     group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
     if backend == "nccl":  # gloo sends the headers
-        options = dist.ProcessGroupNCCL.Options()
+        options = lazy_nccl_options()
         options._timeout = timeout
         options.global_ranks_in_group = [*range(n)]
         # NCCL's start may block on the store for ever, and with it all users of that connection.
         nccl_store = dist.PrefixStore("cuda", store.clone())  # pyright: ignore
-        # Waits need deadlines, as with gloo. NCCL reads this variable once, in the constructor.
-        before = os.environ.get(BLOCKING_WAIT)
-        os.environ[BLOCKING_WAIT] = "1"
-        nccl = dist.ProcessGroupNCCL(nccl_store, rank, n, options)
-        os.environ.pop(BLOCKING_WAIT)
-        if before is not None:
-            os.environ[BLOCKING_WAIT] = before
+        # Without a device, torch would derive one from the rank.
+        device = group.bound_device_id = torch.device("cuda", torch.cuda.current_device())
+        with with_variables(NCCL_VARIABLES):  # only the constructor reads them
+            nccl = dist.ProcessGroupNCCL(nccl_store, rank, n, options, device)  # pyright: ignore
         group._register_backend(torch.device("cuda"), kinds.NCCL, nccl)
     return group
+
+
+def lazy_nccl_options() -> Any:
+    """Return the options for an NCCL group that starts with its first operation.
+
+    By default, a group starts when it is created, and all processes of the job must take part.
+    """
+    options: Any = dist.ProcessGroupNCCL.Options()
+    options.lazy_init = True
+    return options
 
 
 def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: timedelta) -> None:
@@ -93,10 +102,12 @@ def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: 
     alternative, because torch polls it while holding the lock that an abort requires.
     """
     group.set_timeout(timeout)
-    work = group.allreduce([torch.zeros(1, device=device)])
-    if is_aborted(group):
-        group.abort()  # the first abort missed the communicator if it did not exist yet
-    else:
+    try:
+        work = group.allreduce([torch.zeros(1, device=device)])
+    finally:
+        if is_aborted(group):
+            group.abort()  # the first abort missed the communicator if it did not exist yet
+    if not is_aborted(group):
         work.wait()
 
 
@@ -121,7 +132,7 @@ def abort_groups(groups: list[dist.ProcessGroup]) -> None:
 
 
 def is_aborted(group: dist.ProcessGroup) -> bool:
-    """Return whether `group` was aborted. Its waits then return normally, without a result."""
+    """Return whether `group` was aborted. Its waits then raise, or return without a result."""
     return group in _aborted
 
 

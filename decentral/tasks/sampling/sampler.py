@@ -84,6 +84,7 @@ class Sampler:
         # Local rank 0 uses the same seeds as a worker with a single process.
         rank_key = (local_rank[0],) if local_rank[0] else ()
         self.workers = [*workers]
+        self._latest_seeds: tuple[int, Tensor] | None = None
         self._seeds: list[int] = hash64(_DROPOUT, seed, torch.tensor(workers), *rank_key).tolist()
         self._sample_seeds = hash64(_SAMPLES, seed, torch.tensor(workers), *rank_key)
 
@@ -93,7 +94,9 @@ class Sampler:
 
     def sample_seeds(self, step: int) -> Tensor:
         """Return each worker's seed for random data augmentation at `step`, int64 [workers]."""
-        return hash64(self._sample_seeds, step)
+        if self._latest_seeds is None or self._latest_seeds[0] != step:  # workers may ask in turn
+            self._latest_seeds = step, hash64(self._sample_seeds, step)
+        return self._latest_seeds[1]
 
     def indices(self, step: int) -> Tensor:
         """Return this local rank's sample indices for `step`, int64 [workers, batch]."""

@@ -27,7 +27,12 @@ from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.distance import MAX_RING_LATENCY_S
 from decentral.network.tcp.gloo_sockets import OwnSockets
-from decentral.network.tcp.groups import for_distance, open_groups, sends_from_host
+from decentral.network.tcp.groups import (
+    for_distance,
+    lazy_nccl_options,
+    open_groups,
+    sends_from_host,
+)
 from decentral.network.transport import Transport
 from decentral.utils.messages import warn
 from decentral.wrapper.core.resharding import Shards
@@ -257,7 +262,9 @@ def open_group(ranks: list[int]) -> dist.ProcessGroup:
     same number of groups.
     """
     rank = dist.get_rank()
-    group = dist.new_group(ranks if rank in ranks else [rank], use_local_synchronization=True)
+    options = lazy_nccl_options() if "nccl" in dist.get_backend_config() else None
+    members = ranks if rank in ranks else [rank]
+    group = dist.new_group(members, pg_options=options, use_local_synchronization=True)
     assert isinstance(group, dist.ProcessGroup)
     return group
 

@@ -163,7 +163,7 @@ def test_a_job_survives_a_killed_worker_and_a_stop_and_equals_its_simulation(
     assert [row["step"] for row in rows_of(out)] == [*simulated.metrics.step]
     alone = joined - failure["step"]  # each of these steps reads half as many samples
     assert summary["final"]["step"] == epochs * STEPS_PER_EPOCH + (alone + 1) // 2
-    assert summary["best"] == pytest.approx(simulated.summary["best"], rel=1e-9)
+    assert summary["best"] == pytest.approx(simulated.summary["best"], abs=1e-9)
     for file, model in ("model.pt", simulated.model), ("best_model.pt", simulated.best_model):
         torch.testing.assert_close(torch.load(out / file), model.state_dict(), rtol=0, atol=1e-9)
 

@@ -22,6 +22,7 @@ from decentral.engines.inheritance import Inheritance
 from decentral.network.rendezvous.control_channel import PATIENCE, ControlChannel
 from decentral.network.rendezvous.heartbeat import Heartbeat
 from decentral.network.rendezvous.rendezvous import RendezvousClient
+from decentral.network.tcp.groups import lazy_nccl_options
 from decentral.network.tcp.keepalive import connect_to_watcher
 from decentral.network.tcp.sockets import use_interface_of
 from decentral.utils.messages import sent_to
@@ -147,6 +148,7 @@ class ProcessActor:
             rank=place.process,
             world_size=place.processes,
             timeout=timedelta(seconds=max(START_S, place.timeout_s)),
+            pg_options=lazy_nccl_options() if uses_nccl else None,
         )
         channel = self._channel = ControlChannel(store, place.name)
         for message in self._unsent:

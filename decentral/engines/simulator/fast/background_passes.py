@@ -18,8 +18,9 @@ from decentral.training.model.shared_weights import saved_by
 
 # A backward pass takes twice as long as a forward pass, so more threads would wait for the caller.
 MAX_THREADS = 2
-# The parameters and saved tensors of a pass. Larger operations use the cores well by themselves.
-MAX_BYTES = 2**24
+# The parameters and saved tensors of a pass. A smaller one is done before a thread has woken up,
+# and the operations of a larger one use the cores well by themselves.
+MIN_BYTES, MAX_BYTES = 2**17, 2**24
 
 
 def backward_pool() -> ThreadPoolExecutor:

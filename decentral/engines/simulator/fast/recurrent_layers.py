@@ -1,7 +1,4 @@
-"""LSTM, GRU and RNN layers of stacked workers. vmap has no rule for torch's own.
-
-In the loop over time, tensors are [workers, features, batch], so each gate is contiguous.
-"""
+"""LSTM, GRU and RNN layers of stacked workers. vmap has no rule for torch's own."""
 
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -14,7 +11,7 @@ from torch import Tensor, nn
 from decentral.engines.simulator.fast.worker_axis import with_worker_axis
 
 type State = tuple[Tensor, ...]  # h, and for an LSTM also c
-# The next state from the input's share of the gates, the state, W_hh and b_hh.
+# The next state from the input's share of the gates, the state, the transposed W_hh, and b_hh.
 type Cell = Callable[[Tensor, State, Tensor, Tensor], State]
 
 # Above this number of hidden units, a CPU is faster with one worker at a time.
@@ -23,17 +20,17 @@ MAX_HIDDEN = {"LSTM": 64, "GRU": 128, "RNN_TANH": 128, "RNN_RELU": 128}
 
 def _lstm(x: Tensor, state: State, weight: Tensor, bias: Tensor) -> State:
     h, c = state
-    i, f, g, o = torch.baddbmm(x, weight, h).chunk(4, 1)
+    i, f, g, o = torch.baddbmm(x, h, weight).chunk(4, -1)
     c = torch.addcmul(f.sigmoid() * c, i.sigmoid(), g.tanh())
     return o.sigmoid() * c.tanh(), c
 
 
 def _gru(x: Tensor, state: State, weight: Tensor, bias: Tensor) -> State:
     (h,) = state
-    sizes = [2 * h.shape[1], h.shape[1]]
-    x_gates, x_new = x.split(sizes, 1)
-    h_gates, h_new = torch.baddbmm(bias, weight, h).split(sizes, 1)
-    reset, update = (x_gates + h_gates).sigmoid().chunk(2, 1)
+    sizes = [2 * h.shape[-1], h.shape[-1]]
+    x_gates, x_new = x.split(sizes, -1)
+    h_gates, h_new = torch.baddbmm(bias, h, weight).split(sizes, -1)
+    reset, update = (x_gates + h_gates).sigmoid().chunk(2, -1)
     new = torch.addcmul(x_new, reset, h_new).tanh()
     return (torch.addcmul(new, update, h - new),)
 
@@ -41,7 +38,7 @@ def _gru(x: Tensor, state: State, weight: Tensor, bias: Tensor) -> State:
 def _elman(
     activation: Callable[[Tensor], Tensor], x: Tensor, state: State, weight: Tensor, bias: Tensor
 ) -> State:
-    return (activation(torch.baddbmm(x, weight, state[0])),)
+    return (activation(torch.baddbmm(x, state[0], weight)),)
 
 
 CELLS: dict[Callable[..., Any], Cell] = {
@@ -97,20 +94,19 @@ def _scan(
     w_hh: Tensor,
     b_ih: Tensor,
     b_hh: Tensor,
-    *initial: Tensor,
+    *state: Tensor,
 ) -> list[Tensor]:
     """Run one direction of a layer over `x`, [workers, time, batch, features].
 
     Returns the outputs and the final state.
     """
-    b_ih, b_hh = b_ih.unsqueeze(-1), b_hh.unsqueeze(-1)
+    b_ih, b_hh = b_ih.unsqueeze(1), b_hh.unsqueeze(1)
     # Only a GRU multiplies b_hh by a gate.
-    inputs = torch.baddbmm(b_ih if cell is _gru else b_ih + b_hh, w_ih, x.flatten(1, 2).mT)
+    inputs = torch.baddbmm(b_ih if cell is _gru else b_ih + b_hh, x.flatten(1, 2), w_ih.mT)
     order = slice(None, None, -1 if is_reverse else 1)
-    state = tuple(each.mT for each in initial)
-    w_hh = w_hh.contiguous()
+    w_hh = w_hh.mT
     outputs = []
-    for of_input in inputs.split(x.shape[2], -1)[order]:
+    for of_input in inputs.unflatten(1, x.shape[1:3]).unbind(1)[order]:
         state = cell(of_input, state, w_hh, b_hh)
         outputs.append(state[0])
-    return [torch.stack(outputs[order], 1).mT, *(each.mT for each in state)]
+    return [torch.stack(outputs[order], 1), *state]

@@ -69,7 +69,7 @@ def token_settings() -> dict[str, str]:
 
 
 def test_a_cluster_has_a_new_token_while_it_runs(no_token):
-    tokens = []
+    tokens, default = [], mode_in_force()
     for _ in range(2):
         with private_token():
             settings = token_settings()
@@ -78,7 +78,7 @@ def test_a_cluster_has_a_new_token_while_it_runs(no_token):
             assert settings == {METRICS: "1"}  # nobody could read them with this token
             assert mode_in_force() == "token"
         assert token_settings() == {}
-        assert mode_in_force() == "disabled"
+        assert mode_in_force() == default
     assert len(set(tokens)) == 2
     assert all(len(token) == 64 for token in tokens)  # 256 bits in hexadecimal digits
 
