@@ -176,7 +176,7 @@ def _idx(file: Path) -> Tensor:
     axes = content[3]  # the header is 0, 0, the type code (8 for uint8), and the number of axes
     shape = np.frombuffer(content, ">i4", axes, offset=4)
     return torch.from_numpy(
-        np.frombuffer(content, np.uint8, offset=4 + 4 * axes).reshape(shape).copy()
+        np.frombuffer(content, np.uint8, offset=4 + 4 * axes).reshape(*shape).copy()
     )
 
 

@@ -134,7 +134,7 @@ def _worst_sum(topology: Topology, axis: int) -> tuple[int, int, float]:
     Returns the step of that matrix, the index of the column or row, and its sum.
     """
     sums = np.array([W.sum(axis=axis) for W in topology.matrices])
-    step, worst = np.unravel_index(np.argmax(np.abs(sums - 1)), sums.shape)
+    step, worst = divmod(int(np.argmax(np.abs(sums - 1))), sums.shape[1])
     return int(step), int(worst), float(sums[step, worst])
 
 

@@ -161,7 +161,8 @@ def over_seeds(
         if densities[row] < MIN_DENSITY * max(densities):
             for values in stacked.values():
                 values[row, ~np.isin(positions, own) & (positions < own[-1])] = np.nan
-    kept = np.flatnonzero(~np.isinf([stacked[name] for name in columns]).any(axis=(0, 1)))
+    values = np.array([stacked[name] for name in columns])
+    kept = np.flatnonzero(~np.isinf(values).any(axis=(0, 1)))
     if len(kept) > MAX_POINTS:
         kept = kept[np.linspace(0, len(kept) - 1, MAX_POINTS).round().astype(int)]
     return {name: values[:, kept] for name, values in stacked.items()} if len(kept) else None
@@ -170,7 +171,8 @@ def over_seeds(
 def _is_recorded(run: Run, columns: Sequence[str]) -> np.ndarray:
     """Return which records of `run` have all `columns`, as bool [records]."""
     missing = np.full(len(run.columns["step"]), np.nan)
-    return np.logical_and.reduce(~np.isnan([run.columns.get(name, missing) for name in columns]))
+    values = np.array([run.columns.get(name, missing) for name in columns])
+    return np.logical_and.reduce(~np.isnan(values))
 
 
 def _positions(run: Run) -> np.ndarray:

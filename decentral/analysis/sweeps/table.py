@@ -48,7 +48,7 @@ def as_csv(table: pd.DataFrame, keys: Iterable[str]) -> str:
     """Format `table` as CSV. Whole numbers of the grid `keys` and periods have no decimal point."""
     # pandas converts a column of integers to floats if some methods lack the key.
     floats = table.reindex(columns=[*dict.fromkeys([*keys, "period"])]).select_dtypes(float)
-    whole = [key for key in floats if key in table and (floats[key].dropna() % 1 == 0).all()]
+    whole = [key for key in floats if key in table and all(floats[key].dropna() % 1 == 0)]
     cells = table.astype(dict.fromkeys(whole, "Int64")).astype(object)
     return csv_text([table.columns, *cells.to_numpy(na_value=None)])
 

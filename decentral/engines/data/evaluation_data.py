@@ -67,7 +67,7 @@ class EvaluationData:
         max_samples = self.extra_samples(self._is_large)[0]
         if len(samples) > max_samples and not self.knows_optimum:
             rng = np.random.default_rng([self._config.seed, _TRAIN_SAMPLES])
-            samples = samples[rng.choice(len(samples), max_samples, replace=False)]
+            samples = samples[rng.choice(len(samples), max_samples, replace=False).tolist()]
         return samples.sort().values
 
     @cached_property

@@ -749,7 +749,7 @@ def _in_groups(keys: Sequence[Hashable], compute: Callable[[list[int]], Tensor])
         groups.setdefault(key, []).append(place)
     results = torch.cat([*map(compute, groups.values())])
     places = [*chain.from_iterable(groups.values())]
-    return results if len(groups) == 1 else results[np.argsort(places)]
+    return results if len(groups) == 1 else results[torch.tensor(places).argsort()]
 
 
 def _at[T](values: Sequence[T], places: Sequence[int]) -> list[T]:

@@ -85,7 +85,7 @@ def _compile[T](function: Callable[..., T]) -> Callable[..., T]:
         # Compiled code is valid only for the modes, and the bases of views, that it was made for.
         with (
             _STANCE_LOCK,
-            torch.compiler.set_stance(stance),
+            torch.compiler.set_stance(stance),  # pyright: ignore[reportArgumentType]
             torch.no_grad(),
             torch.autocast(args[0].device.type, enabled=False),
         ):

@@ -45,10 +45,10 @@ def check_not_row_numbers(table: Table, names: Sequence[str]) -> None:
         column = table.frame[name]
         if column.dtype.kind not in "iuf":
             continue
-        span = float(column.max()) - float(column.min()) + 1
+        span = float(column.max()) - float(column.min()) + 1  # pyright: ignore[reportArgumentType]
         # Row numbers may be shuffled, or have gaps where rows were removed.
         is_dense = span == rows or (rows < span <= 2 * rows and column.is_monotonic_increasing)
-        if is_dense and (column % 1 == 0).all() and column.is_unique:
+        if is_dense and bool((column % 1 == 0).all()) and column.is_unique:
             raise UserError(
                 f"the column {name} of {table.source} seems to number the rows, which can reveal"
                 f" the labels; add it to task.ignore, or to task.keep if it is a feature",

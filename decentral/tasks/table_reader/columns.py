@@ -124,7 +124,7 @@ def read_samples(
     others = [name for name in train.frame if name != owner and name not in ignored]
     is_checked = not (choice.hints.guesses or train.is_sparse or sklearn)
     doubtful = [name for name in others if is_checked and name != label and name not in kept]
-    identifiers = [name for name in doubtful if checks.is_identifier(name, train.frame[name])]
+    identifiers = [name for name in doubtful if checks.is_identifier(name, train.frame[name])]  # pyright: ignore[reportArgumentType]
     others = [name for name in others if name not in identifiers]
     if label is None:
         candidates = [name for name in others if name not in kept]

@@ -262,7 +262,7 @@ def _read_csv(text: IO[str], layout: Layout, table: Table) -> Table:
     frame.columns = pd.RangeIndex(len(names))
     for place, name in enumerate(names):
         is_index = place == 0 and not name  # this is how pandas and R write row numbers
-        if is_index or (name in ("", str(place + 1)) and frame[place].isna().all()):
+        if is_index or (name in ("", str(place + 1)) and bool(frame[place].isna().all())):
             del frame[place]
     places = [place + 1 for place in frame.columns]
     frame = _named(frame, [names[place] or place + 1 for place in frame], layout.skipped + 1)

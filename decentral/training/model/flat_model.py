@@ -388,7 +388,7 @@ def _shard(tensor: Tensor) -> Tensor:
 
 def is_misaligned_pair(view: Tensor) -> bool:
     """Return whether `torch.view_as_complex` would reject `view` because its offset is odd."""
-    return view.shape[-1:] == (2,) and view.storage_offset() % 2 == 1
+    return view.shape[-1:] == (2,) and bool(view.storage_offset() % 2)
 
 
 @torch.no_grad()

@@ -101,7 +101,7 @@ class StackedLayers(TorchFunctionMode):
                 return func(args[0].contiguous(), *args[1:], **options)
         if func is nn.functional.embedding:
             return _embedding(*args, **options)
-        if func in CELLS and args[0].is_cpu and isinstance(args[3], bool):  # not a PackedSequence
+        if func in CELLS and args[0].is_cpu and args[0].dim() == 3:  # a PackedSequence has 2
             return recurrent(CELLS[func], *args)
         return func(*args, **options)
 
