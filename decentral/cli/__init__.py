@@ -59,9 +59,15 @@ def _options(
         keep_freed_memory()
 
 
+def _skip_last_collection() -> None:
+    """Save the half second in which Python collects torch's objects at exit."""
+    if "triton" not in sys.modules:  # it would list its remaining objects as leaks
+        gc.freeze()
+
+
 def main(arguments: list[str] | None = None) -> None:
     """Run the command line. Errors that the user can fix are shown without a traceback."""
-    atexit.register(gc.freeze)  # saves half a second of garbage collection in torch at exit
+    atexit.register(_skip_last_collection)
     if logging.lastResort is not None:  # show what the level of a user's logger lets through
         logging.lastResort.setLevel(logging.NOTSET)
     try:
