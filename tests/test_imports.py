@@ -39,3 +39,15 @@ app(words, standalone_mode=False)
 print("imported:", *{{"pandas"}} & {{*sys.modules}})
 """
     assert python("-c", program).split()[-1] == "imported:"
+
+
+@pytest.mark.slow
+def test_the_topology_command_does_not_import_torch():
+    program = """
+import sys
+from decentral.cli import app
+for words in ["topology", "-n", "9"], ["topology", "ring", "-n", "9"]:
+    app(words, standalone_mode=False)
+print("imported:", *{"torch"} & {*sys.modules})
+"""
+    assert python("-c", program).split()[-1] == "imported:"

@@ -35,7 +35,7 @@ from benchmarks.common.ranks import distance, hosts
 from decentral import topology as topologies
 from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.links import bytes_per_second
-from decentral.network.comm import Event
+from decentral.network.events import Event
 
 POUR_S, CONNECTIONS = 3.0, 5
 OVERHEAD = 0.068  # see network.overhead

@@ -9,13 +9,13 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from enum import Enum
-from typing import Literal, NamedTuple, Protocol
+from typing import Protocol
 
-import numpy as np
 import torch
 from torch import Tensor
 
 from decentral.errors import PeerError
+from decentral.network.events import Event, Kind
 from decentral.network.mixing import Mixing
 
 # Bytes of a large buffer to process at a time. On a CPU it is a quarter of a core's second-level
@@ -36,27 +36,6 @@ class Averaging(Enum):
     def is_exact(self) -> bool:
         """Whether the workers that average have identical models afterwards."""
         return self in (Averaging.GROUP, Averaging.EVERYONE)
-
-
-Kind = Literal["compute", "neighbours", "group", "everyone", "direct"]
-
-
-class Event(NamedTuple):
-    """A computation or exchange of all workers, which the simulated clock replays.
-
-    Attributes:
-        kind: "compute", or who exchanges. "direct" is a message from each worker to every other.
-        step: The step at which it happened.
-        size: Bytes per message.
-        load: The amount of computation, relative to a step with the configured batch size.
-        beside: Whether the exchange was in flight together with the earlier exchanges of its step.
-    """
-
-    kind: Kind
-    step: int
-    size: int
-    load: float = 1.0
-    beside: bool = False
 
 
 Decode = Callable[[Tensor], Tensor]
@@ -376,19 +355,6 @@ class Comm(ABC):
     @abstractmethod
     def swap(self, messages: Tensor, step: int) -> Tensor:
         """Send each neighbour its row of `messages`, and return the rows that they sent."""
-
-
-def consecutive_groups(n: int, groups: int | None) -> list[np.ndarray]:
-    """Split workers 0 .. n-1 into `groups` blocks of consecutive ids and nearly equal size.
-
-    With fewer workers than groups, each worker is a block. With `groups=None` there are no blocks.
-    """
-    return np.array_split(np.arange(n), min(groups, n)) if groups else []
-
-
-def all_reduce_bytes(size: int, n: int) -> int:
-    """Return the total bytes that `n` workers send in a ring all-reduce of `size` bytes."""
-    return 2 * (n - 1) * size
 
 
 def blocks_at_once(blocks: int) -> int:

@@ -6,7 +6,7 @@ from typing import Protocol
 from torch import Tensor
 
 from decentral.errors import PeerError
-from decentral.network.comm import Kind
+from decentral.network.events import Kind
 from decentral.network.headers import Partners
 from decentral.network.mixing import Links, Mixing
 from decentral.network.transport import Exchange, Receive, Transport

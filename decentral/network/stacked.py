@@ -19,12 +19,12 @@ from decentral.network.comm import (
     PendingMean,
     accumulation_dtype,
     all_finite,
-    all_reduce_bytes,
     is_finite,
     masked_average,
     nbytes,
     summed_bytes,
 )
+from decentral.network.events import all_reduce_bytes
 from decentral.network.mixing import Mixing, PerMatrix
 
 # The minimum width of a block of columns. Shorter runs of memory, far apart, are slow to read.

@@ -10,7 +10,8 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from decentral.network.comm import Averaging, Event
+from decentral.network.comm import Averaging
+from decentral.network.events import Event
 from decentral.tasks.sampling.data_order import DataOrder
 
 TIMES = ("compute_s", "data_s", "wait_s", "busy_s")

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from decentral.algorithms import Algorithm
 from decentral.config.choices import Choices
 from decentral.errors import UserError
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.control_channel import ControlChannel
 from decentral.network.rendezvous.group import ConnectionPlan, ElasticGroup

@@ -18,7 +18,7 @@ from decentral.compat.runs import earlier_method_defaults
 from decentral.config.choices import Choices
 from decentral.errors import UserError
 from decentral.network.agreement import without_timeout
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport

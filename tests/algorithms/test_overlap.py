@@ -13,7 +13,7 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import COMPRESSORS, PRESETS
 from decentral.algorithms.schedules import Every, Hierarchical
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import open_groups

@@ -8,7 +8,7 @@ import torch
 
 from decentral import UserError
 from decentral import topology as topologies
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.training.clipping import Clipping
 from decentral.training.keys import Keys

@@ -11,7 +11,8 @@ import torch.distributed as dist
 from decentral import topology as topologies
 from decentral.network import gossip, stacked
 from decentral.network.agreement import default_store
-from decentral.network.comm import BLOCK_BYTES, all_reduce_bytes
+from decentral.network.comm import BLOCK_BYTES
+from decentral.network.events import all_reduce_bytes
 from decentral.network.headers import Header
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm

@@ -18,7 +18,7 @@ from decentral.config.faults import Fault
 from decentral.config.reading import dump, load
 from decentral.engines.clock.clock import Clock
 from decentral.engines.experiment import build
-from decentral.network.comm import Event
+from decentral.network.events import Event
 from decentral.network.faults import Changes, Faults
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm

@@ -15,7 +15,7 @@ from decentral import UserError
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.network.agreement import default_store
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.stacked import StackedComm

@@ -9,6 +9,9 @@ import numpy as np
 from decentral.algorithms import Algorithm
 from decentral.algorithms.early_sending import SendingPlan
 from decentral.config.schema import Config
+from decentral.network.codecs.encoding import count_pieces
+from decentral.network.comm import Averaging
+from decentral.network.events import Event
 from decentral.training.model.gradient_buckets import merge_buckets, split_buckets
 
 BACKWARD = 2 / 3  # the share of a batch's time that its backward pass takes
@@ -27,6 +30,16 @@ class EarlySending(NamedTuple):
     buckets: Sequence[tuple[float, float]]
     plan: SendingPlan
     is_quantized: bool = False
+
+    def applies_to(self, event: Event, are_distant: bool) -> bool:
+        """Return whether the exchange `event` leaves in these buckets."""
+        averaging = Averaging.EVERYONE if event.kind == "direct" else Averaging(event.kind)
+        is_model = event.kind != ("everyone" if self.is_quantized else "direct")  # not buffers
+        return is_model and self.plan.sends_early(event.step, averaging, are_distant)
+
+    def has_two_stages(self, event: Event, workers: int) -> bool:
+        """Return whether `event` is a mean that consists of a scatter and an all-gather."""
+        return event.kind == "direct" and count_pieces(workers) > 1
 
     def in_two_stages(self, latency: np.ndarray) -> list[tuple[np.ndarray, float]]:
         """Return the schedule of a quantized mean, in the format of `buckets`.

@@ -7,23 +7,24 @@ a run on the clock, so both engines report the same time for the same run.
 
 from collections import deque
 from collections.abc import Hashable, Mapping, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import networkx as nx
 import numpy as np
 
-from decentral.engines.clock.backward import EarlySending
 from decentral.engines.clock.gossip import GossipStep
-from decentral.engines.clock.jitter import Variation
 from decentral.engines.clock.links import RING, AllReduce, Links, Nodes
 from decentral.engines.clock.timeline import Slice, Timeline
-from decentral.network.codecs.encoding import count_pieces
-from decentral.network.comm import Averaging, Event, consecutive_groups
-from decentral.network.faults import Faults, MessageFaults
+from decentral.network.events import Event, consecutive_groups
 from decentral.network.tcp.distance import halvings
 from decentral.topology import Topology
 from decentral.training.pace import trains
-from decentral.training.weighting import Participation
+
+if TYPE_CHECKING:  # these import torch, which `decentral topology` does not need
+    from decentral.engines.clock.backward import EarlySending
+    from decentral.engines.clock.jitter import Variation
+    from decentral.network.faults import Faults, MessageFaults
+    from decentral.training.weighting import Participation
 
 RECENT_STEPS = 4  # an exchange beside others finishes within this number of steps
 
@@ -327,12 +328,10 @@ class Clock:
         share, self._second_stage = self._second_stage, 1.0
         if early is None or step_s is None:
             return [(self.now, round(share * event.size))]
-        averaging = Averaging.EVERYONE if event.kind == "direct" else Averaging(event.kind)
-        is_model = event.kind != ("everyone" if early.is_quantized else "direct")  # not buffers
-        if not (is_model and early.plan.sends_early(event.step, averaging, self._are_distant)):
+        if not early.applies_to(event, self._are_distant):
             return [(self.now, event.size)]
         buckets = early.buckets
-        if event.kind == "direct" and count_pieces(len(self._members)) > 1:
+        if early.has_two_stages(event, len(self._members)):
             latency_s = self._links.direct_s(0, self._members.tolist())
             latency = np.divide(latency_s, step_s, out=np.zeros_like(step_s), where=step_s > 0)
             buckets, self._second_stage = early.in_two_stages(latency), early.buckets[-1][1]

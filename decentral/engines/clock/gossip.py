@@ -29,14 +29,13 @@ class GossipStep:
     """
 
     def __init__(self, graph: nx.Graph, links: Links, members: np.ndarray):
-        ends = members[np.array(messages_of(graph), dtype=np.int64).reshape(-1, 2)]
-        messages = [(int(u), int(v)) for u, v in ends]
+        ends = members[messages_of(graph)]
         self.senders, self.receivers = ends[:, 0], ends[:, 1]
-        edges = np.array(links.direct(messages)).reshape(-1, 2)
-        self._latency_s, self._bandwidth = edges[:, 0], edges[:, 1]
-        inside = np.array([links.share_node(u, v) for u, v in messages], dtype=np.int64)
+        self._latency_s, self._bandwidth, inside = links.of_messages(ends)
         self._round_trip_s = links.latencies * self._latency_s * (1 - inside)
-        self._tcp_byte_s = np.array([*map(links.tcp_byte_s, self._round_trip_s.tolist())])
+        distinct_s = np.unique(self._round_trip_s)
+        tcp_byte_s = np.array([*map(links.tcp_byte_s, distinct_s.tolist())])
+        self._tcp_byte_s = tcp_byte_s[np.searchsorted(distinct_s, self._round_trip_s)]
         self._links = links
         self._out, self._into = 2 * self.senders + inside, 2 * self.receivers + inside
         self._card = card = np.zeros(2 * links.n)
@@ -61,12 +60,14 @@ class GossipStep:
         out, into, card = self._out, self._into, self._card
         sent, received = (np.bincount(ends, minlength=len(card)) for ends in (out, into))
         shares = [self._bandwidth, card[out] / sent[out], card[into] / received[into]]
-        pairs = [*zip(self.senders.tolist(), self.receivers.tolist(), strict=True)]
-        limit = np.maximum(self._tcp_byte_s, self._links.shared_byte_s(pairs))
-        self._byte_s = np.maximum(1 / np.minimum.reduce(shares), limit)
+        self._byte_s = np.maximum(1 / np.minimum.reduce(shares), self._tcp_byte_s)
         # The senders and receivers on each node's card and each cable, by (resource, bandwidth).
         self._users: dict[tuple[Hashable, float], list[tuple[int, int]]] = {}
-        for pair in pairs if self._links.may_share else ():
+        if not self._links.may_share:
+            return
+        pairs = [*zip(self.senders.tolist(), self.receivers.tolist(), strict=True)]
+        self._byte_s = np.maximum(self._byte_s, self._links.shared_byte_s(pairs))
+        for pair in pairs:
             for resource in self._links.resources(*pair).items():
                 self._users.setdefault(resource, []).append(pair)
 

@@ -96,7 +96,8 @@ class Links:
         self._searched: dict[Pair, Link] = {}
         self.cables: dict[Pair, Link] = {}
         if cluster is not None:
-            self.cables = {(u, v): self._edge(cluster, u, v) for u, v in messages_of(cluster)}
+            pairs = messages_of(cluster).tolist()
+            self.cables = {(u, v): self._edge(cluster, u, v) for u, v in pairs}
             self._paths = Paths(cluster, self.cables)
         farthest_s = max((latency_s for latency_s, _ in self.cables.values()), default=default[0])
         nearest_s = min((latency_s for latency_s, _ in self.cables.values()), default=default[0])
@@ -177,6 +178,19 @@ class Links:
         """
         others = iter(self.between([pair for pair in pairs if pair not in self.cables]))
         return [self.cables.get(pair) or next(others) for pair in pairs]
+
+    def of_messages(self, ends: np.ndarray) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
+        """Return `direct`'s latency and bandwidth, and `share_node`, of the pairs `ends` [m, 2]."""
+        inside = np.zeros(len(ends), dtype=bool)
+        near = self._default
+        if self._nodes is not None:
+            inside = np.equal(*self._nodes.of[ends.T])
+            near = self._nodes.link
+        if self._paths is None:
+            links = np.where(inside[:, None], near, self._default)
+        else:
+            links = np.reshape(self.direct([(i, j) for i, j in ends.tolist()]), (-1, 2))
+        return links[:, 0], links[:, 1], inside
 
     def between(self, pairs: Sequence[Pair]) -> list[Link]:
         """Return the (latency, bandwidth) between each pair of workers.
@@ -384,10 +398,18 @@ def _twice_around_s(latencies: list[float]) -> float:
     return 2 * sum(latencies) - spared
 
 
-def messages_of(graph: nx.Graph) -> list[Pair]:
-    """Return the (sender, receiver) pairs of `graph`. An undirected edge gives two."""
-    edges = list(graph.edges())
-    return edges if graph.is_directed() else edges + [(v, u) for u, v in edges]
+def messages_of(graph: nx.Graph) -> np.ndarray:
+    """Return the (sender, receiver) pairs of `graph`, [m, 2]. An undirected edge gives two."""
+    edges = np.fromiter(itertools.chain.from_iterable(graph.edges()), np.int64).reshape(-1, 2)
+    return edges if graph.is_directed() else np.concatenate([edges, edges[:, ::-1]])
+
+
+def compute_scale(cluster: nx.Graph | None, n: int) -> np.ndarray:
+    """Return each worker's factor on compute time, from the graph's `compute_scale`, [n]."""
+    if cluster is None:
+        return np.ones(n)
+    scales = cluster.nodes(data="compute_scale", default=1.0)
+    return np.array([float(scale) for _, scale in sorted(scales)])
 
 
 def bytes_per_second(bandwidth_gbps: float) -> float:

@@ -14,11 +14,11 @@ from decentral.config.options import call
 from decentral.config.schema import Config, NetworkConfig
 from decentral.engines.clock.backward import backward_share
 from decentral.engines.clock.jitter import JITTERS, Variation
-from decentral.engines.clock.links import AllReduce, Nodes, bytes_per_second
+from decentral.engines.clock.links import AllReduce, Nodes, bytes_per_second, compute_scale
 from decentral.errors import UserError
 from decentral.network.averaging.overlap import MAX_DELAY
 from decentral.network.codecs.encoding import count_pieces
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.faults import Faults
 from decentral.topology import Topology, nodes_in_words, read
 from decentral.topology.facts import warn_of_unknown_columns
@@ -220,11 +220,3 @@ def _cluster(config: Config, topology: Topology | None, resumes: bool) -> nx.Gra
             "network.file",
         )
     return graph
-
-
-def compute_scale(cluster: nx.Graph | None, n: int) -> np.ndarray:
-    """Return each worker's factor on compute time, from the graph's `compute_scale`, [n]."""
-    if cluster is None:
-        return np.ones(n)
-    scales = cluster.nodes(data="compute_scale", default=1.0)
-    return np.array([float(scale) for _, scale in sorted(scales)])

@@ -5,9 +5,8 @@ from collections.abc import Callable, Iterable
 from functools import partial
 
 from decentral.engines.clock.clock import Clock
-from decentral.engines.clock.links import bytes_per_second
-from decentral.engines.clock.options import compute_scale
-from decentral.network.comm import Event
+from decentral.engines.clock.links import bytes_per_second, compute_scale
+from decentral.network.events import Event
 from decentral.topology import Topology
 
 SETTLING_STEPS = 64  # the clock reaches a steady pace after these, or after n if that is fewer

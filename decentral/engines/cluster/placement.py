@@ -14,7 +14,7 @@ from scipy.sparse import coo_array, csr_array
 from scipy.sparse.csgraph import reverse_cuthill_mckee
 
 from decentral.algorithms import Algorithm
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.topology import Topology
 
 SHUFFLE_BUDGET = 1000  # maximum of (number of random starts) x (number of workers)

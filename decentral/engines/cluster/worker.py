@@ -42,7 +42,7 @@ from decentral.errors import (
     is_connection_loss,
     is_device_fault,
 )
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.group import ConnectionPlan, ElasticGroup
 from decentral.network.rendezvous.rendezvous import Assignment, RendezvousClient

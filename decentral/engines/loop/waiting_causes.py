@@ -12,7 +12,7 @@ import numpy as np
 
 from decentral.engines.clock.clock import Clock
 from decentral.engines.experiment import Experiment
-from decentral.network.comm import Event, consecutive_groups
+from decentral.network.events import Event, consecutive_groups
 from decentral.training.segment import Report
 
 MAX_WAITING_SHARE = 0.2

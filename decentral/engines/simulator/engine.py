@@ -42,7 +42,7 @@ from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.engines.timing import step_seconds
 from decentral.errors import EvaluationInterrupted
-from decentral.network.comm import consecutive_groups
+from decentral.network.events import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
 from decentral.tasks.sampling.data_order import DataOrder

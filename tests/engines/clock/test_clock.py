@@ -13,7 +13,7 @@ from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.jitter import Variation, exponential, lognormal, pareto, uniform
 from decentral.engines.clock.links import AllReduce, Nodes, bytes_per_second
 from decentral.engines.experiment import build
-from decentral.network.comm import Event
+from decentral.network.events import Event
 from decentral.network.tcp.distance import carried, halvings, slow_start_s
 from tests.helpers.published_times import (
     ALL_REDUCE_MS,

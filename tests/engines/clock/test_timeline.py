@@ -10,7 +10,7 @@ import decentral
 from decentral import topology as topologies
 from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.timeline import Timeline
-from decentral.network.comm import Event
+from decentral.network.events import Event
 
 SIZE = 1000  # bytes: a millisecond on a link of 1e6 bytes a second
 

@@ -15,7 +15,7 @@ from decentral.config.reading import load
 from decentral.engines.clock.clock import Clock
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
-from decentral.network.comm import Event
+from decentral.network.events import Event
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout

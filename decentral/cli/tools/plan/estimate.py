@@ -25,7 +25,7 @@ from decentral.engines.clock.event_queue import EventQueue
 from decentral.engines.clock.step_times import MIN_TCP_SLOWDOWN, steady_step_s
 from decentral.engines.coordinator.simulated_time import tensor_bytes_of
 from decentral.engines.experiment import DTYPES, Experiment, build
-from decentral.network.comm import Event, all_reduce_bytes
+from decentral.network.events import Event, all_reduce_bytes
 from decentral.network.matchings import Matchings, rounds
 from decentral.topology import Topology
 from decentral.topology.theory import Transient, c_beta
