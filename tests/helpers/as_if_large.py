@@ -33,6 +33,7 @@ THRESHOLDS = {
     "engines.evaluation.averaged_model": {"MIN_COSTLY_SIZE": 1},
     "engines.evaluation.scoring": {"PASS_BYTES": 1, "MAX_PASS_SIZE": 1},
     "engines.simulator.pass_sizes": {"PASS_BYTES": {"cpu": 1}, "RECORDED_BYTES": 1},
+    "engines.simulator.fast.background_passes": {"MIN_BYTES": 0},
     "engines.checkpoints.shared_tensors": {"MIN_BYTES": 32, "SAMPLES": 2, "BLOCK_SIZE": 8},
     "engines.cluster.shipping": {"MIN_PIECE_BYTES": 2**12, "MIN_STORED_BYTES": 1},
     "engines.cluster.pieces": {"PIECE_BYTES": 128},

@@ -124,7 +124,8 @@ class Simulator(Engine):
             has_own_step=any(user_function(config, key) for key in ("algorithm", "lr_schedule")),
         )
         self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
-        self._step_threads = gradient.use_threads(self._threads)
+        is_asynchronous = isinstance(algorithm.rule, AsynchronousRule)
+        self._step_threads = gradient.use_threads(self._threads, is_asynchronous)
         log.info("threads: %d", self._threads)
         mixing = experiment.mixing(experiment.topology_of(self.members), self.members)
         comm = StackedComm(n, mixing, experiment.dtype, config.sim.device, groups)

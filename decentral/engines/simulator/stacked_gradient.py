@@ -5,7 +5,6 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
-from concurrent.futures import Executor
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from itertools import chain, starmap
@@ -16,7 +15,7 @@ import torch
 from torch import Tensor
 
 from decentral.engines.simulator.collated_batches import form_of
-from decentral.engines.simulator.fast.background_passes import MIN_BYTES, backward_pool
+from decentral.engines.simulator.fast.background_passes import BackgroundPasses
 from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
 from decentral.engines.simulator.fast.parallel_passes import ParallelPasses
 from decentral.engines.simulator.fast.recorded_pass import (
@@ -39,7 +38,7 @@ from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.engines.simulator.stacking_check import (
     Obstacle,
     Watch,
-    background_bytes,
+    allows_background_passes,
     find_obstacle,
     obstacle_from_error,
 )
@@ -139,7 +138,7 @@ class StackedGradient:
         self._stacked = StackedPass(task, tuple(self.buffers_by_name), autocast)
         self._graphs: CudaGraphs | None = None
         self._parallel: ParallelPasses | None = None
-        self._pool: Executor | None = None  # for the backward passes of `modules`
+        self._background: BackgroundPasses | None = None
         self._recorded: RecordedPasses | None = None
         self._unused_by_recorded: Sequence[int] = ()  # a replay does not report them
         self._lock = threading.Lock()  # of `reduction`, for parallel passes
@@ -168,7 +167,7 @@ class StackedGradient:
                 reason = "stacking would not make this model faster"
                 obstacle = Obstacle(reason, has_state=bool(model.kept_activations))
             if obstacle:
-                model.background_bytes = background_bytes(model, self._stacked, first)
+                model.has_background_passes = allows_background_passes(model, self._stacked, first)
                 self._use_modules(obstacle)
             elif autocast is not None:
                 say_once("autocast rounds differently under vmap, so workers run one by one")
@@ -343,7 +342,7 @@ class StackedGradient:
         The thread count affects the results only if one worker's operations use several threads.
         """
         if self.modules is not None:
-            return 1 if 0 < self._model.background_bytes < MIN_BYTES else allowed
+            return allowed
         n = len(self.parameters)
         workers = n if self._convolves else workers_at_once(self._model, n)
         threads = min(allowed, max(1, round(workers * self._model.pass_bytes / THREAD_BYTES)))
@@ -353,17 +352,18 @@ class StackedGradient:
             else threads
         )
 
-    def use_threads(self, threads: int) -> int:
+    def use_threads(self, threads: int, is_asynchronous: bool = False) -> int:
         """Decide how to use `threads` CPU threads, and create a thread pool if that helps.
 
-        Workers with their own modules may leave their backward passes to the pool. For a stacked
-        convolutional model, chunks run in parallel, unless a single chunk can use more threads.
+        Workers with their own modules may leave their backward passes to the pool, unless the
+        method `is_asynchronous` and so computes one at a time. For a stacked convolutional model,
+        chunks run in parallel, unless a single chunk can use more threads.
 
         Returns:
             The value for `torch.set_num_threads` during steps: 1 with a pool, otherwise `threads`.
         """
-        if self._model.background_bytes:
-            self._pool = backward_pool() if threads > 1 else None
+        if self._model.has_background_passes and not is_asynchronous:
+            self._background = BackgroundPasses(threads)
             return 1
         parallel = self._max_parallel_passes(threads)
         if parallel == 1 or parallel < self._max_threads_per_pass(threads):
@@ -537,7 +537,7 @@ class StackedGradient:
             scale = None if self.scaling is None else self.scaling.scale[row]
             return Job(self.sampler.workers[row], _rows(self._models, _one(row)), own, seed, scale)
 
-        passes = modules.passes(starmap(job, enumerate(rows)), mode != "none", self._pool)
+        passes = modules.passes(starmap(job, enumerate(rows)), mode != "none", self._background)
         losses = {k: self._store_results(results, _one(rows[k]), mode) for k, results in passes}
         return torch.cat([losses[place] for place in range(len(rows))])
 

@@ -24,11 +24,9 @@ from torch.utils.hooks import RemovableHandle
 from decentral.engines.simulator.collated_batches import unstackable_part
 from decentral.engines.simulator.fast.background_passes import (
     MAX_BYTES,
-    is_self_contained,
-    saved_bytes,
+    gains_from_threads,
 )
 from decentral.engines.simulator.fast.own_draws import DRAW_LIKE, DROPOUTS
-from decentral.engines.simulator.fast.recurrent_layers import gains_from_stacking
 from decentral.engines.simulator.kept_activations import (
     KeptActivations,
     new_activations,
@@ -148,12 +146,12 @@ def find_obstacle(
     return obstacle
 
 
-def background_bytes(model: FlatModel, stacked: StackedPass, batch: Batch) -> int:
-    """Return the memory of a pass, or 0 unless it may end while the next worker's has begun."""
-    if model.device != "cpu" or len(batch[0]) == 1 or 2 * model.x.nbytes > MAX_BYTES:
-        return 0
+def allows_background_passes(model: FlatModel, stacked: StackedPass, batch: Batch) -> bool:
+    """Return whether workers with their own modules gain from `BackgroundPasses`."""
+    if model.device != "cpu" or len(batch[0]) == 1 or model.x.nbytes > MAX_BYTES:
+        return False
     with trials.isolated(stacked.task):
-        return _Trial(model, stacked, batch).background_bytes()
+        return _Trial(model, stacked, batch).gains_from_threads()
 
 
 def obstacle_from_error(error: Exception) -> Obstacle:
@@ -168,9 +166,6 @@ def _unsupported(model: FlatModel) -> Obstacle | None:
         return Obstacle(f"the parameter {hooked[0]} has a hook")
     if model.base_dtype is not None:
         return Obstacle(f"the frozen parameters are {model.base_dtype}")
-    for name in model.recurrent:
-        if not gains_from_stacking(layer := model.module.get_submodule(name), model.device):
-            return Obstacle(f"stacking would not make its {type(layer).__name__} faster")
     return None
 
 
@@ -184,12 +179,13 @@ def _choose_draws(
     """
     needs_own = bool(trial.kept or trial.is_collated or model.recurrent)
     is_cpu = model.device == "cpu"
-    if (needs_own or (is_cpu and has_convolutions(model))) and trial.draws():
+    may_begin = needs_own and is_cpu and trial.has_hooks  # a hook may switch dropout on
+    if may_begin or ((needs_own or (is_cpu and has_convolutions(model))) and trial.draws()):
         own = trial.with_own_draws()
         model.has_own_draws = is_cpu and not _compare(model, own, own.plain()[0], chunk)
         if model.has_own_draws:
             return None
-        if needs_own:
+        if needs_own and trial.draws():
             return Obstacle("a pass draws random numbers", has_state=bool(trial.kept))
     return _compare(model, trial, expected, chunk)
 
@@ -233,6 +229,7 @@ class _Trial:
     def __init__(self, model: FlatModel, stacked: StackedPass, batch: Tensors):
         self.model, self._stacked, self._batch = model, stacked, model.cast(batch)
         self.is_collated = isinstance(batch[0], list)
+        self.has_hooks = bool(stacked.task.hooks)
         self._has_own_draws = False
         self.kept: list[str] = []  # the attributes in which `plain` has found activations
         workers = len(batch[0])
@@ -280,7 +277,7 @@ class _Trial:
         watch = Watch(module, task, SEED)  # each pass sets this seed too
         workers = len(self._batch[0])
         # It takes a second pass to rule out a state, and a hook could switch on code that reads it.
-        may_keep = workers > 1 and not task.hooks
+        may_keep = workers > 1 and not self.has_hooks
         counts: dict[str, int] = {}  # of the first pass's activations
         for worker in range(workers):
             models, batch = self._copy_inputs(slice(worker, worker + 1))
@@ -318,27 +315,17 @@ class _Trial:
         watch.snapshot.restore()
         return next_numbers() != without_draws
 
-    def background_bytes(self) -> int:
-        """Run a backward pass after another worker's forward pass. See `background_bytes`."""
-        task, losses = self._stacked.task, []
+    def gains_from_threads(self) -> bool:
+        """Run a forward pass, and return whether a thread should take its backward pass."""
         frozen = [each for each in self.model.module.parameters() if not each.requires_grad]
-        first, second = (
-            ModulePass(self.model.copy(frozen), task, self._stacked.autocast) for _ in range(2)
-        )
-        watch, next_hook = Watch(first, task, SEED), RemovableHandle.next_id
-        try:
-            first.start_row(*self._copy_inputs(slice(1)), SEED, True, backward=losses.append)
-            (loss,) = losses
-            size = saved_bytes(loss) + self.model.x.nbytes
-            if size > MAX_BYTES or not is_self_contained(loss, first.parameters, next_hook):
-                return 0
-            second.start_row(*self._copy_inputs(slice(1, 2)), SEED, True, backward=losses.append)
-            loss.backward()
-        except Exception:  # the second pass has overwritten a global tensor, or any pass would fail
-            return 0
-        finally:
-            watch.snapshot.restore()
-        return size
+        module = ModulePass(self.model.copy(frozen), self._stacked.task, self._stacked.autocast)
+        watch = Watch(module, self._stacked.task, SEED)
+        next_hook, losses = RemovableHandle.next_id, []
+        module.start_row(*self._copy_inputs(slice(1)), SEED, True, backward=losses.append)
+        gains = gains_from_threads(losses[0], module.parameters, next_hook)
+        losses[0].backward()  # a later pass may expect that
+        watch.snapshot.restore()
+        return gains
 
     def _removing_activations(self) -> AbstractContextManager[None]:
         return KeptActivations(self.model, self._stacked.task, self.kept).removing()

@@ -1,17 +1,15 @@
 """One module per simulated worker: the fallback for models that cannot be stacked."""
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from concurrent.futures import Executor
 from contextlib import contextmanager
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
-from decentral.engines.simulator.fast.background_passes import MAX_THREADS, is_self_contained
+from decentral.engines.simulator.fast.background_passes import MAX_THREADS, BackgroundPasses
 from decentral.engines.simulator.histories import Histories
 from decentral.tasks import Task
-from decentral.tasks.batches.nests import cloned
 from decentral.tasks.snapshot import Snapshot, restoring
 from decentral.tasks.task import Metric, own_functions
 from decentral.training.model.changed_tensors import (
@@ -69,7 +67,7 @@ class WorkerModules:
         small = without_large_base(untrained, model.module, workers)
         parameters = set() if has_state else {*model.module.parameters()}
         base = {name: t for name, t in untrained.items() if name not in small and t in parameters}
-        count = MAX_THREADS if model.background_bytes else 0
+        count = MAX_THREADS if model.has_background_passes else 0
         lanes = [model.copy(base.values()) for _ in range(count)]
         self._lanes = [
             (each, [*ModulePass(each, task).tensors, *base.values()]) for each in (model, *lanes)
@@ -87,12 +85,11 @@ class WorkerModules:
         self._histories = Histories(self._loss, self._of_loss.keys())
 
     def passes(
-        self, jobs: Iterable[Job], differentiates: bool, pool: Executor | None
+        self, jobs: Iterable[Job], differentiates: bool, background: BackgroundPasses | None
     ) -> Iterator[tuple[int, PassResults]]:
         """Run the pass of each job, and yield its position and its results, in any order.
 
-        The results are valid until the next iteration. A `pool` runs the backward passes that are
-        self-contained.
+        The results are valid until the next iteration.
         """
         running: dict[int, tuple[int, Callable[[], PassResults]]] = {}  # by lane
         for place, job in enumerate(jobs):
@@ -101,42 +98,36 @@ class WorkerModules:
             # All workers run the same code, so the first one shows which values keep changing.
             is_first = job.worker == next(iter(self._passes), job.worker)
             if is_first and self._changed.values.is_due():
-                results = self._start(job, differentiates, None)()
+                results = self._start(job, differentiates, background)()
                 model = self._passes[job.worker].model
                 self._changed.values.observe(*self._with_loss(model), self._frozen(job.worker))
                 yield place, results
             else:
-                running[lane] = place, self._start(job, differentiates, pool)
+                running[lane] = place, self._start(job, differentiates, background)
         for place, finish in running.values():
             yield place, finish()
 
     def _start(
-        self, job: Job, differentiates: bool, pool: Executor | None
+        self, job: Job, differentiates: bool, background: BackgroundPasses | None
     ) -> Callable[[], PassResults]:
         """Begin a pass, and return a function that waits for its results."""
         futures = []
         next_hook = RemovableHandle.next_id
 
         def backward(loss: Tensor) -> None:
-            # The next pass may overwrite the tensors of the shared loss. A frozen parameter is
-            # unfrozen when this function returns.
-            is_alone = not (self._of_loss or self._per_worker_names)
-            is_alone = is_alone and all(each.requires_grad for each in module.parameters)
-            if pool and is_alone and is_self_contained(loss, module.parameters, next_hook):
-                futures.append(pool.submit(loss.backward))
-            else:
+            if background is None:
                 loss.backward()
+            elif future := background.start(loss, module.parameters, next_hook):
+                futures.append(future)
 
         def wait() -> PassResults:
             for future in futures:
                 future.result()
             return finish()
 
-        # Views of one tensor share a version, and `collate` may reuse its memory.
-        batch = cloned(job.batch) if pool else job.batch
         with self._changing_loss(job.worker):
             module = self._pass_of(job.worker)
-            inputs = job.models, batch, job.seed, differentiates, job.scale
+            inputs = job.models, job.batch, job.seed, differentiates, job.scale
             finish = module.start_row(*inputs, backward)
         return wait
 

@@ -116,7 +116,7 @@ class FlatModel:
         self.takes_vmap: bool | None = None  # None until stacking_check.py has tested vmap
         self.kept_activations: Sequence[str] = ()  # the attributes that stacking_check.py found
         self.has_own_draws = False  # whether stacked workers draw their random numbers one by one
-        self.background_bytes = 0  # of a pass, if threads may run its backward part
+        self.has_background_passes = False  # whether threads may run the backward passes
         self.recurrent = [n for n, m in self.module.named_modules() if isinstance(m, nn.RNNBase)]
         self.evaluates_stacked = not self.recurrent  # whether vmap also supports an evaluation
         # Bytes that autograd saves for one stacked worker: in total, in the largest tensor, and per

@@ -28,9 +28,10 @@ def copy_with_memo(module: nn.Module, memo: dict[int, Any]) -> nn.Module:
     """Do `copy_module` with the `memo` of `copy.deepcopy`, which maps ids to copies."""
     if (functions := functions_of(module)) is not None:
         functions.originals.share_in(memo)
-    for value in Snapshot(module.parameters(), module=module).values():
-        if isinstance(value, Tensor) and not value.is_leaf:
-            memo[id(value)] = value.detach().clone()
+    for held in Snapshot(module.parameters(), module=module).values():
+        for value in held if isinstance(held, list | tuple) else [held]:  # an RNN lists its weights
+            if isinstance(value, Tensor) and not value.is_leaf:
+                memo[id(value)] = value.detach().clone()
     for buffer in module.buffers():
         if buffer.layout is not torch.strided and id(buffer) not in memo:
             memo[id(buffer)] = buffer.clone()  # deepcopy rejects compressed sparse layouts

@@ -9,6 +9,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.checkpoint import checkpoint
 
 import decentral
+from decentral.engines.simulator.fast import background_passes
 from tests.engines.simulator.test_stacking import PAIRS, X, Y, assert_plain, network, of_pair, run
 
 pytestmark = pytest.mark.slow
@@ -19,16 +20,16 @@ SCRATCH = torch.zeros(2, 4, dtype=torch.float64)
 class Branching(nn.Module):
     """Cannot be stacked. Only some batches reach `rare`, which the first ones do not."""
 
-    def __init__(self, rare=None, before=None):
+    def __init__(self, rare=None, before=None, threshold=0.8):
         super().__init__()
         self.network, self.rare, self.before = network(), rare, before
-        self.dropout = nn.Dropout(0.3)
+        self.dropout, self.threshold = nn.Dropout(0.3), threshold
 
     def body(self, x):
         return self.network[1:](self.dropout(self.network[0](x)))
 
     def forward(self, x):
-        is_rare = x[0, 0].item() > 0.8 and self.rare
+        is_rare = x[0, 0].item() > self.threshold and self.rare
         x = self.before(x) if self.before else x
         return self.rare(self, x) if is_rare else self.body(x)
 
@@ -50,7 +51,11 @@ def hooked(model, x):
 
 
 def in_scratch(x):
-    return SCRATCH[: len(x)].copy_(x) if len(x) <= 2 else x
+    """NumPy does not tell autograd of the change."""
+    if len(x) > len(SCRATCH):
+        return x
+    SCRATCH.numpy()[: len(x)] = x.numpy()
+    return SCRATCH[: len(x)]
 
 
 MODELS = {  # the arguments of Branching, and whether threads run backward passes
@@ -59,13 +64,15 @@ MODELS = {  # the arguments of Branching, and whether threads run backward passe
     "hook": ({"rare": hooked}, True),
     "function": ({"rare": lambda model, x: NoisyGradient.apply(model.body(x))}, True),
     "checkpoint": ({"rare": lambda model, x: checkpoint(model.body, x, use_reentrant=False)}, True),
-    "global memory": ({"before": in_scratch}, False),
+    "global memory": ({"before": in_scratch}, True),
+    "always a hook": ({"rare": hooked, "threshold": -9}, False),
 }
 
 
 @pytest.mark.parametrize("name", MODELS)
 def test_only_backward_passes_without_python_run_in_threads(name, monkeypatch):
     options, has_threads = MODELS[name]
+    monkeypatch.setattr(background_passes, "MIN_BYTES", 0)
     threads, backward = set(), torch.Tensor.backward
 
     def noting(*arguments, **keywords):

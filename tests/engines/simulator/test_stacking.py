@@ -1,5 +1,6 @@
 """Collated batches, kept activations and recurrent layers are stacked, with unchanged results."""
 
+import itertools
 import random
 import threading
 from collections import UserDict
@@ -277,6 +278,12 @@ class Sequences(nn.Module):
         return torch.cat([output.flatten(1), (weights * final).sum(0)], 1)
 
 
+def normalized():
+    model = Sequences(nn.GRU)
+    nn.utils.parametrizations.weight_norm(model.layer, "weight_hh_l0")
+    return model
+
+
 DEEP = {"num_layers": 2, "bidirectional": True}
 RECURRENT = {  # the model, and whether it is stacked
     "lstm": (lambda: Sequences(nn.LSTM, batch_first=True), True),
@@ -285,6 +292,7 @@ RECURRENT = {  # the model, and whether it is stacked
     "gru without biases": (lambda: Sequences(nn.GRU, bias=False, batch_first=True), True),
     "tanh": (lambda: Sequences(nn.RNN, **DEEP), True),
     "relu": (lambda: Sequences(nn.RNN, nonlinearity="relu"), True),
+    "weight norm": (normalized, True),
     "projected": (lambda: Sequences(nn.LSTM, proj_size=2), False),
     "large": (lambda: Sequences(nn.LSTM, hidden_size=200), False),
 }
@@ -348,3 +356,20 @@ def test_convolutions_with_dropout_run_in_threads_and_equal_a_plain_loop(chunk, 
     result = run(decentral.Task(convolutional(), cross_entropy, (X, Y)), sim={"threads": 2})
     assert threads - {threading.current_thread()}
     assert_plain(result, convolutional(), of_pair, PAIRS)
+
+
+def test_a_recurrent_model_has_the_draws_of_a_plain_loop_if_a_hook_switches_dropout_on(widths):
+    def make():
+        return nn.Sequential(Sequences(nn.GRU), nn.Dropout(0.0))
+
+    def switch_on(model, now):
+        model[1].p = 0.5 * (now.step >= 2)
+
+    def loss(model, batch):
+        model[1].p = 0.5 * (next(passes) >= 2 * WORKERS)
+        return of_pair(model, batch)
+
+    passes = itertools.count()
+    result = run(decentral.Task(make(), cross_entropy, (X, Y), before_step=switch_on))
+    assert widths.count(WORKERS) == STEPS
+    assert_plain(result, make(), loss, PAIRS)

@@ -1,18 +1,18 @@
 """Runs the backward passes of workers with their own modules in background threads.
 
 All of a user's code stays in the calling thread and in the workers' order, so it draws the same
-random numbers and needs no locks. A thread only gets a backward pass that runs no Python.
+random numbers and needs no locks. A thread only gets a backward pass that runs none of that code.
 """
 
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import Node
 from torch.utils.hooks import RemovableHandle
 
-from decentral.training.model.gradients import autograd_nodes, parameters_of
+from decentral.training.model.gradients import autograd_nodes
 from decentral.training.model.module_copies import hooks_of
 from decentral.training.model.shared_weights import saved_by
 
@@ -23,28 +23,50 @@ MAX_THREADS = 2
 MIN_BYTES, MAX_BYTES = 2**17, 2**24
 
 
-def backward_pool() -> ThreadPoolExecutor:
-    return ThreadPoolExecutor(MAX_THREADS, "passes", torch.set_num_threads, (1,))
+class BackgroundPasses:
+    """Starts backward passes. With one of `threads`, they run at once, with the same results."""
+
+    def __init__(self, threads: int):
+        pool = ThreadPoolExecutor(MAX_THREADS, "passes", torch.set_num_threads, (1,))
+        self._pool = pool if threads > 1 else None
+
+    def start(self, loss: Tensor, parameters: Sequence[Tensor], next_hook: int) -> Future | None:
+        """Start the backward pass of `loss`, and return None if it has ended already.
+
+        `saved_tensors` describes the arguments.
+        """
+        saved = saved_tensors(loss, parameters, next_hook)
+        for each in saved or ():
+            # The next pass may overwrite a constant, such as a batch or a global tensor.
+            if (tensor := each.data) is not None and not tensor.requires_grad:
+                each.register_hooks(Tensor.clone, lambda copy: copy)
+        if saved is None or self._pool is None:
+            return loss.backward()
+        return self._pool.submit(loss.backward)
 
 
-def is_self_contained(loss: Tensor, parameters: Sequence[Tensor], next_hook: int) -> bool:
-    """Return whether the backward pass of `loss` runs no Python, and reaches only `parameters`.
+def saved_tensors(loss: Tensor, parameters: Sequence[Tensor], next_hook: int) -> list[Any] | None:
+    """Return the `SavedTensor`s of the graph of `loss`, or None if no thread may differentiate it.
 
+    That is so if the backward pass runs Python, or reaches other leaves than `parameters`.
     `next_hook` is `RemovableHandle.next_id` before the forward pass.
     """
     if RemovableHandle.next_id != next_hook or any(any(hooks_of(each)) for each in parameters):
+        return None
+    leaves = {None, *(each for each in parameters if each.requires_grad)}
+    saved = []
+    for node in autograd_nodes(loss):
+        if (entries := saved_by(node)) is None or getattr(node, "variable", None) not in leaves:
+            return None
+        saved += entries
+    return saved if all(each.unpack_hook is None for each in saved) else None
+
+
+def gains_from_threads(loss: Tensor, parameters: Sequence[Tensor], next_hook: int) -> bool:
+    """Return whether passes like that of `loss` may run in the background, and gain from it."""
+    if (saved := saved_tensors(loss, parameters, next_hook)) is None:
         return False
-    nodes = autograd_nodes(loss)
-    return parameters_of(nodes) <= {*parameters} and all(map(_runs_no_python, nodes))
-
-
-def _runs_no_python(node: Node) -> bool:
-    saved = saved_by(node)
-    return saved is not None and all(each.unpack_hook is None for each in saved)
-
-
-def saved_bytes(loss: Tensor) -> int:
-    """Return the memory of the tensors that the graph of `loss` holds."""
-    saved = (each.data for node in autograd_nodes(loss) for each in saved_by(node) or ())
-    blocks = [t.untyped_storage() for t in saved if t is not None and t.layout is torch.strided]
-    return sum({block.data_ptr(): block.nbytes() for block in blocks}.values())
+    tensors = (*parameters, *(each.data for each in saved))
+    blocks = [t.untyped_storage() for t in tensors if t is not None and t.layout is torch.strided]
+    size = sum({block.data_ptr(): block.nbytes() for block in blocks}.values())
+    return MIN_BYTES <= size <= MAX_BYTES

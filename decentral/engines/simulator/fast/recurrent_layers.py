@@ -14,9 +14,6 @@ type State = tuple[Tensor, ...]  # h, and for an LSTM also c
 # The next state from the input's share of the gates, the state, the transposed W_hh, and b_hh.
 type Cell = Callable[[Tensor, State, Tensor, Tensor], State]
 
-# Above this number of hidden units, a CPU is faster with one worker at a time.
-MAX_HIDDEN = {"LSTM": 64, "GRU": 128, "RNN_TANH": 128, "RNN_RELU": 128}
-
 
 def _lstm(x: Tensor, state: State, weight: Tensor, bias: Tensor) -> State:
     h, c = state
@@ -49,9 +46,16 @@ CELLS: dict[Callable[..., Any], Cell] = {
 }
 
 
-def gains_from_stacking(layer: Any, device: str) -> bool:
-    """Return whether `recurrent` supports an `nn.RNNBase`, and is faster than torch's kernels."""
-    return device == "cpu" and not layer.proj_size and layer.hidden_size <= MAX_HIDDEN[layer.mode]
+# Above this number of hidden units, a CPU is faster with one worker at a time.
+MAX_HIDDEN = dict.fromkeys(CELLS, 128) | {torch.lstm: 64}
+
+
+def is_stackable(func: Callable[..., Any], x: Tensor, initial: Any, *others: Any) -> bool:
+    """Return whether `recurrent` supports this call of a function of `CELLS`, and is faster."""
+    if not x.is_cpu or x.dim() != 3:  # a PackedSequence has two axes
+        return False
+    sizes = {each.shape[-1] for each in ([initial] if isinstance(initial, Tensor) else initial)}
+    return len(sizes) == 1 and max(sizes) <= MAX_HIDDEN[func]  # a projection makes h smaller
 
 
 def recurrent(

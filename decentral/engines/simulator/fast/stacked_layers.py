@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 
-from decentral.engines.simulator.fast.recurrent_layers import CELLS, recurrent
+from decentral.engines.simulator.fast.recurrent_layers import CELLS, is_stackable, recurrent
 
 MIN_CHANNELS_LAST = 4  # from this number of channels, a CPU pools faster in channels-last layout
 RELUS = (nn.functional.relu, torch.relu, Tensor.relu)
@@ -101,7 +101,7 @@ class StackedLayers(TorchFunctionMode):
                 return func(args[0].contiguous(), *args[1:], **options)
         if func is nn.functional.embedding:
             return _embedding(*args, **options)
-        if func in CELLS and args[0].is_cpu and args[0].dim() == 3:  # a PackedSequence has 2
+        if func in CELLS and is_stackable(func, *args):
             return recurrent(CELLS[func], *args)
         return func(*args, **options)
 
