@@ -106,7 +106,7 @@ class SharedWeights:
         for node in nodes:
             if (entries := saved_by(node)) is None:
                 return f"the autograd function {node.name()}"
-            for saved in entries:
+            for _, saved in entries:
                 if saved.unpack_hook is not None:
                     return "activation checkpointing or offloading"
                 if self._is_in_x(tensor := saved.data) and not _adds_gradient(node, tensor):
@@ -130,12 +130,15 @@ def _move(parameter: Tensor, view: Tensor) -> None:
         parameter.data = view.new_empty(0).set_(storage, *place)
 
 
-def saved_by(node: Node) -> list[Any] | None:
-    """Return the `SavedTensor`s of `node`, or None if it may read other tensors."""
+def saved_by(node: Node) -> list[tuple[str, Any]] | None:
+    """Return the names and `SavedTensor`s of `node`, or None if it may read other tensors."""
     if (names := _saved_names(type(node))) is None:
         return None
-    entries = [getattr(node, name) for name in names]
-    return [each for entry in entries for each in (entry if isinstance(entry, tuple) else (entry,))]
+    saved = []
+    for name in names:
+        entry = getattr(node, name)
+        saved += [(name, each) for each in entry] if isinstance(entry, tuple) else [(name, entry)]
+    return saved
 
 
 @cache

@@ -292,7 +292,7 @@ RECURRENT = {  # the model, and whether it is stacked
     "gru without biases": (lambda: Sequences(nn.GRU, bias=False, batch_first=True), True),
     "tanh": (lambda: Sequences(nn.RNN, **DEEP), True),
     "relu": (lambda: Sequences(nn.RNN, nonlinearity="relu"), True),
-    "weight norm": (normalized, True),
+    "weight norm": (normalized, False),
     "projected": (lambda: Sequences(nn.LSTM, proj_size=2), False),
     "large": (lambda: Sequences(nn.LSTM, hidden_size=200), False),
 }

@@ -36,9 +36,10 @@ class BackgroundPasses:
         `saved_tensors` describes the arguments.
         """
         saved = saved_tensors(loss, parameters, next_hook)
-        for each in saved or ():
+        for name, each in saved or ():
             # The next pass may overwrite a constant, such as a batch or a global tensor.
-            if (tensor := each.data) is not None and not tensor.requires_grad:
+            tensor = None if "result" in name else each.data
+            if tensor is not None and not tensor.requires_grad:
                 each.register_hooks(Tensor.clone, lambda copy: copy)
         if saved is None or self._pool is None:
             return loss.backward()
@@ -46,7 +47,7 @@ class BackgroundPasses:
 
 
 def saved_tensors(loss: Tensor, parameters: Sequence[Tensor], next_hook: int) -> list[Any] | None:
-    """Return the `SavedTensor`s of the graph of `loss`, or None if no thread may differentiate it.
+    """Return what is `saved_by` the graph of `loss`, or None if no thread may differentiate it.
 
     That is so if the backward pass runs Python, or reaches other leaves than `parameters`.
     `next_hook` is `RemovableHandle.next_id` before the forward pass.
@@ -59,14 +60,14 @@ def saved_tensors(loss: Tensor, parameters: Sequence[Tensor], next_hook: int) ->
         if (entries := saved_by(node)) is None or getattr(node, "variable", None) not in leaves:
             return None
         saved += entries
-    return saved if all(each.unpack_hook is None for each in saved) else None
+    return saved if all(each.unpack_hook is None for _, each in saved) else None
 
 
 def gains_from_threads(loss: Tensor, parameters: Sequence[Tensor], next_hook: int) -> bool:
     """Return whether passes like that of `loss` may run in the background, and gain from it."""
     if (saved := saved_tensors(loss, parameters, next_hook)) is None:
         return False
-    tensors = (*parameters, *(each.data for each in saved))
+    tensors = (*parameters, *(each.data for _, each in saved))
     blocks = [t.untyped_storage() for t in tensors if t is not None and t.layout is torch.strided]
     size = sum({block.data_ptr(): block.nbytes() for block in blocks}.values())
     return MIN_BYTES <= size <= MAX_BYTES
