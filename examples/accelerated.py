@@ -1,6 +1,6 @@
 """A training loop with Hugging Face Accelerate, and Local SGD between the processes.
 
-    pip install 'transformers[torch]>=5.0'
+    pip install 'transformers[torch]>=5.27'
     torchrun --nproc_per_node 2 examples/accelerated.py
 
 To go on after a stop, add --resume.

@@ -1,6 +1,6 @@
 """Pre-train a small BERT on a text file, with LAMB and Gossip-PGA.
 
-    pip install 'transformers[torch]>=5.0'
+    pip install 'transformers[torch]>=5.27'
     python examples/bert.py book.txt            # four simulated machines
     python examples/bert.py book.txt --gpus 8   # on a Ray cluster, with 8 GPUs in each machine
 

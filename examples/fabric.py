@@ -1,6 +1,6 @@
 """A training loop with Lightning Fabric, and Local SGD between the processes.
 
-    pip install 'lightning>=2.5'
+    pip install 'lightning>=2.6'
     python examples/fabric.py
 
 To go on after a stop, add --resume.

@@ -2,7 +2,7 @@
 
 Three workers of two processes, on one machine without a GPU:
 
-    pip install 'transformers[torch]>=5.0'
+    pip install 'transformers[torch]>=5.27'
     decentral launch examples/launched.py:train --workers 3 --processes-per-worker 2 text=book.txt
 
 Kill one of their processes, and watch what happens. The model is saved in the folder `save_to`.

@@ -1,6 +1,6 @@
 """Local SGD in the Trainer of Lightning, which starts two processes itself.
 
-    pip install 'lightning>=2.5'
+    pip install 'lightning>=2.6'
     python examples/lightning_trainer.py
 
 To go on after a stop, add --resume.

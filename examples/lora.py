@@ -1,6 +1,6 @@
 """Fine-tune a pretrained language model with LoRA. The workers send and save only the adapters.
 
-    pip install 'transformers[torch]>=5.0' peft
+    pip install 'transformers[torch]>=5.27' peft
     torchrun --nproc_per_node 2 examples/lora.py book.txt
 
 With --save-every 50 you can go on after a stop: add --resume. On several machines, see

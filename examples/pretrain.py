@@ -2,7 +2,7 @@
 
 Two workers of two processes, on one machine without a GPU:
 
-    pip install 'transformers[torch]>=5.0'
+    pip install 'transformers[torch]>=5.27'
     torchrun --nproc_per_node 4 examples/pretrain.py book.txt --workers 2
 
 On 8 machines with 8 GPUs each, start on every machine:

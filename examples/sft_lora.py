@@ -1,6 +1,6 @@
 """Fine-tune a pretrained language model with LoRA, in the SFTTrainer of TRL.
 
-    pip install 'transformers[torch]>=5.0' peft trl
+    pip install 'transformers[torch]>=5.27' peft trl
     torchrun --nproc_per_node 2 examples/sft_lora.py book.txt
 
 Each line of the text is a sample. To go on after a stop, add --resume. On several machines, see

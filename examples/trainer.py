@@ -1,6 +1,6 @@
 """The Trainer of transformers, with DiLoCo between the processes.
 
-    pip install 'transformers[torch]>=5.0'
+    pip install 'transformers[torch]>=5.27'
     torchrun --nproc_per_node 2 examples/trainer.py book.txt
 
 To go on after a stop, add --resume.

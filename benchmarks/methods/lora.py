@@ -1,6 +1,6 @@
 """What does fine-tuning with LoRA lose if two workers average their gradients in two bits?
 
-    pip install 'transformers[torch]>=5.0' peft
+    pip install 'transformers[torch]>=5.27' peft
     python -m benchmarks.methods.lora --text book.txt
 
 It measures the worth of DDP with exact and with two-bit gradients: how many times as many steps one

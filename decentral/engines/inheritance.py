@@ -83,7 +83,10 @@ class Inheritance:
         # This machine's libraries come before those of the driver, which may be other builds.
         sys.path[:] = dict.fromkeys([*self.own_paths, *sys.path, *self.library_paths])
         sys.argv = [*self.arguments]
-        multiprocessing.set_start_method(self.start_method, force=True)
+        # The processes of a DataLoader would otherwise import torch in every epoch.
+        multiprocessing.set_forkserver_preload(["__main__", "torch"])
+        default = "fork" if sys.platform == "linux" else None
+        multiprocessing.set_start_method(self.start_method or default, force=True)
         os.environ |= self.variables
         apply_settings(self.torch_settings)
         if self.requires_determinism:

@@ -442,3 +442,15 @@ def test_ignored_link_speeds_of_a_topology_file_cause_a_warning(tmp_path, name, 
 @pytest.mark.parametrize("name", ["run", "launch", "plan", "figure"])
 def test_the_help_shows_no_python_types(name):
     assert not re.search(r"<bool>|list\[", command(name, "--help")[1] + command("--help")[1])
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux forks safely")
+@pytest.mark.parametrize(("chosen", "used"), [(None, "fork"), ("spawn", "spawn")])
+def test_workers_fork_unless_the_program_has_a_start_method(chosen, used, monkeypatch):
+    methods = []
+    monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: chosen)
+    monkeypatch.setattr(multiprocessing, "set_start_method", lambda m, force: methods.append(m))
+    monkeypatch.setattr(multiprocessing, "set_forkserver_preload", lambda modules: None)
+    monkeypatch.setattr(sys, "path", [*sys.path])
+    Inheritance.of_this_process().use()
+    assert methods == [used]

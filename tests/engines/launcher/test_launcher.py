@@ -587,6 +587,9 @@ def test_a_distributed_sampler_only_shuffles():
     assert plain.equal(distributed)
 
 
+FORKED = {"num_workers": 1, "multiprocessing_context": "fork"}  # as on a worker
+
+
 class Growing(torch.utils.data.Dataset):
     """Returns the index, the epoch that was set last, the reading process and a random number."""
 
@@ -606,7 +609,7 @@ def test_a_loader_begins_each_epoch_as_in_torch(sampler, persistent):
     data = Growing()
     if persistent:  # only shared memory reaches such processes
         data.options["epoch"].share_memory_()
-    loader = DataLoader(data, 2, sampler=sampler, num_workers=1, persistent_workers=persistent)
+    loader = DataLoader(data, 2, sampler=sampler, persistent_workers=persistent, **FORKED)
     batches = Batches(loader, seed=0).read(0, 2, offset=1)
     state = torch.get_rng_state()
     processes, noise = [], set()
@@ -625,7 +628,7 @@ def test_a_loader_begins_each_epoch_as_in_torch(sampler, persistent):
 
 def test_all_processes_begin_an_epoch_in_the_same_step():
     data = Growing()
-    source = Batches(DataLoader(data, 4, num_workers=1), seed=0)
+    source = Batches(DataLoader(data, 4, **FORKED), seed=0)
     parts = [source.read(0, 2, offset) for offset in range(2)]
     seen = []
     for step in range(5):  # an epoch has one and a half steps
