@@ -23,7 +23,7 @@ secrets: # --secret NAME takes the value from your shell
 workdir: . # SkyPilot copies it, without the files that .gitignore names
 setup: |
   set -e
-  python3 -m venv .venv
+  pip install -q uv && uv venv -q --seed --python 3.14 .venv
   .venv/bin/pip install -q -c constraints.txt -e ".[$EXTRAS]"
   # With a driver that is too old for this build of torch, the script would train on the CPU.
   if nvidia-smi -L; then .venv/bin/python -c 'import torch; torch.cuda.init()'; fi

@@ -30,6 +30,6 @@ jobs:
             pyproject.toml
       - uses: mamba-org/setup-micromamba@v2  # for the S3 server
       - name: Install the packages, before sudo, because root cannot use this user's pip cache
-        run: python3 -m venv .venv && .venv/bin/pip install -q --no-compile -c constraints.txt -e '.[ci]'
+        run: python3.14 -m venv .venv && .venv/bin/pip install -q --no-compile -c constraints.txt -e '.[ci]'
       - name: Test as root, which the tests with several hosts require
         run: sudo -EH env "PATH=$PATH" "LD_LIBRARY_PATH=$LD_LIBRARY_PATH" bash ".ci/$SCRIPT"

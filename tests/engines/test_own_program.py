@@ -118,8 +118,6 @@ arguments, _ = parser.parse_known_args()
 smoothing = 0.0
 def task(workers, seed):
     x = arguments.scale * torch.randn(64, 4)
-    stack = lambda rows: torch.stack(rows)  # only a forked process can use a lambda
-    x = torch.cat([*torch.utils.data.DataLoader(x, 32, num_workers=1, collate_fn=stack)])
     loss = torch.nn.CrossEntropyLoss(label_smoothing=smoothing)
     return decentral.Task(torch.nn.Linear(4, 4), loss, (x, x.argmax(1)))
 """
@@ -133,10 +131,7 @@ def project(write_module, monkeypatch, request):
     monkeypatch.setattr(sys, "argv", ["train.py", "--scale", "3"])
     monkeypatch.setattr(lost_settings, "WITNESSES", 1)  # each takes seconds
     torch.set_default_dtype(torch.float64)
-    start_method = multiprocessing.get_start_method(allow_none=True)
-    multiprocessing.set_start_method("fork", force=True)
     yield __import__(name)
-    multiprocessing.set_start_method(start_method, force=True)
     torch.set_default_dtype(torch.float32)
 
 

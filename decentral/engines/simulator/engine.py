@@ -4,9 +4,9 @@ import logging
 import math
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any
 
@@ -38,6 +38,7 @@ from decentral.engines.evaluation.diagnostics import diagnostics_of
 from decentral.engines.evaluation.own_models import own_metrics
 from decentral.engines.evaluation.scoring import BeforeBatch
 from decentral.engines.experiment import Experiment
+from decentral.engines.simulator.fast.parallel_passes import using_threads
 from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.engines.timing import step_seconds
@@ -124,8 +125,7 @@ class Simulator(Engine):
             has_own_step=any(user_function(config, key) for key in ("algorithm", "lr_schedule")),
         )
         self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
-        is_asynchronous = isinstance(algorithm.rule, AsynchronousRule)
-        self._step_threads = gradient.use_threads(self._threads, is_asynchronous)
+        self._step_threads = gradient.use_threads(self._threads)
         log.info("threads: %d", self._threads)
         mixing = experiment.mixing(experiment.topology_of(self.members), self.members)
         comm = StackedComm(n, mixing, experiment.dtype, config.sim.device, groups)
@@ -153,14 +153,8 @@ class Simulator(Engine):
             gradient, comm, workers, self.members, scaling=gradient.scaling, tensors=tensors
         )
 
-    @contextmanager
-    def _using_threads(self, threads: int | None = None) -> Iterator[None]:
-        before = torch.get_num_threads()
-        torch.set_num_threads(threads or self._threads)
-        try:
-            yield
-        finally:
-            torch.set_num_threads(before)
+    def _using_threads(self, threads: int | None = None) -> AbstractContextManager[None]:
+        return using_threads(threads or self._threads)
 
     def bytes_sent(self) -> int:
         return self.replica.comm.bytes_sent

@@ -17,7 +17,7 @@ from torch import Tensor
 from decentral.engines.simulator.collated_batches import form_of
 from decentral.engines.simulator.fast.background_passes import BackgroundPasses
 from decentral.engines.simulator.fast.cuda_graph import CudaGraphs
-from decentral.engines.simulator.fast.parallel_passes import ParallelPasses
+from decentral.engines.simulator.fast.parallel_passes import ParallelPasses, using_threads
 from decentral.engines.simulator.fast.recorded_pass import (
     Fixed,
     RecordedPasses,
@@ -352,19 +352,17 @@ class StackedGradient:
             else threads
         )
 
-    def use_threads(self, threads: int, is_asynchronous: bool = False) -> int:
+    def use_threads(self, threads: int) -> int:
         """Decide how to use `threads` CPU threads, and create a thread pool if that helps.
 
-        Workers with their own modules may leave their backward passes to the pool, unless the
-        method `is_asynchronous` and so computes one at a time. For a stacked convolutional model,
-        chunks run in parallel, unless a single chunk can use more threads.
+        Workers with their own modules may leave their backward passes to a pool. For a stacked
+        convolutional model, chunks run in parallel, unless a single chunk can use more threads.
 
         Returns:
-            The value for `torch.set_num_threads` during steps: 1 with a pool, otherwise `threads`.
+            The number of torch threads during steps: 1 for parallel chunks, otherwise `threads`.
         """
-        if self._model.has_background_passes and not is_asynchronous:
+        if self._model.has_background_passes:
             self._background = BackgroundPasses(threads)
-            return 1
         parallel = self._max_parallel_passes(threads)
         if parallel == 1 or parallel < self._max_threads_per_pass(threads):
             return threads
@@ -537,8 +535,10 @@ class StackedGradient:
             scale = None if self.scaling is None else self.scaling.scale[row]
             return Job(self.sampler.workers[row], _rows(self._models, _one(row)), own, seed, scale)
 
-        passes = modules.passes(starmap(job, enumerate(rows)), mode != "none", self._background)
-        losses = {k: self._store_results(results, _one(rows[k]), mode) for k, results in passes}
+        background = self._background if mode != "none" and len(rows) > 1 else None
+        passes = modules.passes(starmap(job, enumerate(rows)), mode != "none", background)
+        with using_threads(1) if background else nullcontext():
+            losses = {k: self._store_results(results, _one(rows[k]), mode) for k, results in passes}
         return torch.cat([losses[place] for place in range(len(rows))])
 
     def _stacked_passes(

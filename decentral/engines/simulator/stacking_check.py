@@ -40,6 +40,7 @@ from decentral.tasks.batches.collation import Batch, size_of
 from decentral.tasks.batches.nests import cloned
 from decentral.tasks.snapshot import Snapshot
 from decentral.training.model import trials
+from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_copies import copy_module, hooks_of
 from decentral.training.model.module_pass import ModulePass, PassResults
@@ -148,7 +149,11 @@ def find_obstacle(
 
 def allows_background_passes(model: FlatModel, stacked: StackedPass, batch: Batch) -> bool:
     """Return whether workers with their own modules gain from `BackgroundPasses`."""
-    if model.device != "cpu" or len(batch[0]) == 1 or model.x.nbytes > MAX_BYTES:
+    if model.device != "cpu" or len(batch[0]) == 1:
+        return False
+    # A frozen backbone or a teacher takes its time in the forward pass, which needs all threads.
+    untrained = untrained_tensors(model.module, stacked.task.loss_for(model.module))
+    if not sum(tensor.nbytes for tensor in untrained.values()) <= model.x.nbytes <= MAX_BYTES:
         return False
     with trials.isolated(stacked.task):
         return _Trial(model, stacked, batch).gains_from_threads()
@@ -317,8 +322,7 @@ class _Trial:
 
     def gains_from_threads(self) -> bool:
         """Run a forward pass, and return whether a thread should take its backward pass."""
-        frozen = [each for each in self.model.module.parameters() if not each.requires_grad]
-        module = ModulePass(self.model.copy(frozen), self._stacked.task, self._stacked.autocast)
+        module = ModulePass(self.model.copy(), self._stacked.task, self._stacked.autocast)
         watch = Watch(module, self._stacked.task, SEED)
         next_hook, losses = RemovableHandle.next_id, []
         module.start_row(*self._copy_inputs(slice(1)), SEED, True, backward=losses.append)

@@ -85,3 +85,15 @@ def test_only_backward_passes_without_python_run_in_threads(name, monkeypatch):
     assert (len(threads) > 1) == has_threads
     torch.testing.assert_close(result.model.state_dict(), alone.model.state_dict(), rtol=0, atol=0)
     assert_plain(result, Branching(**options), of_pair, PAIRS, accumulate=2)
+
+
+def test_a_model_with_a_large_frozen_part_keeps_all_threads(monkeypatch):
+    monkeypatch.setattr(background_passes, "MIN_BYTES", 0)
+    backbone = nn.Sequential(nn.Linear(4, 50), nn.Linear(50, 4)).double().requires_grad_(False)
+    model = nn.Sequential(backbone, Branching())
+    seen, start = [], background_passes.BackgroundPasses.start
+    monkeypatch.setattr(
+        background_passes.BackgroundPasses, "start", lambda *given: seen.append(start(*given))
+    )
+    run(decentral.Task(model, cross_entropy, (X, Y)), sim={"threads": 2})
+    assert not seen

@@ -76,7 +76,8 @@ def connect(
             except (OSError, ValueError, RayError) as error:
                 raise UserError(
                     f"cannot join a Ray cluster at {config.address!r} ({error}); start one with"
-                    " `ray start --head`, or remove ray.address for a local one. Set the cluster's"
+                    " `ray get-auth-token --generate` and `ray start --head`,"
+                    " or remove ray.address for a local one. Set the cluster's"
                     " token as RAY_AUTH_TOKEN, or RAY_AUTH_MODE=disabled if it has none",
                     "ray.address",
                 ) from None

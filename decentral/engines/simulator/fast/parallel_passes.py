@@ -7,8 +7,9 @@ with different numbers of cores.
 
 import logging
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 
 import torch
 from torch import Tensor
@@ -19,6 +20,17 @@ from decentral.utils.generators import drawn_since, generator_states
 log = logging.getLogger(__name__)
 
 Pass = Callable[[FlatModel], Tensor]
+
+
+@contextmanager
+def using_threads(threads: int) -> Iterator[None]:
+    """Let each of torch's operations in the context use `threads` threads."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(threads)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
 
 
 class ParallelPasses:
@@ -39,13 +51,9 @@ class ParallelPasses:
         run = {None: self._run_first, True: self._run_parallel, False: self._run_sequentially}[
             self._may_run_parallel
         ]
-        before = torch.get_num_threads()
         # Use 1 thread for the first passes too. Set it here, because MKL's setting is global.
-        torch.set_num_threads(self._threads if self._may_run_parallel is False else 1)
-        try:
+        with using_threads(self._threads if self._may_run_parallel is False else 1):
             return run(passes)
-        finally:
-            torch.set_num_threads(before)
 
     def _run_sequentially(self, passes: Sequence[Pass]) -> list[Tensor]:
         return [run_pass(self._model) for run_pass in passes]
