@@ -6,7 +6,8 @@ for a blocking copy in either direction. The simulator runs without CUDA graphs,
 CPU instead of with a sparse product. The GPU has no sparse tensors.
 
 NCCL is pretended over gloo. Like NCCL it refuses tensors in host memory, takes the timeout of the
-group instead of an operation's, and lets the host wait only if there is a timeout. Also like NCCL:
+group instead of an operation's, and lets the host wait only if there is a timeout. The rest follows
+torch's earlier NCCL backend. In torch 2.16, an aborted wait raises, and a batch belongs to a group.
 
 - It does not report a dead peer. A wait lasts until its timeout, or until the group is aborted, and
   then returns normally. Memory that never arrived holds zeros.

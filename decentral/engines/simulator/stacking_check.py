@@ -179,8 +179,9 @@ def _choose_draws(
 ) -> Obstacle | None:
     """Compare stacked and plain passes, with `OwnDraws` if the model needs or gains from them.
 
-    Workers with kept activations, collated batches or recurrent layers always draw the same numbers
-    as on Ray, if need be in their own modules. Convolutions need own draws for parallel passes.
+    Workers with kept activations, collated batches or recurrent layers must draw the same numbers
+    as on Ray, so they get their own modules if `OwnDraws` fails. Convolutional models use it to run
+    passes in parallel.
     """
     needs_own = bool(trial.kept or trial.is_collated or model.recurrent)
     is_cpu = model.device == "cpu"

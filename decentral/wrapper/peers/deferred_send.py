@@ -17,7 +17,7 @@ from decentral.wrapper.core.checks import _Hook
 
 
 class _HookRemover:
-    """Lets the models load that releases up to 0.14 have pickled between two steps."""
+    """A placeholder for unpickling. Models saved by releases up to 0.14 refer to this class."""
 
     def __init__(self, *fields: object):
         pass

@@ -18,13 +18,13 @@ from decentral.training.model.shared_weights import saved_by
 
 # A backward pass takes twice as long as a forward pass, so more threads would wait for the caller.
 MAX_THREADS = 2
-# The parameters and saved tensors of a pass. A smaller one is done before a thread has woken up,
-# and the operations of a larger one use the cores well by themselves.
+# Limits on the size of a pass's parameters and saved tensors. For smaller passes, switching threads
+# costs more than it saves. Larger ones are faster with torch's intra-op threads.
 MIN_BYTES, MAX_BYTES = 2**17, 2**24
 
 
 class BackgroundPasses:
-    """Starts backward passes. With one of `threads`, they run at once, with the same results."""
+    """Runs backward passes in a thread pool, or in the calling thread if `threads` is 1."""
 
     def __init__(self, threads: int):
         pool = ThreadPoolExecutor(MAX_THREADS, "passes", torch.set_num_threads, (1,))
@@ -47,9 +47,9 @@ class BackgroundPasses:
 
 
 def saved_tensors(loss: Tensor, parameters: Sequence[Tensor], next_hook: int) -> list[Any] | None:
-    """Return what is `saved_by` the graph of `loss`, or None if no thread may differentiate it.
+    """Return the named `SavedTensor`s of the graph of `loss`, or None if it is not thread-safe.
 
-    That is so if the backward pass runs Python, or reaches other leaves than `parameters`.
+    A graph is not thread-safe if it runs Python code, or has leaves other than `parameters`.
     `next_hook` is `RemovableHandle.next_id` before the forward pass.
     """
     if RemovableHandle.next_id != next_hook or any(any(hooks_of(each)) for each in parameters):
