@@ -216,8 +216,8 @@ def default_weights(graphs: list[nx.Graph]) -> str:
     It is `own` if every edge has a mixing weight, otherwise `uniform` if any graph is directed, and
     otherwise `metropolis`.
     """
-    given = [weight for graph in graphs for *_, weight in graph.edges(data="mixing")]
-    if given and None not in given:
+    given = (weight for graph in graphs for *_, weight in graph.edges(data="mixing"))
+    if next(given, None) is not None and None not in given:
         return "own"
     return "uniform" if any(graph.is_directed() for graph in graphs) else "metropolis"
 

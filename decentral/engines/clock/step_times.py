@@ -52,6 +52,28 @@ def communication_s(
     return seconds, [name for name in seconds if seconds[name] > MIN_TCP_SLOWDOWN * unlimited[name]]
 
 
+def _step_s_in_lockstep(
+    clock: Clock, events: Callable[[int], Iterable[Event]], cycle: int
+) -> float | None:
+    """Return the mean duration of a step, if all workers end each of the first cycles together.
+
+    The second cycle then repeats for ever, as on a symmetric graph. Otherwise return None.
+    `clock` must have no variation and no delay.
+    """
+    if 2 * cycle > SETTLING_STEPS:
+        return None  # this would save nothing
+    clock.restart()
+    ends = []
+    for step in range(2 * cycle):
+        for event in events(step):
+            clock.advance(event)
+        if (step + 1) % cycle == 0:
+            if clock.now.min() < clock.time_s:
+                return None
+            ends.append(clock.time_s)
+    return (ends[1] - ends[0]) / cycle
+
+
 def _of_methods(clock: Clock, graphs: int, period: int | None, size: int) -> dict[str, float]:
     def added_s(average_every: int | None, cycle: int, local_steps: int = 1) -> float:
         def events(step: int) -> list[Event]:
@@ -59,7 +81,8 @@ def _of_methods(clock: Clock, graphs: int, period: int | None, size: int) -> dic
             exchange = Event("everyone" if is_global else "neighbours", step, size)
             return [Event("compute", step, 0, load=local_steps), exchange]
 
-        step_s = steady_step_s(clock, events, cycle) / local_steps
+        step_s = _step_s_in_lockstep(clock, events, cycle) or steady_step_s(clock, events, cycle)
+        step_s /= local_steps
         return abs(round(step_s - float(clock.usual_s.max()), 14))  # without the round-off
 
     parallel = added_s(1, 1)

@@ -2,9 +2,10 @@
 
 import math
 import sys
+from collections.abc import Iterable
 
 import torch
-from torch import nn
+from torch import Tensor, nn
 
 from decentral.training.model.flat_model import FlatModel
 
@@ -70,6 +71,12 @@ def free_bytes(device: str) -> int:
         torch.cuda.mem_get_info()[0] + torch.cuda.memory_reserved() - torch.cuda.memory_allocated()
     )
     return 2 ** (max(1, free).bit_length() - 1)
+
+
+def storage_bytes(tensors: Iterable[Tensor | None]) -> list[int]:
+    """Return the size of each distinct storage of the dense `tensors`."""
+    blocks = [t.untyped_storage() for t in tensors if t is not None and t.layout is torch.strided]
+    return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
 
 
 def has_convolutions(model: FlatModel) -> bool:

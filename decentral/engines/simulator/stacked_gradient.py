@@ -4,10 +4,10 @@ import functools
 import logging
 import math
 import threading
-from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import replace
-from itertools import chain, starmap
+from itertools import starmap
 from typing import Any, Literal
 
 import numpy as np
@@ -34,6 +34,8 @@ from decentral.engines.simulator.pass_sizes import (
     workers_at_once,
 )
 from decentral.engines.simulator.shared_edit import edit_all
+from decentral.engines.simulator.shared_tensors import SharedTensorGuard
+from decentral.engines.simulator.stacked_batches import Selection, StackedBatches, in_groups
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.engines.simulator.stacking_check import (
     Obstacle,
@@ -43,11 +45,9 @@ from decentral.engines.simulator.stacking_check import (
     obstacle_from_error,
 )
 from decentral.engines.simulator.worker_modules import Job, WorkerModules
-from decentral.errors import RunError
-from decentral.tasks import Sampler, Stream, Task, fetch, read
+from decentral.tasks import Sampler, Stream, Task
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
-from decentral.tasks.snapshot import Snapshot, mark_of
-from decentral.tasks.task import order_of
+from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.weights import nonzero
 from decentral.training.measurements import squared_norm
 from decentral.training.model.changed_tensors import untrained_tensors
@@ -84,9 +84,8 @@ class StackedGradient:
     an earlier gradient of the same model. `Reduction` describes the clipping and `mean_over`.
     `has_own_step` says that a method or a schedule of the user runs between the passes.
 
-    In the methods, `rows` selects the workers to compute (None: all). `micro` is the number of the
-    micro-batch, or one number per worker in `rows`, and determines the random seeds. `mode` says
-    whether to "set" or "add" the gradients to `value`; "none" skips them.
+    In the methods, `mode` says whether to "set" or "add" the gradients to `value`; "none" skips
+    them.
     """
 
     def __init__(
@@ -133,8 +132,8 @@ class StackedGradient:
         self._checked_forms: set[int] = set()  # hashes of the collated batches that were stacked
         may_record = model.device == "cpu" and not (self._convolves or self._is_collated)
         records = may_record and self._only_library_code
-        # If the data is in memory, a recorded pass gets indices, and reads the samples itself.
-        self._passes_read = records and in_memory(task.train)
+        as_indices = records and in_memory(task.train)
+        self._loader = StackedBatches(model, task, sampler, as_indices, self._reading)
         self._stacked = StackedPass(task, tuple(self.buffers_by_name), autocast)
         self._graphs: CudaGraphs | None = None
         self._parallel: ParallelPasses | None = None
@@ -147,7 +146,7 @@ class StackedGradient:
         self.modules = modules
         self.chunk = 1  # workers per pass
         self._untrained = untrained_tensors(model.module, task.loss_for(model.module))
-        self._guards: dict[str, Snapshot] = {}  # of the shared tensors, during a segment
+        self._guard = SharedTensorGuard(self._shared_tensors)
         self._snapshot_constants()
 
         def chunk() -> int:
@@ -158,7 +157,7 @@ class StackedGradient:
             self._use_modules(Obstacle("after_step needs the model of each worker", has_state=True))
         if model.takes_vmap is None:
             model.free_bytes = free_bytes(model.device)
-            first = tuple(tensor[:2] for tensor in self._samples(self._first_batch()))
+            first = self._loader.trial_samples(n)
             model.takes_vmap = True
             obstacle = find_obstacle(model, self._stacked, first, chunk)
             if not obstacle and self.scaling is not None:
@@ -207,15 +206,8 @@ class StackedGradient:
             RunError: If the steps change an untrained tensor that the workers share.
         """
         self._begin_segment()
-        self._guards = {name: Snapshot(tensor=t) for name, t in self._shared_tensors().items()}
-        yield
-        shared = self._shared_tensors()  # the workers may have got their own modules meanwhile
-        guards, self._guards = self._guards, {}
-        if changed := [name for name in guards if name in shared and guards[name].changes()]:
-            raise RunError(
-                f"training changes {changed[0]}, which the simulated workers share. Set engine=ray,"
-                " or change it in the first pass too: each worker then gets its own copy"
-            )
+        with self._guard.watching():
+            yield
 
     def _shared_tensors(self) -> dict[str, Tensor]:
         if len(self.parameters) == 1:
@@ -223,20 +215,9 @@ class StackedGradient:
         return self._untrained if self.modules is None else self.modules.base
 
     @contextmanager
-    def _changing_shared(self, prefix: str = "") -> Iterator[None]:
-        """Let the context change the shared tensors whose names have `prefix`, for all workers."""
-        shared = self._shared_tensors()
-        names = [name for name in self._guards if name in shared and name.startswith(prefix)]
-        before = {name: mark_of(shared[name]) for name in names}
-        yield
-        for name, mark in before.items():
-            if mark_of(shared[name]) != mark:
-                self._guards[name] = Snapshot(tensor=shared[name])
-
-    @contextmanager
     def _reading(self) -> Iterator[None]:
         """Enclose the user's code that reads a batch. A stream may change the shared loss."""
-        with self._changing_shared("loss."):
+        with self._guard.allowing("loss."):
             yield
         is_recorded = self._recorded is not None or self._graphs is not None
         if is_recorded and self._is_stream and self._constants.changes():
@@ -245,7 +226,7 @@ class StackedGradient:
     def edit(self, function: Edit) -> None:
         """Call `function` with each worker's model, or once for all, and keep its changes."""
         if self.modules is None:
-            with self._changing_shared():
+            with self._guard.allowing():
                 if edit_all(self._shared_module, self.buffers_by_name, function):
                     self._check_next_pass = True  # it may have switched on other code
                     return
@@ -302,7 +283,7 @@ class StackedGradient:
         self._constants = Snapshot(
             loss=self._task.loss, targets=targets(train), hooks=global_hooks()
         )
-        if self._passes_read:
+        if self._loader.as_indices:
             self._stacked = replace(self._stacked, least_target=least_target(train))
 
     def separate_modules(self) -> WorkerModules:
@@ -391,7 +372,7 @@ class StackedGradient:
         if self.measures:
             self._squared_norms.zero_()
         self.reduction.clear_loss_parts()
-        losses = [self._pass(micro, mode) for micro, mode in self._micros(step)]
+        losses = [self._pass(self._everyone(micro), mode) for micro, mode in self._micros(step)]
         if self.scaling is not None:
             self.scaling.unscale_(self.value, self._model.sum_shards)
         if self.measures:
@@ -407,7 +388,8 @@ class StackedGradient:
         self.reduction.clear_loss_parts(rows)
         per_micro = zip(*(self._micros(step) for step in steps), strict=True)
         losses = [
-            self._pass([micro for micro, _ in micros], micros[0][1], rows) for micros in per_micro
+            self._pass(Selection(rows, [micro for micro, _ in micros]), micros[0][1])
+            for micros in per_micro
         ]
         gradient = self.value[rows]
         self.reduction.finish_(gradient, len(losses))
@@ -417,45 +399,36 @@ class StackedGradient:
     def losses(self, step: int) -> Tensor:
         """Return each worker's loss on its batches of `step`, [n], without computing gradients."""
         self.reduction.clear_loss_parts()
-        losses = [self._pass(micro, "none") for micro, _ in self._micros(step)]
+        losses = [self._pass(self._everyone(micro), "none") for micro, _ in self._micros(step)]
         if self.reduction.targets is not None:
             self.reduction.targets.copy_(torch.stack(losses)[..., 1].sum(0))
         return self.reduction.mean_loss(losses)
+
+    def _everyone(self, micro: int) -> Selection:
+        return Selection.everyone(len(self.parameters), micro)
 
     def _micros(self, step: int) -> list[tuple[int, Mode]]:
         """List `(micro-batch number, mode)` for `step`: "set" for the first, then "add"."""
         micros = self.batches.of(step)
         return [(micro, "set" if micro == micros.start else "add") for micro in micros]
 
-    def _pass(
-        self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None = None
-    ) -> Tensor:
+    def _pass(self, selection: Selection, mode: Mode) -> Tensor:
         """Run the forward and backward pass of one micro-batch, and return each worker's loss."""
         if self._is_collated and self.modules is not None:
-            return self._module_passes(self.modules, None, micro, mode, rows)
+            return self._module_passes(self.modules, None, selection, mode)
         sampler = self.sampler
-        is_even = not sampler.is_uneven
-        if sampler.is_uneven and isinstance(micro, int):
-            is_even = len({*sampler.sizes_at(micro)}) == 1
-        if is_even:
-            return self._pass_of_one_size(micro, mode, rows)
+        rows, micros, is_everyone = selection
+        if not sampler.is_uneven or (is_everyone and len({*sampler.sizes_at(micros[0])}) == 1):
+            return self._pass_of_one_size(selection, mode)
         # A loss is a mean over its batch, so batches cannot be padded. Stack those of equal size.
-        rows = range(len(self.parameters)) if rows is None else rows
-        micros = [micro] * len(rows) if isinstance(micro, int) else micro
-        keys = [sampler.sizes_at(each)[row] for each, row in zip(micros, rows, strict=True)]
+        sizes = [sampler.sizes_at(micro)[row] for micro, row in zip(micros, rows, strict=True)]
+        return in_groups(sizes, lambda places: self._pass_of_one_size(selection.at(places), mode))
 
-        def compute(places: list[int]) -> Tensor:
-            return self._pass_of_one_size(_at(micros, places), mode, _at(rows, places))
-
-        return _in_groups(keys, compute)
-
-    def _pass_of_one_size(
-        self, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
-    ) -> Tensor:
+    def _pass_of_one_size(self, selection: Selection, mode: Mode) -> Tensor:
         """Load and compute a micro-batch for workers with equal batch sizes; return losses."""
-        batch = self._batch(micro, rows)
+        batch = self._loader.load(selection)
         if not self._is_collated or self.modules is not None:
-            return self._pass_of_batch(batch, micro, mode, rows)
+            return self._pass_of_batch(batch, selection, mode)
         nests: Any = batch[0]
         forms = [*map(form_of, nests)]
 
@@ -465,29 +438,23 @@ class StackedGradient:
                 self._checked_forms.add(form)
                 self._check_next_pass = self.modules is None  # other shapes may reach other code
             if len(places) == len(nests):
-                return self._pass_of_batch(batch, micro, mode, rows)
-            micros = micro if isinstance(micro, int) else _at(micro, places)
-            own: Any = (_at(nests, places),)
-            return self._pass_of_batch(own, micros, mode, _at(rows, places) if rows else places)
+                return self._pass_of_batch(batch, selection, mode)
+            own: Any = ([nests[place] for place in places],)
+            return self._pass_of_batch(own, selection.at(places), mode)
 
-        return _in_groups(forms, compute)
+        return in_groups(forms, compute)
 
-    def _pass_of_batch(
-        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
-    ) -> Tensor:
+    def _pass_of_batch(self, batch: Tensors, selection: Selection, mode: Mode) -> Tensor:
         """Compute a `batch` whose workers have equal shapes, and return their losses."""
-        if (
-            self._check_next_pass
-            and (losses := self._checked_passes(batch, micro, mode, rows)) is not None
-        ):
-            return losses
+        if self._check_next_pass:
+            losses = self._checked_passes(batch, selection, mode)
+            if losses is not None:
+                return losses
         if self.modules is None:
-            return self._stacked_passes(batch, micro, mode, rows)
-        return self._module_passes(self.modules, self._samples(batch), micro, mode, rows)
+            return self._stacked_passes(batch, selection, mode)
+        return self._module_passes(self.modules, self._loader.samples(batch), selection, mode)
 
-    def _checked_passes(
-        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
-    ) -> Tensor | None:
+    def _checked_passes(self, batch: Tensors, selection: Selection, mode: Mode) -> Tensor | None:
         """Compute `batch` with vmap, and verify that vmap is still valid for the model.
 
         Return the losses if it is. If the pass raises an error or has Python side effects, undo it,
@@ -495,17 +462,21 @@ class StackedGradient:
         """
         changing = self.buffers, self._squared_norms, *self.counters.values()
         changing += () if self.reduction.targets is None else (self.reduction.targets,)
-        if mode == "add":
-            changing += (self.value,) if rows is None else tuple(self.value[row] for row in rows)
+        if mode == "add" and selection.is_everyone:
+            changing += (self.value,)
+        elif mode == "add":
+            changing += tuple(self.value[row] for row in selection.rows)
         before = [tensor.clone() for tensor in changing]
         loss_parts = {name: sums.clone() for name, sums in self.reduction.loss_parts.items()}
-        seed = self.sampler.seed(micro if isinstance(micro, int) else max(micro))
-        watch = Watch(self._shared_module, self._task, seed)
+        watch = Watch(self._shared_module, self._task, self.sampler.seed(max(selection.micros)))
         losses = failure = None
+        if self._is_collated or self._model.kept_activations or self._model.recurrent:
+            self._stacked.randomness = "error"  # these workers must draw what they draw on Ray
         try:
-            losses = self._stacked_passes(batch, micro, mode, rows)
+            losses = self._stacked_passes(batch, selection, mode)
         except Exception as error:  # an error of the model itself recurs with plain modules
             failure = obstacle_from_error(error)
+        self._stacked.randomness = "different"
         self._check_next_pass = False
         if obstacle := watch.obstacle() or failure:
             copy_tensors(before, changing)
@@ -515,23 +486,17 @@ class StackedGradient:
         return losses
 
     def _module_passes(
-        self,
-        modules: WorkerModules,
-        batch: Tensors | None,
-        micro: int | Sequence[int],
-        mode: Mode,
-        rows: Sequence[int] | None,
+        self, modules: WorkerModules, batch: Tensors | None, selection: Selection, mode: Mode
     ) -> Tensor:
         """Compute one worker at a time, each on its own module, and return the losses.
 
         Without a `batch`, each worker's is read just before its pass.
         """
-        rows = range(len(self.parameters)) if rows is None else rows
-        micros = [micro] * len(rows) if isinstance(micro, int) else micro
+        rows = selection.rows
 
         def job(place: int, row: int) -> Job:
-            own = _rows(batch, _one(place)) if batch else self._batch([micros[place]], [row])
-            seed = self.sampler.seed(micros[place], row)
+            own = _rows(batch, _one(place)) if batch else self._loader.load(selection.at([place]))
+            seed = self.sampler.seed(selection.micros[place], row)
             scale = None if self.scaling is None else self.scaling.scale[row]
             return Job(self.sampler.workers[row], _rows(self._models, _one(row)), own, seed, scale)
 
@@ -541,20 +506,17 @@ class StackedGradient:
             losses = {k: self._store_results(results, _one(rows[k]), mode) for k, results in passes}
         return torch.cat([losses[place] for place in range(len(rows))])
 
-    def _stacked_passes(
-        self, batch: Tensors, micro: int | Sequence[int], mode: Mode, rows: Sequence[int] | None
-    ) -> Tensor:
+    def _stacked_passes(self, batch: Tensors, selection: Selection, mode: Mode) -> Tensor:
         """Compute `batch` on the module that all workers share, and return the losses."""
+        rows, micros, is_everyone = selection
         if self._model.has_own_draws:
-            workers = rows or range(len(self.parameters))
-            micros = [micro] * len(workers) if isinstance(micro, int) else micro
-            self._seeds = {r: self.sampler.seed(m, r) for m, r in zip(micros, workers, strict=True)}
-        first = micro if isinstance(micro, int) else max(micro)
+            self._seeds = {r: self.sampler.seed(m, r) for m, r in zip(micros, rows, strict=True)}
         has_groups = self.sampler.is_uneven or self._is_collated  # each needs its own seed
-        row = rows[0] if rows is not None and has_groups else 0
-        seed_torch(self.sampler.seed(first, row), self._model.device)
-        if self._graphs is None or rows is not None:
+        seed_torch(self.sampler.seed(max(micros), rows[0] if has_groups else 0), self._model.device)
+        if not is_everyone:
             return self._passes(batch, mode, rows)
+        if self._graphs is None:
+            return self._passes(batch, mode)
         return self._graphs(lambda b: self._passes(b, mode), batch, (mode, self.measures))
 
     def _passes(self, batch: Tensors, mode: Mode, rows: Sequence[int] | None = None) -> Tensor:
@@ -697,63 +659,8 @@ class StackedGradient:
         models, batch = tensors[: len(self._models)], tensors[len(self._models) :]
         vmaps = len(batch[0]) > 1 if self._is_collated else self.chunk > 1
         with self._kept.removing():
-            return self._stacked(model, models, self._samples(batch), vmaps, differentiates, seeds)
-
-    def _batch(
-        self, micro: int | Sequence[int], rows: Sequence[int] | None = None
-    ) -> tuple[Tensor, ...]:
-        """Load micro-batch number `micro`, stacked over the workers.
-
-        If passes can be recorded and the data is in memory, only the sample indices are returned,
-        and `_samples` fetches the samples later.
-        """
-
-        def drawn(draw: Callable[[int], Tensor]) -> Tensor:
-            """Return the draws of the sampler method `draw`, with one row per selected worker."""
-            if isinstance(micro, int):
-                return draw(micro)
-            assert rows is not None, "a list of micro-batches comes with a list of workers"
-            by_micro = {m: draw(m) for m in sorted(set(micro))}
-            return torch.stack([by_micro[m][row] for m, row in zip(micro, rows, strict=True)])
-
-        sampler = self.sampler
-        size = None  # of the batches of `rows`, which is the same for all of them
-        if sampler.is_uneven and rows is not None and not isinstance(micro, int):
-            size = sampler.sizes_at(micro[0])[rows[0]]
-        indices = drawn(lambda number: sampler.indices(number)[:, :size])
-        if self._passes_read:
-            return (indices,)
-        with nullcontext() if in_memory(self._task.train) else self._reading():
-            return self._model.cast(read(self._task.train, indices, sampler, drawn))
-
-    def _first_batch(self) -> tuple[Tensor, ...]:
-        """Load the first micro-batch. Padding could make the batch of a user's sampler invalid."""
-        if self._is_collated:  # the batches of two workers may have different shapes
-            before = self._task.data_snapshot()
-            (nests,) = self._batch([0], [0])
-            before.restore()
-            return (nests * min(2, len(self.parameters)),)
-        if order_of(self._task) is not None and len({*self.sampler.sizes_at(0)}) > 1:
-            return self._batch([0, 0], [0, 0])
-        return self._batch(0)
-
-    def _samples(self, batch: Tensors) -> Tensors:
-        """Fetch the training samples if `batch` holds only indices; otherwise return `batch`."""
-        return self._model.cast(fetch(self._task.train, *batch)) if self._passes_read else batch
-
-
-def _in_groups(keys: Sequence[Hashable], compute: Callable[[list[int]], Tensor]) -> Tensor:
-    """Call `compute` with the positions of equal `keys`. Return its rows in their order."""
-    groups: dict[Hashable, list[int]] = {}
-    for place, key in enumerate(keys):
-        groups.setdefault(key, []).append(place)
-    results = torch.cat([*map(compute, groups.values())])
-    places = [*chain.from_iterable(groups.values())]
-    return results if len(groups) == 1 else results[torch.tensor(places).argsort()]
-
-
-def _at[T](values: Sequence[T], places: Sequence[int]) -> list[T]:
-    return [values[place] for place in places]
+            samples = self._loader.samples(batch)
+            return self._stacked(model, models, samples, vmaps, differentiates, seeds)
 
 
 def _rows(tensors: Tensors, where: slice | Sequence[int]) -> Tensors:

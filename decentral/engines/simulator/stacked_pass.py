@@ -17,6 +17,7 @@ from torch.nn.attention import SDPBackend, sdpa_kernel
 from decentral.engines.simulator.collated_batches import stacked_tensors, with_tensors
 from decentral.engines.simulator.fast.own_draws import OwnDraws
 from decentral.engines.simulator.fast.stacked_layers import StackedLayers
+from decentral.engines.simulator.pass_sizes import storage_bytes
 from decentral.tasks import Task
 from decentral.tasks.batches.collation import Batch
 from decentral.training.model.flat_model import FlatModel, Tensors
@@ -114,9 +115,9 @@ class StackedPass:
 
         with torch.enable_grad(), saved_tensors_hooks(save, lambda tensor: tensor):
             results = self.vmapped(model, *self._split_by_name(model, models, True), batch)
-        blocks = [t.untyped_storage() for t in (ref() for ref in saved) if t is not None]
+        sizes = storage_bytes(ref() for ref in saved)
         del results  # kept the saved tensors alive until here
-        return [*{block.data_ptr(): block.nbytes() for block in blocks}.values()]
+        return sizes
 
     def vmapped(self, model: FlatModel, parameters: Named, buffers: Named, batch: Batch) -> Forward:
         """Compute several workers' losses with vmap. Collated batches must have one form."""

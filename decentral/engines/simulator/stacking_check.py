@@ -185,13 +185,14 @@ def _choose_draws(
     """
     needs_own = bool(trial.kept or trial.is_collated or model.recurrent)
     is_cpu = model.device == "cpu"
+    draws = (needs_own or (is_cpu and has_convolutions(model))) and trial.draws()
     may_begin = needs_own and is_cpu and trial.has_hooks  # a hook may switch dropout on
-    if may_begin or ((needs_own or (is_cpu and has_convolutions(model))) and trial.draws()):
+    if draws or may_begin:
         own = trial.with_own_draws()
         model.has_own_draws = is_cpu and not _compare(model, own, own.plain()[0], chunk)
         if model.has_own_draws:
             return None
-        if needs_own and trial.draws():
+        if needs_own and draws:
             return Obstacle("a pass draws random numbers", has_state=bool(trial.kept))
     return _compare(model, trial, expected, chunk)
 

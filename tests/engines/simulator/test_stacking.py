@@ -337,6 +337,30 @@ def test_collated_workers_draw_the_numbers_of_a_plain_loop(name, widths):
     assert_plain(result, Noisy(noise), of_sequences, RAGGED, padded, accumulate=2)
 
 
+@pytest.mark.parametrize("length", [3, 4, 5])
+def test_draws_that_only_a_later_shape_reaches_are_those_of_a_plain_loop(length):
+    def noise(x):
+        return nn.functional.dropout(x, 0.3) if x.shape[1] == length else x
+
+    result = run(decentral.Task(Noisy(noise), of_sequences, RAGGED, collate=padded))
+    assert_plain(result, Noisy(noise), of_sequences, RAGGED, padded)
+
+
+def test_attention_without_dropout_stays_stacked(widths):
+    def make():
+        torch.manual_seed(0)
+        attention = nn.TransformerEncoderLayer(4, 2, 8, dropout=0.0, batch_first=True)
+        return nn.Sequential(attention, network()).double()
+
+    def collate(samples):
+        x, y = default_collate(samples)
+        return x.unsqueeze(1).repeat(1, 3, 1), y
+
+    result = run(decentral.Task(make(), of_sequences, PAIRS, collate=collate))
+    assert widths.count(WORKERS) == STEPS
+    assert_plain(result, make(), of_sequences, PAIRS, collate)
+
+
 def convolutional():
     torch.manual_seed(0)
     layers = nn.Unflatten(1, (1, 2, 2)), nn.Conv2d(1, 4, 1), nn.Dropout2d(0.3), nn.Flatten()

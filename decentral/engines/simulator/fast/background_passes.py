@@ -12,6 +12,7 @@ import torch
 from torch import Tensor
 from torch.utils.hooks import RemovableHandle
 
+from decentral.engines.simulator.pass_sizes import storage_bytes
 from decentral.training.model.gradients import autograd_nodes
 from decentral.training.model.module_copies import hooks_of
 from decentral.training.model.shared_weights import saved_by
@@ -67,7 +68,5 @@ def gains_from_threads(loss: Tensor, parameters: Sequence[Tensor], next_hook: in
     """Return whether passes like that of `loss` may run in the background, and gain from it."""
     if (saved := saved_tensors(loss, parameters, next_hook)) is None:
         return False
-    tensors = (*parameters, *(each.data for _, each in saved))
-    blocks = [t.untyped_storage() for t in tensors if t is not None and t.layout is torch.strided]
-    size = sum({block.data_ptr(): block.nbytes() for block in blocks}.values())
+    size = sum(storage_bytes([*parameters, *(each.data for _, each in saved)]))
     return MIN_BYTES <= size <= MAX_BYTES

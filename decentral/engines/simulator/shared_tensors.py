@@ -1,0 +1,41 @@
+"""Stops a run that changes an untrained tensor which all simulated workers share."""
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+
+from torch import Tensor
+
+from decentral.errors import RunError
+from decentral.tasks.snapshot import Snapshot, mark_of
+
+
+class SharedTensorGuard:
+    """Watches the tensors that `shared()` returns, by name. Tensors may cease to be shared."""
+
+    def __init__(self, shared: Callable[[], Mapping[str, Tensor]]):
+        self._shared = shared
+        self._snapshots: dict[str, Snapshot] = {}
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Raise RunError at the end of the context if it has changed a shared tensor."""
+        self._snapshots = {name: Snapshot(tensor=t) for name, t in self._shared().items()}
+        yield
+        shared = self._shared()
+        snapshots, self._snapshots = self._snapshots, {}
+        if changed := [name for name in snapshots if name in shared and snapshots[name].changes()]:
+            raise RunError(
+                f"training changes {changed[0]}, which the simulated workers share. Set engine=ray,"
+                " or change it in the first pass too: each worker then gets its own copy"
+            )
+
+    @contextmanager
+    def allowing(self, prefix: str = "") -> Iterator[None]:
+        """Let the context change the shared tensors whose names have `prefix`, for all workers."""
+        shared = self._shared()
+        names = [name for name in self._snapshots if name in shared and name.startswith(prefix)]
+        before = {name: mark_of(shared[name]) for name in names}
+        yield
+        for name, mark in before.items():
+            if mark_of(shared[name]) != mark:
+                self._snapshots[name] = Snapshot(tensor=shared[name])

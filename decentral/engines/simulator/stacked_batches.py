@@ -1,0 +1,107 @@
+"""Loads the micro-batches of simulated workers, stacked over the workers."""
+
+from collections.abc import Callable, Hashable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from itertools import chain
+from typing import NamedTuple
+
+import torch
+from torch import Tensor
+
+from decentral.tasks import Sampler, Task, fetch, read
+from decentral.tasks.data import in_memory, is_collated
+from decentral.tasks.task import order_of
+from decentral.training.model.flat_model import FlatModel, Tensors
+
+
+class Selection(NamedTuple):
+    """The workers that a pass computes, and the micro-batch of each.
+
+    Attributes:
+        rows: The rows of the workers.
+        micros: The number of each worker's micro-batch, which determines its samples and its seed.
+        is_everyone: Whether all workers compute the same micro-batch, in the order of their rows.
+    """
+
+    rows: Sequence[int]
+    micros: Sequence[int]
+    is_everyone: bool = False
+
+    @classmethod
+    def everyone(cls, n: int, micro: int) -> Selection:
+        return cls(range(n), [micro] * n, True)
+
+    def at(self, places: Sequence[int]) -> Selection:
+        """Return the workers at the positions `places` of this selection."""
+        return Selection([self.rows[k] for k in places], [self.micros[k] for k in places])
+
+
+class StackedBatches:
+    """Loads the batches of a `Selection`, whose workers must have equal batch sizes.
+
+    Args:
+        as_indices: Whether `load` returns only the samples' indices, so that a recorded pass can
+            read the samples itself. The data must be in memory.
+        reading: A context for the user's code that reads a batch.
+    """
+
+    def __init__(
+        self,
+        model: FlatModel,
+        task: Task,
+        sampler: Sampler,
+        as_indices: bool,
+        reading: Callable[[], AbstractContextManager[None]],
+    ):
+        self._model = model
+        self._task = task
+        self._sampler = sampler
+        self.as_indices = as_indices
+        self._reading = reading
+
+    def load(self, selection: Selection) -> Tensors:
+        """Return the batches of `selection`, stacked over its workers. See also `samples`."""
+        sampler = self._sampler
+        rows, micros, is_everyone = selection
+
+        def drawn(draw: Callable[[int], Tensor]) -> Tensor:
+            """Return the draws of the sampler method `draw`, with one row per selected worker."""
+            if is_everyone:
+                return draw(micros[0])
+            by_micro = {m: draw(m) for m in sorted(set(micros))}
+            return torch.stack([by_micro[m][row] for m, row in zip(micros, rows, strict=True)])
+
+        size = None
+        if sampler.is_uneven and not is_everyone:
+            size = sampler.sizes_at(micros[0])[rows[0]]
+        indices = drawn(lambda number: sampler.indices(number)[:, :size])
+        if self.as_indices:
+            return (indices,)
+        with nullcontext() if in_memory(self._task.train) else self._reading():
+            return self._model.cast(read(self._task.train, indices, sampler, drawn))
+
+    def samples(self, batch: Tensors) -> Tensors:
+        """Return the samples of a result of `load`, or of some of its rows."""
+        return self._model.cast(fetch(self._task.train, *batch)) if self.as_indices else batch
+
+    def trial_samples(self, n: int) -> Tensors:
+        """Return a first batch for two of `n` workers, or for the only worker."""
+        if is_collated(self._task.train):  # the batches of two workers may have different shapes
+            before = self._task.data_snapshot()
+            (nests,) = self.load(Selection([0], [0]))
+            before.restore()
+            return (nests * min(2, n),)
+        selection = Selection.everyone(n, 0)
+        if order_of(self._task) is not None and len({*self._sampler.sizes_at(0)}) > 1:
+            selection = selection.at([0, 0])  # padding could make a user's sampler's batch invalid
+        return tuple(tensor[:2] for tensor in self.samples(self.load(selection)))
+
+
+def in_groups(keys: Sequence[Hashable], compute: Callable[[list[int]], Tensor]) -> Tensor:
+    """Call `compute` with the positions of equal `keys`. Return its rows in their order."""
+    groups: dict[Hashable, list[int]] = {}
+    for place, key in enumerate(keys):
+        groups.setdefault(key, []).append(place)
+    results = torch.cat([*map(compute, groups.values())])
+    places = [*chain.from_iterable(groups.values())]
+    return results if len(groups) == 1 else results[torch.tensor(places).argsort()]
