@@ -1,6 +1,6 @@
 """Stops a run that changes an untrained tensor which all simulated workers share."""
 
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from torch import Tensor
@@ -10,18 +10,18 @@ from decentral.tasks.snapshot import Snapshot, mark_of
 
 
 class SharedTensorGuard:
-    """Watches the tensors that `shared()` returns, by name. Tensors may cease to be shared."""
+    """Watches `tensors`, by name. They may be replaced by a subset at any time."""
 
-    def __init__(self, shared: Callable[[], Mapping[str, Tensor]]):
-        self._shared = shared
+    def __init__(self, tensors: Mapping[str, Tensor]):
+        self.tensors = tensors
         self._snapshots: dict[str, Snapshot] = {}
 
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Raise RunError at the end of the context if it has changed a shared tensor."""
-        self._snapshots = {name: Snapshot(tensor=t) for name, t in self._shared().items()}
+        self._snapshots = {name: Snapshot(tensor=t) for name, t in self.tensors.items()}
         yield
-        shared = self._shared()
+        shared = self.tensors
         snapshots, self._snapshots = self._snapshots, {}
         if changed := [name for name in snapshots if name in shared and snapshots[name].changes()]:
             raise RunError(
@@ -32,7 +32,7 @@ class SharedTensorGuard:
     @contextmanager
     def allowing(self, prefix: str = "") -> Iterator[None]:
         """Let the context change the shared tensors whose names have `prefix`, for all workers."""
-        shared = self._shared()
+        shared = self.tensors
         names = [name for name in self._snapshots if name in shared and name.startswith(prefix)]
         before = {name: mark_of(shared[name]) for name in names}
         yield

@@ -1,7 +1,6 @@
 """Loads the micro-batches of simulated workers, stacked over the workers."""
 
 from collections.abc import Callable, Hashable, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from itertools import chain
 from typing import NamedTuple
 
@@ -9,7 +8,7 @@ import torch
 from torch import Tensor
 
 from decentral.tasks import Sampler, Task, fetch, read
-from decentral.tasks.data import in_memory, is_collated
+from decentral.tasks.data import is_collated
 from decentral.tasks.task import order_of
 from decentral.training.model.flat_model import FlatModel, Tensors
 
@@ -39,29 +38,19 @@ class Selection(NamedTuple):
 class StackedBatches:
     """Loads the batches of a `Selection`, whose workers must have equal batch sizes.
 
-    Args:
-        as_indices: Whether `load` returns only the samples' indices, so that a recorded pass can
-            read the samples itself. The data must be in memory.
-        reading: A context for the user's code that reads a batch.
+    With `as_indices`, `load` returns only the samples' indices, so that a recorded pass can read
+    the samples itself. The data must then be in memory.
     """
 
-    def __init__(
-        self,
-        model: FlatModel,
-        task: Task,
-        sampler: Sampler,
-        as_indices: bool,
-        reading: Callable[[], AbstractContextManager[None]],
-    ):
+    def __init__(self, model: FlatModel, task: Task, sampler: Sampler, as_indices: bool):
         self._model = model
         self._task = task
-        self._sampler = sampler
+        self.sampler = sampler
         self.as_indices = as_indices
-        self._reading = reading
 
     def load(self, selection: Selection) -> Tensors:
         """Return the batches of `selection`, stacked over its workers. See also `samples`."""
-        sampler = self._sampler
+        sampler = self.sampler
         rows, micros, is_everyone = selection
 
         def drawn(draw: Callable[[int], Tensor]) -> Tensor:
@@ -77,8 +66,7 @@ class StackedBatches:
         indices = drawn(lambda number: sampler.indices(number)[:, :size])
         if self.as_indices:
             return (indices,)
-        with nullcontext() if in_memory(self._task.train) else self._reading():
-            return self._model.cast(read(self._task.train, indices, sampler, drawn))
+        return self._model.cast(read(self._task.train, indices, sampler, drawn))
 
     def samples(self, batch: Tensors) -> Tensors:
         """Return the samples of a result of `load`, or of some of its rows."""
@@ -92,7 +80,7 @@ class StackedBatches:
             before.restore()
             return (nests * min(2, n),)
         selection = Selection.everyone(n, 0)
-        if order_of(self._task) is not None and len({*self._sampler.sizes_at(0)}) > 1:
+        if order_of(self._task) is not None and len({*self.sampler.sizes_at(0)}) > 1:
             selection = selection.at([0, 0])  # padding could make a user's sampler's batch invalid
         return tuple(tensor[:2] for tensor in self.samples(self.load(selection)))
 

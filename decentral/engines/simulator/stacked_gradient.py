@@ -105,7 +105,6 @@ class StackedGradient:
     ):
         self._model = model
         self._task = task
-        self.sampler = sampler
         self._autocast = autocast
         self.batches = Batches(accumulate)
         self.measures = False
@@ -133,7 +132,7 @@ class StackedGradient:
         may_record = model.device == "cpu" and not (self._convolves or self._is_collated)
         records = may_record and self._only_library_code
         as_indices = records and in_memory(task.train)
-        self._loader = StackedBatches(model, task, sampler, as_indices, self._reading)
+        self._loader = StackedBatches(model, task, sampler, as_indices)
         self._stacked = StackedPass(task, tuple(self.buffers_by_name), autocast)
         self._graphs: CudaGraphs | None = None
         self._parallel: ParallelPasses | None = None
@@ -145,8 +144,9 @@ class StackedGradient:
         self._seeds: dict[int, int] = {}  # of the current pass by row, if workers have own draws
         self.modules = modules
         self.chunk = 1  # workers per pass
-        self._untrained = untrained_tensors(model.module, task.loss_for(model.module))
-        self._guard = SharedTensorGuard(self._shared_tensors)
+        untrained = untrained_tensors(model.module, task.loss_for(model.module))
+        shared = untrained if modules is None else modules.base
+        self._guard = SharedTensorGuard(shared if n > 1 else {})
         self._snapshot_constants()
 
         def chunk() -> int:
@@ -188,6 +188,14 @@ class StackedGradient:
         if self.chunk > 1 and (records or (may_record and is_small)) and not model.has_own_draws:
             self._recorded = RecordedPasses(code_of(task, model.module))
 
+    @property
+    def sampler(self) -> Sampler:
+        return self._loader.sampler
+
+    @sampler.setter
+    def sampler(self, sampler: Sampler) -> None:
+        self._loader.sampler = sampler
+
     def _gains(self, chunk: int) -> bool:
         """Return whether passes of `chunk` workers are faster than a module for each worker.
 
@@ -209,19 +217,16 @@ class StackedGradient:
         with self._guard.watching():
             yield
 
-    def _shared_tensors(self) -> dict[str, Tensor]:
-        if len(self.parameters) == 1:
-            return {}
-        return self._untrained if self.modules is None else self.modules.base
-
-    @contextmanager
-    def _reading(self) -> Iterator[None]:
-        """Enclose the user's code that reads a batch. A stream may change the shared loss."""
+    def _load(self, selection: Selection) -> Tensors:
+        """Load the batches of `selection`. A stream may change the shared loss meanwhile."""
+        if in_memory(self._task.train):
+            return self._loader.load(selection)
         with self._guard.allowing("loss."):
-            yield
+            batch = self._loader.load(selection)
         is_recorded = self._recorded is not None or self._graphs is not None
         if is_recorded and self._is_stream and self._constants.changes():
             self._discard_recordings()
+        return batch
 
     def edit(self, function: Edit) -> None:
         """Call `function` with each worker's model, or once for all, and keep its changes."""
@@ -316,6 +321,8 @@ class StackedGradient:
         self.modules = WorkerModules(
             self._model, self._task, self._autocast, workers, obstacle.has_state, counts_targets
         )
+        if workers > 1:
+            self._guard.tensors = self.modules.base
 
     def useful_threads(self, allowed: int) -> int:
         """Return how many CPU threads the gradient computation can use, at most `allowed`.
@@ -426,7 +433,7 @@ class StackedGradient:
 
     def _pass_of_one_size(self, selection: Selection, mode: Mode) -> Tensor:
         """Load and compute a micro-batch for workers with equal batch sizes; return losses."""
-        batch = self._loader.load(selection)
+        batch = self._load(selection)
         if not self._is_collated or self.modules is not None:
             return self._pass_of_batch(batch, selection, mode)
         nests: Any = batch[0]
@@ -495,7 +502,7 @@ class StackedGradient:
         rows = selection.rows
 
         def job(place: int, row: int) -> Job:
-            own = _rows(batch, _one(place)) if batch else self._loader.load(selection.at([place]))
+            own = _rows(batch, _one(place)) if batch else self._load(selection.at([place]))
             seed = self.sampler.seed(selection.micros[place], row)
             scale = None if self.scaling is None else self.scaling.scale[row]
             return Job(self.sampler.workers[row], _rows(self._models, _one(row)), own, seed, scale)
@@ -509,7 +516,11 @@ class StackedGradient:
     def _stacked_passes(self, batch: Tensors, selection: Selection, mode: Mode) -> Tensor:
         """Compute `batch` on the module that all workers share, and return the losses."""
         rows, micros, is_everyone = selection
-        if self._model.has_own_draws:
+        self._seeds = {}
+        is_alone = (
+            self._is_collated and len(rows) == 1
+        )  # it draws without vmap, as on Ray
+        if self._model.has_own_draws and not is_alone:
             self._seeds = {r: self.sampler.seed(m, r) for m, r in zip(micros, rows, strict=True)}
         has_groups = self.sampler.is_uneven or self._is_collated  # each needs its own seed
         seed_torch(self.sampler.seed(max(micros), rows[0] if has_groups else 0), self._model.device)

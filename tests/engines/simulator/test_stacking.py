@@ -346,6 +346,16 @@ def test_draws_that_only_a_later_shape_reaches_are_those_of_a_plain_loop(length)
     assert_plain(result, Noisy(noise), of_sequences, RAGGED, padded)
 
 
+@pytest.mark.parametrize("length", [2, 3, 4, 5])
+def test_a_later_shape_may_add_draws_of_another_kind(length):
+    def noise(x):
+        x = nn.functional.dropout(x, 0.3)
+        return x + 0.1 * torch.randn(x.shape) if x.shape[1] == length else x
+
+    result = run(decentral.Task(Noisy(noise), of_sequences, RAGGED, collate=padded))
+    assert_plain(result, Noisy(noise), of_sequences, RAGGED, padded)
+
+
 def test_attention_without_dropout_stays_stacked(widths):
     def make():
         torch.manual_seed(0)
