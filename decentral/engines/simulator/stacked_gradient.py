@@ -412,7 +412,7 @@ class StackedGradient:
         return self.reduction.mean_loss(losses)
 
     def _everyone(self, micro: int) -> Selection:
-        return Selection.everyone(len(self.parameters), micro)
+        return Selection.everyone(len(self.sampler.workers), micro)
 
     def _micros(self, step: int) -> list[tuple[int, Mode]]:
         """List `(micro-batch number, mode)` for `step`: "set" for the first, then "add"."""
