@@ -43,12 +43,13 @@ class Average(TrainerCallback):
     With `over`, the common model of all sites takes the place of the mean, and a resumed trainer
     loads the latest one from the bucket. If the run has `total_steps` or `total_tokens`, it also
     assigns the batches, sets the learning rate and ends the training, as `optimizer.batches` does.
+    `global_step`, `save_steps` and `eval_steps` count only this site's steps.
 
     Args:
         algorithm: The method, as for `decentral.wrap`.
         topology: The graph of neighbours, as for `decentral.wrap`.
         **options: Other arguments of `decentral.wrap`. `mesh` may also be a function that returns
-            the mesh.
+            the mesh. `ddp_warmup` may also be a share of the trainer's steps, by default 0.1.
 
     Raises:
         UserError: If `pace` is "by_speed", because a trainer cannot skip steps.

@@ -33,7 +33,9 @@ class AveragingOptimizer(torch.optim.Optimizer):
     It shares its `param_groups` with your optimizers, so learning rate schedulers work as before.
 
     In a step that averages gradients, as with `parallel_sgd`, they hold the mean of all workers
-    when `backward()` returns, as under DDP.
+    when `backward()` returns, as under DDP. If one worker's gradient is not finite, all see NaN. A
+    loop that steps anyway gets the mean of the other workers, or skips the update with a warning if
+    it has clipped or accumulated in between.
 
     If a GradScaler finds an infinity in a step without an exchange, this worker leaves its model
     unchanged, and the step still counts. In the first step and in steps with an exchange, all
@@ -141,6 +143,8 @@ class AveragingOptimizer(torch.optim.Optimizer):
         tokens: float | Tensor = 0,
     ) -> float | Tensor | None:
         """Take a step with the gradients from `backward`. All workers must call this.
+
+        `torch.compile` skips this method. To compile the local step, compile your own optimizer's.
 
         Some methods, such as gossip_cta, average before the local step, so the next step's average
         is already in flight when this returns. If you change the parameters before that step, other
@@ -272,14 +276,16 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """Iterate over this site's batches until the run reaches its end. Requires `over`.
 
         Sites receive different samples, and no sample is used twice in an epoch. After the loop,
-        the site has left the run and holds the common model of all sites.
+        the site has left the run and holds the common model of all sites. The order of the samples
+        follows the run's seed, and not the loader's `generator`.
 
         Args:
             data: A DataLoader over all samples, or a function that returns the batch with a given
                 number.
             scheduler: A torch scheduler configured for the total steps of all sites, or a function
                 from the completed share of the run (0 to 1) to a factor of the learning rate. It is
-                advanced automatically, so do not call its `step`.
+                advanced automatically, so do not call its `step`. It restarts from `initial_lr`,
+                which overrides a loaded state or a rate that you have set.
             same_batch: Whether all processes of the site receive the same batch, as tensor
                 parallelism requires.
 
@@ -304,7 +310,9 @@ class AveragingOptimizer(torch.optim.Optimizer):
     def close(self) -> None:
         """Contribute this site's remaining steps, and wait until the common model includes them.
 
-        Requires `over`. Call it on each process of the site at the end of the loop.
+        Requires `over`. Call it on each process of the site at the end of the loop. A script that
+        ends normally without this call contributes its steps too, but waits at most 30 seconds for
+        other sites or an unreachable bucket.
 
         Raises:
             RunError: If the steps cannot be contributed. The site then keeps its local model, and
@@ -385,7 +393,9 @@ class AveragingOptimizer(torch.optim.Optimizer):
     def restart(self) -> None:
         """Reset the method's state, and continue from the model's current weights.
 
-        Call it on all workers after you have loaded other weights during training.
+        Call it on all workers after you have loaded other weights during training. Methods with
+        `bits` or an outer optimizer notice such a load and restart by themselves. Other methods
+        with a state raise a UserError without this call.
         """
         self.strategy.restart()
 
@@ -412,7 +422,10 @@ class AveragingOptimizer(torch.optim.Optimizer):
         """Ignore the empty list that torch's constructor assigns."""
 
     def add_param_group(self, param_group: dict[str, Any]) -> None:
-        """Train more parameters of the model from the next step on. All workers must call this."""
+        """Train more parameters of the model from the next step on. All workers must call this.
+
+        The new parameters take the values of the first worker.
+        """
         if self._is_initialized:  # torch's own constructor adds those that are there
             self._optimizers.add_param_group(param_group)
 
@@ -424,6 +437,11 @@ class AveragingOptimizer(torch.optim.Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Load the state of the optimizers and the method. Load the model's state separately.
+
+        To resume exactly, each worker loads its own state, and its own model after creating DDP. If
+        all load the state of one worker, DiLoCo keeps its step count and outer momentum, while
+        gradient tracking resets its state. torch.distributed.checkpoint may need
+        `allow_partial_load` to load into an optimizer that has taken a step.
 
         Args:
             state_dict: The result of `state_dict`. It may come from an optimizer that was not

@@ -67,7 +67,8 @@ def wrap(
     Call it on every process before the first step, with the same method, topology, buffers and
     seed, and with a model of the same shape. All workers start from the weights of the first
     worker, unless `optimizer` has loaded the state of a wrapped optimizer, in which case that run
-    continues. Afterwards, use only the returned optimizer.
+    continues. Load such a state after `wrap` unless all parameters are float32, because an
+    unwrapped optimizer rounds it. Afterwards, use only the returned optimizer.
 
     Args:
         model: The model to train. It may be wrapped in DDP or sharded with FSDP.
@@ -90,7 +91,8 @@ def wrap(
         timeout_s: How long a worker waits for the others before it raises PeerError. It must exceed
             any pause between two steps, such as an evaluation or a checkpoint.
         **options: Options of the method, such as `period=8`, `bits=2` or `overlap=True`.
-            `ddp_recipe=True` requires `ddp_warmup`, a number of steps.
+            `ddp_recipe=True` requires `ddp_warmup`, a number of steps. An option that the method
+            does not take may be None.
 
     Returns:
         The optimizer to use in the training loop.

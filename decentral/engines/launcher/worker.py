@@ -84,6 +84,10 @@ class Worker:
         Call this after `decentral.wrap`, and call `optimizer.step()` in the loop. Each process gets
         different batches. A worker that replaces a failed one continues with that worker's batches.
 
+        An epoch is one pass of all workers together over the DataLoader, whose processes restart
+        with each epoch unless they are persistent. So call a dataset's `set_epoch` in the step
+        before the epoch, or between two loops.
+
         Args:
             data: A DataLoader over all samples, which may have any sampler or batch sampler, or a
                 function that maps a batch number to a batch. Batch numbers are unique across

@@ -40,7 +40,8 @@ MIN_VALUES = {
 class Bucket:
     """Settings for training through shared storage: `decentral.wrap(..., over=Bucket(...))`.
 
-    Passing only a URL as `over` uses the defaults.
+    Passing only a URL as `over` uses the defaults. Credential files are read again after each
+    failed request, so you can renew them while a site runs.
 
     Attributes:
         url: The URL of a folder in S3, Google Cloud Storage, Azure or a file system, such as

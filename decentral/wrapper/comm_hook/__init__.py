@@ -26,7 +26,11 @@ def compress_gradients(
 
     Call this on every process, before the first backward pass. In a script that runs as a single
     process, it only prints a message. For a million parameters or more, it compiles the codec,
-    which takes up to a minute the first time.
+    which takes up to a minute the first time. The codec runs eagerly if you later change torch's
+    threads or TF32 setting.
+
+    Accumulating gradients without `no_sync` takes the memory of one more gradient. As with torch's
+    own hooks, the mean ignores `join(divide_by_initial_world_size=False)`.
 
     Args:
         model: A `DistributedDataParallel`, a module that contains one (as `torch.compile`,

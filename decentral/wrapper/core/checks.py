@@ -53,7 +53,7 @@ def check_first_step(model: UserModel, comm: PeerComm, may_be_equal: bool) -> No
     if comm.n > 1 and same_gradients and is_finite and any(g.to_dense().any() for g in gradients):
         raise UserError(
             "all workers have the same gradient. Either gradients are already averaged, for example"
-            " by DistributedDataParallel in a trainer (docs/wrapper.md shows how to turn that off),"
+            " by DistributedDataParallel in a trainer (use the callback in docs/trainers.md),"
             " or all workers train on the same batches (give each worker its own data)"
         )
     if not same_weights:

@@ -37,9 +37,12 @@ class Average(Callback):
 
     Validation and checkpoints use the mean of all workers' models, and the module holds that mean
     after `fit`. The folder `decentral` next to a checkpoint stores the state of every worker, from
-    which `trainer.fit(ckpt_path=...)` resumes.
+    which `trainer.fit(ckpt_path=...)` resumes at the next batch. With `persistent_workers` or a
+    loader's own `generator`, the batches may then differ from those of an uninterrupted run. A
+    checkpoint that is saved after `fit` or to a URL has only the mean.
 
     With several optimizers, all their steps in one batch count as one step of the method.
+    SIGTERM stops a process after its current batch, and the others when they next communicate.
 
     With `over`, the sites' shared model takes the place of the mean, and a resumed trainer loads
     its newest version from the bucket. If the run has `total_steps` or `total_tokens`, the callback
