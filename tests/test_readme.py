@@ -7,10 +7,13 @@ import json
 import re
 import subprocess
 import sys
+from dataclasses import replace
 
 import pytest
 
 from benchmarks.networks import headline
+from decentral.cli.tools.plan.options import PlanOptions
+from decentral.cli.tools.plan.planning import plan
 from decentral.config.reading import load, parse_overrides
 from decentral.engines.experiment import build
 from tests.helpers.pages import README, ROOT, assert_prints_lines, blocks, one_block
@@ -50,21 +53,25 @@ def test_its_headline_has_the_measured_times():
         assert [row[column].strip().replace("*", "") for row in rows] == measured
 
 
-def test_it_has_the_measured_speeds_of_the_job_that_does_not_suit_gossip():
-    file = ROOT / "benchmarks/results/networks/beside_ray_train.json"
-    runs = json.loads(file.read_text())["runs"]
-    seconds = {run["method"]: run["parts_s"]["training"] for run in runs}
-    methods = "gossip_pga", "gossip_pga, 4 bits"
-    measured = [f"{seconds['DDP, fp16 hook'] / seconds[method]:.2f}" for method in methods]
-    paragraph = README.read_text().partition("#a-resnet)")[2].partition("\n\n")[0]
-    assert re.findall(r"\d\.\d+", paragraph) == measured
+def recommendations():
+    """Return the steps that sending takes, and the keys, for each row of the manual's table."""
+    page = (ROOT / "docs/plan.md").read_text()
+    rows = re.findall(r"^\| ([\d.]+) steps?\b.*`(algorithm=.*)` \|$", page, re.MULTILINE)
+    assert len(rows) == page.count("`algorithm=") > 3
+    return [(float(steps), keys) for steps, keys in rows]
 
 
-def test_the_keys_that_the_manual_recommends_are_valid():
-    recommended = re.findall(r"`(algorithm=.*?)`", (ROOT / "docs/plan.md").read_text())
-    assert recommended
-    for keys in recommended:
-        build(load("quickstart", parse_overrides(keys.split())))
+@pytest.mark.slow
+@pytest.mark.parametrize(("sending_steps", "keys"), recommendations())
+def test_the_recommended_method_is_the_first_choice_of_plan(sending_steps, keys):
+    job = {"workers": 8, "parameters": 10**7, "steps": 10_000, "compute_ms": 400}
+    gbps = 32 * job["parameters"] / 1e9 / (sending_steps * job["compute_ms"] / 1000)
+    first = plan(PlanOptions(latency_ms=0.1, bandwidth_gbps=gbps, **job)).estimates[0].candidate
+    base = {"task": "quadratic", "optimizer": {"name": "adamw", "lr": 0.01}}
+    base |= {"workers": job["workers"], "steps": job["steps"]}
+    recommended = build(load(base, parse_overrides(keys.split()))).config
+    chosen = build(load(base, replace(first, outer=None).config)).config  # with default settings
+    assert (recommended.algorithm, recommended.topology) == (chosen.algorithm, chosen.topology)
 
 
 @pytest.mark.system

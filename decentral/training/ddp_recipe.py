@@ -11,6 +11,7 @@ are safe only if their noise is averaged soon, so the recipe counts the k worker
     clipping:   g <- c g, and then each parameter's gradient is clipped to clip_norm
                 c <- min(1, sqrt(k) clip_norm / ||g||) for the next step, with the unscaled g
 
+The exponent of beta2 has n, because k was worse for a transformer and hardly better for an MLP.
 If k < n and the optimizer is not Adam, c has clip_norm in place of sqrt(k) clip_norm.
 This is a heuristic of this project; benchmarks/methods/ddp_recipe.py measures it on small models.
 """

@@ -16,7 +16,7 @@ from decentral.network.averaging.encoded import Stages
 from decentral.network.averaging.models import ModelAverage, Models
 from decentral.network.comm import Averaging, Pending
 
-MAX_DELAY = 2  # steps; longer delays diverge at lower learning rates: see docs/slow_links.md
+MAX_DELAY = 2  # steps; longer delays raise the loss, and diverge at lower learning rates
 NAMES = "overlap_header", "overlap_buffers", "overlap_first", "overlap_second"  # in checkpoints
 _KINDS = (Averaging.NEIGHBOURS, Averaging.GROUP, Averaging.EVERYONE)  # stored by index
 
