@@ -3,6 +3,9 @@
 A short probe measures what each step costs. For most methods these costs repeat, so the probe gives
 the exact number of steps that fit. Otherwise it gives a first estimate, and the whole run is
 repeated with a corrected number of steps until it ends within 2% of the budget.
+
+length.py stretches the schedules to these steps. Other step counts, such as `period` and those of
+`faults`, stay as they are. The budget excludes the final average of the models.
 """
 
 from collections.abc import Sequence

@@ -1,4 +1,8 @@
-"""Names and configs of the one-machine runs from which worth.py computes each method's worth."""
+"""Names and configs of the one-machine runs from which worth.py computes each method's worth.
+
+These runs have all the data and one worker's batch size. They use the base config and the `grid`,
+but not the keys of `methods`.
+"""
 
 import math
 import re

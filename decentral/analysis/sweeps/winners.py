@@ -1,4 +1,7 @@
-"""Reports the winner of a sweep, and writes a config that trains it on Ray."""
+"""Reports the winner of a sweep, and writes a config that trains it on Ray.
+
+That config is tuned for the sweep's number of workers, and may fail with another number.
+"""
 
 import textwrap
 from collections.abc import Callable, Iterator
