@@ -3,7 +3,7 @@
 # two classes. Each method has its own best learning rate. Run it with
 # `decentral compare compare/breast_cancer`.
 # Expect: 147 runs; five minutes on one core. The gap to the optimum ends near 1e-3 for Local SGD and
-# Gossip SGD, and below 1e-5 for the methods with a correction: see benchmarks/methods/README.md.
+# Gossip SGD, and below 1e-5 for the methods with a correction.
 name: compare-breast-cancer
 workers: 16
 steps: 1000

@@ -3,7 +3,7 @@
 # pass. An MLP learns CIFAR-10 at 8x8 pixels. The first run downloads the images.
 #   decentral compare compare/slow_link
 # Expect: 324 runs, of a few seconds each. Gossip-PGA with both options is worth about 6 machines on
-# similar data, and loses to quantized gradients on dissimilar data: see benchmarks/methods/README.md.
+# similar data, and loses to quantized gradients on dissimilar data.
 name: slow-link
 workers: 8
 steps: 1024

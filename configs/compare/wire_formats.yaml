@@ -2,8 +2,7 @@
 # SGD with float32 and with two wire formats, and CHOCO-SGD with five codecs and four consensus
 # steps. All runs have the same learning rate.
 #   decentral compare compare/wire_formats
-# Expect: 115 runs. With the best consensus step, only the top 10% lose much accuracy: see
-# benchmarks/methods/README.md.
+# Expect: 115 runs. With the best consensus step, only the top 10% lose much accuracy.
 name: compare-wire-formats
 workers: 16
 steps: 400

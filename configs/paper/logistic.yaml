@@ -1,8 +1,6 @@
 # The logistic regression of Gossip-PGA (Chen et al. 2021, arXiv 2105.09080): how long each method
 # is behind parallel SGD, with 20, 50 and 100 workers, data of one law (iid) or of each worker's own,
-# H = 16, learning rate 0.2 halved every 1000 steps. `decentral compare` runs one trial of each;
-# benchmarks/methods/transients.py reads this file and runs 50 at once: docs/paper.md has
-# the results.
+# H = 16, learning rate 0.2 halved every 1000 steps. The sweep has one seed.
 # Expect: one seed resolves no transient stage and no winner; transient.yaml beside this file does.
 # With iid data, parallel SGD ends with the smallest gap. 36 runs, seven minutes on one core.
 name: paper-logistic

@@ -1,9 +1,7 @@
 # How the time behind parallel SGD grows with the period H: the logistic regression of Gossip-PGA
-# (see logistic.yaml beside this file), 20 workers, H = 4, 8, 16 and 32. `decentral compare` runs one
-# trial of each; benchmarks/methods/transients.py reads this file and runs 50 at once:
-# docs/paper.md has the results.
-# Expect: one seed resolves no transient stage; the benchmark shows that it grows with the period.
-# 18 runs, three minutes on one core.
+# (see logistic.yaml beside this file), 20 workers, H = 4, 8, 16 and 32.
+# Expect: one seed resolves no transient stage, so raise compare.seeds. Each seed has 18 runs, which
+# take three minutes on one core.
 name: paper-logistic-periods
 workers: 20
 steps: 10000

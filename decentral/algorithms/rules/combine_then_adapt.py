@@ -12,7 +12,8 @@ class CombineThenAdapt(StepRule):
     The exchange and the gradient are independent, so they overlap, and a step takes as long as the
     slower of the two. Float buffers are handled in the same way: their old values are averaged, and
     then the change made by the forward pass is added. This rule mixes less than adapt-then-combine,
-    because the last gradient is not averaged.
+    because the last gradient is not averaged. With plain SGD and smoothness L, it requires
+    gamma L < 1 + lambda_min(W) instead of gamma L < 2 (Yuan et al. 2016, arXiv 1310.7063).
 
     Source: Lian et al. 2017 (arXiv 1705.09056), algorithm 1.
     """
