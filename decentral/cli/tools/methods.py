@@ -23,40 +23,36 @@ LABELS = {
 
 HEAD = """# Methods
 
-The two tables say when to use each method. [`decentral plan`](plan.md) ranks methods by their
-training time on your network.
+Select a method with `algorithm.name`, and set its options beside the name, as in
+`algorithm: {name: gossip_pga, period: 8}`. Many methods accept [further
+options](config.md#methods-optimizers-and-learning-rates). To choose a method, see [where to
+start](plan.md#where-to-start). For FedAvg or D-PSGD, see [names in other
+papers](#names-in-other-papers).
 
-- x is a worker's model with D parameters, g its stochastic gradient, gamma the learning rate, and W
-  the [mixing matrix](theory.md#one-equation-for-all-methods). H is the period, and Q compresses.
-- At a *global average*, all workers average by all-reduce. They have equal weights, unless you
-  [weigh them by their samples, or draw some of them](config.md#weights-and-partial-participation).
-- For FedAvg, D-PSGD or DIGing, see [the names in other papers](#names-in-other-papers).
-- *Sends* and *extra memory* count floats of a worker. Extra memory stays from step to step, besides
-  the parameters, the gradient and the state of the local optimizer.
-- See [`bits` and `overlap`](slow_links.md), and the [further
-  options](config.md#methods-optimizers-and-learning-rates) that many methods share.
+In the equations, x is a worker's model with D parameters, g is its gradient, and gamma is the
+learning rate. W is the [mixing matrix](paper.md#one-equation-for-all-methods), H is the period, and
+Q is a codec. The tables count floats per worker. *Extra memory* excludes the parameters, the
+gradient and the local optimizer's state.
 """
 WITH_ALL = """## All workers average
 
 These methods need no topology. Most communicate only at global averages.
 
-| method | use it | all-reduce of | extra memory |
-|---|---|---|---|"""
+| method | all-reduce of | extra memory |
+|---|---|---|"""
 WITH_NEIGHBOURS = """## Neighbours average
 
-These methods need a doubly stochastic W, unless their section says otherwise.
+These methods need a [topology](topology.md) with a doubly stochastic W, unless stated otherwise.
 
-| method | use it | sends to each neighbour | extra memory |
-|---|---|---|---|"""
+| method | sends to each neighbour | extra memory |
+|---|---|---|"""
 
 IN_OTHER_PAPERS = """## Names in other papers
 
 The numbers are examples.
 
-| in papers | write here | |
+| in papers | config keys | note |
 |---|---|---|"""
-
-_ADVICE = re.compile(r"\s*\bTake\s+it\s+(.*?)\.(?=\s|$)", re.DOTALL)
 
 
 def markdown(rows: list[dict[str, str]]) -> str:
@@ -76,13 +72,12 @@ def page(rows: list[dict[str, str]]) -> str:
     """Generate docs/methods.md: overview tables, and a short section for each method."""
     with_all = [row for row in rows if row["requires"] == "nothing"]
     with_neighbours = [row for row in rows if row["requires"] != "nothing"]
-    shown: set[str] = set()  # each equation is shown once; later methods refer to the first
+    shown: set[str] = set()  # each equation is shown only for the first method that has it
     lines = [HEAD]
     for head, group in ((WITH_ALL, with_all), (WITH_NEIGHBOURS, with_neighbours)):
-        lines += [head, *map(_choice, group)] if group else []
+        lines += [head, *map(_table_row, group)] if group else []
         for row in map(_with_sending_options, group):
-            about = _wrapped(_ADVICE.sub("", row["summary"]))
-            lines += ["", f"### {row['name']}", "", about, ""]
+            lines += ["", f"### {row['name']}", "", _wrapped(row["summary"]), ""]
             # Facts are not wrapped: Markdown reads a line that begins with a minus as a new bullet.
             lines += [f"- {fact}" for fact in _facts(row, shown)]
         lines.append("")
@@ -108,17 +103,15 @@ def _with_sending_options(row: dict[str, str]) -> dict[str, str]:
     return row | {"options": ", ".join(filter(None, options))}
 
 
-def _choice(row: dict[str, str]) -> str:
-    """Format a method's Markdown table row: its name, when to use it, traffic and extra memory."""
-    advice = _ADVICE.search(row["summary"])
-    assert advice is not None, f"{row['name']} does not say when to take it"
+def _table_row(row: dict[str, str]) -> str:
+    """Format a method's Markdown table row: its name, traffic and extra memory."""
     sends = re.sub(r"all-reduce of | to each neighbour| at a global average", "", row["sends"])
     sends = sends.replace("within a group; D", "within a group or among all workers")
     if row["requires"] != "nothing":
         sends = sends.partition(";")[0]
     holds = row["holds"].replace("nothing", "")
     name = row["name"]
-    return f"| [{name}](#{name}) | {' '.join(advice[1].split())} | {sends} | {holds} |"
+    return f"| [{name}](#{name}) | {sends} | {holds} |"
 
 
 def _facts(row: dict[str, str], shown: set[str]) -> list[str]:
