@@ -1,13 +1,16 @@
 """Converts what earlier releases have stored to today's form, when it is read.
 
-| file | converts |
-|---|---|
-| `checkpoints.py`, `workers.py`, `simulated_sites.py` | the checkpoints of a run |
-| `runs.py`, `clipping.py`, `module_paths.py`, `task_files.py` | its config and directory |
-| `sweeps.py` | a sweep's directory |
-| `loops.py` | the states that loops with `wrap` have saved |
-| `pickles.py` | the names of classes in users' pickles |
+| stored data | its layout is described in | converted by |
+|---|---|---|
+| checkpoints | checkpoints/checkpoints.py | checkpoints.py, workers.py, simulated_sites.py |
+| runs | records/run_directory.py | runs.py, clipping.py, module_paths.py, task_files.py |
+| sweeps | analysis/results/stored_sweep.py | sweeps.py |
+| `decentral.save` | wrapper/checkpoint.py, wrapper/saving/folder.py | loops.py |
+| buckets | wrapper/bucket/files.py | wrapper/bucket/format_1/ |
+| users' pickles | | pickles.py |
 
-Only the code that reads such files may import this package; pyproject.toml lists it. A shared
-bucket keeps the rules with which it was begun: see `wrapper/bucket/format_1/`.
+checkpoints.py, runs.py and loops.py say which release wrote which format. Buckets have format 1 in
+release 0.2, and format 2 in later releases. A bucket keeps the rules with which it was begun.
+
+Only the code that reads such files may import this package; pyproject.toml lists it.
 """

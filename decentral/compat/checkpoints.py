@@ -2,6 +2,11 @@
 
 The formats follow each other, so each release adds one step to `convert`. A run continues with
 today's behaviour, unless the meaning of its stored tensors depends on an earlier one.
+
+    release  0.1  0.2  0.3  0.4  0.5  0.6  0.7  0.8  0.9  0.10  0.11  0.12  0.13  0.14  0.15
+    format     3    4    4    5    6    7    8    9   10    11    12    13    14    14    15
+
+The commit 5bfc166, called the first release here, came before 0.1 and wrote no format number.
 """
 
 import math

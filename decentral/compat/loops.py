@@ -1,4 +1,10 @@
-"""Reads what loops with `wrap` have saved with earlier releases."""
+"""Reads what loops with `wrap` have saved with earlier releases.
+
+`decentral.save` wrote format 1 in release 0.1, and format 3 from 0.2 on. wrapper/saving/folder.py
+lists the differences, and `decentral.load` reads all formats directly. Only the state_dict of a
+wrapped optimizer needs a conversion: the commit 5bfc166 kept the method's state under the key
+"decentral", and later releases keep it in the states of the parameters.
+"""
 
 import math
 from collections.abc import Sequence

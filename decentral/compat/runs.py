@@ -1,4 +1,8 @@
-"""Reads the directories and configs of the runs of earlier releases."""
+"""Reads the directories and configs of the runs of earlier releases.
+
+Run directories have format 1, which format.json states from release 0.2 on. Some defaults changed
+in 0.15, so an older config that omits such an option stands for its earlier value.
+"""
 
 import os
 import re
