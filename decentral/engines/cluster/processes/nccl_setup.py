@@ -64,6 +64,7 @@ def order_communicators() -> None:
 
     A process that uses NCCL both within its worker and between workers could otherwise deadlock.
     All processes must make these calls in one order, and never from two threads at once.
+    Before CUDA 12.3, the communicators then take turns instead of overlapping.
 
     Raises:
         NodeError: If this NCCL cannot order its communicators.
