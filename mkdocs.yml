@@ -40,13 +40,17 @@ plugins:
         benchmark.md: benchmarks/README.md
         checkpoints.md: run_directory.md
         clock.md: simulator.md
+        diagnostics.md: run_directory.md
         fault_scripts.md: faults.md
+        fault_tolerance.md: wrapper.md
         figures.md: compare.md
         idea_to_figure.md: compare.md
-        launched_loop.md: launch.md
+        launched_loop.md: wrapper.md
         observability.md: run_directory.md
         own_graph.md: topology.md
+        profile.md: quantized.md
         report.md: compare.md
+        theory.md: paper.md
         topologies/README.md: topology.md
 
 markdown_extensions:
@@ -91,19 +95,15 @@ nav:  # a page's own title is its name here
       - own_method.md
       - topology.md
   - Keep your loop:
-      - profile.md
       - quantized.md
       - wrapper.md
       - trainers.md
-      - launch.md
       - sites.md
   - Reference:
       - config.md
       - cli.md
       - methods.md
-      - diagnostics.md
   - Background:
-      - theory.md
       - Benchmarks:
           - benchmarks/README.md
           - benchmarks/methods/README.md

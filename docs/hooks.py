@@ -33,8 +33,6 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
             if source.is_file() and "__pycache__" not in source.parts and not is_note:
                 path = source.relative_to(ROOT).as_posix()
                 files.append(File.generated(config, path, abs_src_path=str(source)))
-    # launch.md and launch/README.md would both be written to launch/index.html, without a warning.
-    files.src_uris["launch.md"].dest_uri = "fault_tolerance/index.html"
     return files
 
 

@@ -96,7 +96,7 @@ def _where_model(directory: str) -> str:
         return "is a run directory. Its model is the state_dict in model.pt"
     return (
         "is a run of launch, whose function saves the model itself. After its loop, add"
-        " optimizer.average() and save the model on one worker, as docs/launch.md shows. Then run"
+        " optimizer.average() and save the model on one worker, as docs/wrapper.md shows. Then run"
         f" decentral launch --resume {shell_words(directory)}, which does not repeat any steps"
     )
 

@@ -21,7 +21,7 @@ URL = "s3://sites/run"
 @pytest.mark.nightly
 def test_no_round_is_lost(tmp_path):
     # The task is learnt within one round. A site that joined during that round would learn it a
-    # second time, and the common model would overshoot: see the options in docs/sites.md.
+    # second time, and the common model would overshoot.
     start = new_context().Barrier(5)  # four sites and this test
     with s3.server(tmp_path) as environment:
 
