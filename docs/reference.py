@@ -9,11 +9,11 @@ import inspect
 import itertools
 import json
 import re
+import textwrap
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
 from pathlib import Path
-from types import UnionType
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Any, Literal, get_args, get_origin
 
 from pydantic import BaseModel
 from pydantic.fields import FieldInfo
@@ -25,7 +25,7 @@ from decentral.analysis.results.sweep_config import CompareConfig
 from decentral.cli import app
 from decentral.config.faults import Fault
 from decentral.config.keys import section_of
-from decentral.config.schema import Config, OptimizerPart
+from decentral.config.schema import Config, ParamGroup
 from decentral.config.types import Component
 from decentral.engines.clock.jitter import JITTERS
 from decentral.network.codecs.compression import COMPRESSORS
@@ -40,8 +40,8 @@ from decentral.training.optim.lr_schedules import LR_SCHEDULES
 from decentral.utils.signatures import signature
 
 ROOT = Path(__file__).parents[1]
-SMALL, LARGE = 16, 64  # workers, for the metrics of a topology
-KEYS_HEAD = ["| key | type | default | |", "|---|---|---|---|"]
+WORKERS = 16  # for the metrics of a topology
+KEYS_HEAD = ["| key | default | |", "|---|---|---|"]
 # Tables of names that a config chooses from: the key, the table, parameters that are no options.
 CHOICES: dict[str, tuple[str, Mapping[str, Callable[..., Any]], Collection[str]]] = {
     "Tasks": ("task.name", TASKS, ("workers", "seed", "reading")),
@@ -127,15 +127,19 @@ PUBLIC: dict[str, dict[str, str]] = {
     },
 }
 
-# Names whose arguments the reference describes. Other pages explain those of the other names.
-WITH_ARGUMENTS = ("decentral.Task",)
-# The members that most step rules need. The other public members of these classes are listed
-# without a description.
-COMMON = {
+# The members that most users need. The reference lists the other public members without a
+# description, which `help` shows.
+DESCRIBED = {
+    "decentral.Result": """
+        config metrics model summary directory workers best_model loss_module ema_model""",
+    "decentral.Progress": "step metrics model stop",
+    "decentral.Now": "step steps epoch values",
+    "decentral.Comparison": "table picked best failed",
+    "decentral.Bucket": """
+        url quorum grace_s patience_s delay site total_steps total_tokens outlier_factor""",
     "decentral.training.replica.Replica": """
-        x state step lr gradient descend local_step average mix_ mean_ comm key shared_key""",
-    "decentral.training.rule.Rule": """
-        requires equation source sends keeps plain_sgd uses_lr plain_average""",
+        x state step lr gradient descend local_step average mix_ mean_""",
+    "decentral.training.rule.Rule": "requires",
     "decentral.algorithms.RuleState": "remembers model_copies",
 }
 
@@ -162,14 +166,16 @@ def compare_keys() -> str:
 
 
 def choices() -> str:
-    """The names that a config chooses from: a table for each key, with options and meaning."""
+    """The names that a config chooses from: a list for each key, with options and meaning."""
     parts = []
     for title, (key, table, given) in CHOICES.items():
-        rows = ["| name | options | |", "|---|---|---|"]
+        rows = []
         for name, made in table.items():
-            summary = _sentence((inspect.getdoc(made) or "").split("\n\n")[0])
-            rows.append(f"| `{name}` | {_options(made, given)} | {summary} |")
-        parts.append("\n".join([f"### {title}", "", f"`{key}`", "", *rows]))
+            summary = _summary(inspect.getdoc(made) or "")
+            options = _options(made, given)
+            label = f"`{name}` ({options})" if options else f"`{name}`"
+            rows.append(f"- {label}: {summary}")
+        parts.append("\n".join([f"### {title}", "", f"`{key}`:", "", *rows]))
     return "\n\n".join(parts)
 
 
@@ -191,7 +197,9 @@ def _key_rows(section: type[BaseModel], prefix: str) -> list[str]:
             continue
         rows.append(_key_row(prefix + name, field))
         inner = section_of(field.annotation)
-        if inner is not None and inner not in (Component, OptimizerPart):
+        if name == "param_groups":  # the user names each group
+            rows += _key_rows(ParamGroup, f"{prefix}{name}.NAME.")
+        elif inner is not None and inner is not Component:
             rows += _key_rows(inner, f"{prefix}{name}.")
     return rows
 
@@ -202,10 +210,10 @@ def _fault_rows() -> list[str]:
     for fault in get_args(get_args(Fault)[0]):
         fields = dict(fault.model_fields)
         (kind,) = get_args(fields.pop("kind").annotation)
-        rows.append(f"| **`kind: {kind}`** | | | {_sentence(inspect.getdoc(fault) or '')} |")
+        rows.append(f"| **`kind: {kind}`** | | {_summary(inspect.getdoc(fault) or '')} |")
         own = [_key_row(name, field) for name, field in fields.items()]
         if shared := [row for row in own if row in rows and re.match(r"\| `(start|stop)`", row)]:
-            rows.append("| `start`, `stop` | | | As above. |")
+            rows.append("| `start`, `stop` | | As above. |")
         rows += [row for row in own if row not in shared]
     return rows
 
@@ -219,25 +227,21 @@ def _key_row(key: str, field: FieldInfo) -> str:
     else:
         shown = f"`{_yaml(default)}`"
     about = _sentence(field.description or "")
-    kind = _kind(field.annotation)
-    if key in ("record.evaluate_every", "checkpoint.every"):  # validators accept the words
-        kind += " or text"
-    return f"| `{key}` | {kind} | {shown} | {about} |"
+    values = [f"`{value}`" for value in _literals(field.annotation)]
+    if any(value not in f"{shown} {about}" for value in values):
+        about += f" One of {', '.join(values)}."
+    return f"| `{key}` | {shown} | {_in_cell(about)} |"
 
 
-def _kind(annotation: Any) -> str:
-    """What a value of this type looks like in YAML."""
-    origin, arguments = get_origin(annotation), get_args(annotation)
-    if origin is Annotated:
-        return _kind(arguments[0])
-    if origin is Literal:
-        return ", ".join(f"`{value}`" for value in arguments)
-    if origin in (Union, UnionType):
-        return " or ".join(_kind(kind) for kind in arguments if kind is not type(None))
-    if section_of(annotation) is not None:
-        return "name, options" if annotation in (Component, OptimizerPart) else "section"
-    names = {int: "integer", float: "number", str: "text", bool: "`true`, `false`", dict: "section"}
-    return names.get(origin or annotation, "list")
+def _literals(annotation: Any) -> list[Any]:
+    """The fixed values that a type allows."""
+    if get_origin(annotation) is Literal:
+        return [*get_args(annotation)]
+    return [value for inner in get_args(annotation) for value in _literals(inner)]
+
+
+def _in_cell(text: str) -> str:
+    return text.replace("|", "\\|")
 
 
 def _options(made: Callable[..., Any], given: Collection[str]) -> str:
@@ -257,86 +261,49 @@ def _yaml(value: Any) -> str:
 
 
 def _sentence(text: str) -> str:
-    """Text of the code in a cell of a table; a page that it names is a link with its title."""
+    """Text of the code as one line of Markdown. A page that it names becomes a link."""
 
     def link(match: re.Match[str]) -> str:
-        title = (ROOT / match[0]).read_text().split("# ", 1)[1].split("\n", 1)[0]
+        title = (ROOT / "docs" / match[1]).read_text().split("# ", 1)[1].split("\n", 1)[0]
         return f"[{title}]({match[1]})"
 
-    parts = " ".join(text.split()).replace("|", "\\|").split("`")
-    parts[::2] = [prose.replace("*", "\\*") for prose in parts[::2]]  # code needs no escapes
+    parts = " ".join(text.split()).split("`")
+    # Code needs no escapes.
+    parts[::2] = [prose.replace("*", "\\*").replace("<", "&lt;") for prose in parts[::2]]
     return re.sub(r"docs/(\w+\.md)", link, "`".join(parts))
 
 
+def _wrapped(text: str) -> str:
+    return textwrap.fill(text, 100, break_long_words=False, break_on_hyphens=False)
+
+
 def topology_table() -> str:
-    """A row for each generator: what it is worth."""
-    rows = [
-        "| topology | neighbours | graphs |"
-        f" beta, {SMALL} workers | beta, {LARGE} workers | effective neighbours |",
-        "|---|---|---|---|---|---|",
-    ]
-    for name in GENERATORS:
-        small, large = (topologies.describe(topologies.build(n, name)) for n in (SMALL, LARGE))
-        degree = small["degree"]
-        neighbours = f"{degree['mean']:.3g}"
-        if degree["min"] != degree["max"]:
-            neighbours += f", at most {degree['max']}"
-        graphs = small["graphs"] if small["graphs"] > 1 else ""
-        beta = " | ".join(f"{facts['beta']:.4f}".replace("0.0000", "0") for facts in (small, large))
-        effective = small["effective_neighbours"]["gamma_0.9"]
-        rows.append(f"| [{name}](#{name}) | {neighbours} | {graphs} | {beta} | {effective:.3g} |")
+    """A row for each generator, with its options, its summary, its neighbours and its beta."""
+    rows = ["| topology | options | | neighbours | beta |", "|---|---|---|---|---|"]
+    for name, generator in GENERATORS.items():
+        facts = topologies.describe(topologies.build(WORKERS, name))
+        cells = [
+            f"`{name}`",
+            _options(generator, given=("n",)),
+            _in_cell(_summary(inspect.getdoc(generator) or "")),
+            str(facts["degree"]["max"]),
+            f"{facts['beta']:.4f}".replace("0.0000", "0"),
+        ]
+        rows.append(f"| {' | '.join(cells)} |")
     return "\n".join(rows)
 
 
-def topology_sections() -> str:
-    """A section for each generator: its docstring without the section `Note`, and its options."""
-    sections = []
-    for name, generator in GENERATORS.items():
-        options = list(signature(generator).parameters.values())[1:]  # all but n
-        listed = ", ".join(f"{option.name}={option.default}" for option in options)
-        about = (inspect.getdoc(generator) or "").partition("\nNote:\n")[0]
-        sections += [f"### {name}", plain_to_markdown(about)]
-        sections += [f"Options: `{listed}`"] if listed else []
-    return "\n\n".join(sections)
-
-
-def plain_to_markdown(text: str) -> str:
-    """A docstring of this project: a list where a line begins with a name and what it means."""
-    text = re.sub(r"(?<![`*])\*(?=\w)", r"\*", text)  # f(*inputs) is no emphasis
-    text = re.sub(r"^(\w+(?:, \w+)*)(?:: |  +)(?=\S)", r"- `\1`: ", text, flags=re.MULTILINE)
-    return re.sub(r"((?:^- .*\n?(?:^ +.*\n?)*)+)", r"\n\1\n", text, flags=re.MULTILINE).strip()
-
-
 def commands() -> str:
-    """A section for each command, with its arguments and options as `--help` describes them."""
-    sections, described = [], set()
+    """A section for each command, with its usage, its summary and the names of its options."""
+    sections = []
     for name, command in get_command(app).commands.items():  # pyright: ignore
         arguments = [each for each in command.params if each.param_type_name == "argument"]
         options = [each for each in command.params if each not in arguments]
         usage = " ".join(["decentral", name, *(each.metavar for each in arguments)])
-        # Several commands take the same argument, which only the first one describes.
-        notes = [each.help for each in arguments if each.help not in described]
-        described.update(notes)
-        rows = [f"- Arguments: {_sentence(note)}" for note in notes]
-        rows += [_option_row(option) for option in options]
-        sections += [f"## {name}", f"`{usage}`: {_summary(command.help)}", "\n".join(rows)]
-    return "\n\n".join(filter(None, sections))
-
-
-def _option_row(option: Any) -> str:
-    """An option with its default, if it has one, and its help text."""
-    flag = "/".join([*option.opts, *option.secondary_opts])
-    if option.secondary_opts and option.default is not None:
-        flag = "/".join([*option.opts, *option.secondary_opts][:: 1 if option.default else -1])
-    elif option.multiple:
-        flag += "=" + (",".join(map(str, option.default or ())) or "VALUE")
-    elif option.nargs > 1:
-        flag += " VALUE" * option.nargs
-    elif not option.is_flag:
-        flag += f"={(option.metavar or 'VALUE') if option.default is None else option.default}"
-    text = re.sub(r" May be repeated\.$", "", option.help)
-    required = " Required." if option.required else ""
-    return f"- `{flag}{'...' if option.multiple else ''}`: {_sentence(text)}{required}"
+        sections += [f"## {name}", f"`{usage}`: {_summary(command.help)}"]
+        if flags := ["/".join([*each.opts, *each.secondary_opts]) for each in options]:
+            sections.append(_wrapped("Options: " + ", ".join(f"`{flag}`" for flag in flags)))
+    return "\n\n".join(sections)
 
 
 def public_names(names: Mapping[str, str]) -> str:
@@ -350,22 +317,13 @@ def public_names(names: Mapping[str, str]) -> str:
         is_called = not members or name == "Average"
         shown = _signature(found) if is_called and found is not Config else ""
         sections += [f"### {path}", f"`{name}{shown}`: {summary}" if shown else summary]
-        is_brief = name not in ("Bucket", "Comparison", "RuleState")  # no page adds to these
-        common = COMMON.get(path, members).split()
-        sections += ["\n".join(_member_row(found, member, is_brief) for member in common)]
-        if rare := [member for member in members.split() if member not in common]:
-            labels = ", ".join(f"`{_member_label(found, member)}`" for member in rare)
-            sections += [f"Members for special cases, which the source describes: {labels}."]
-        if path in WITH_ARGUMENTS:
-            sections += [_argument_rows(found)]
+        labels = {member: _member_label(found, member) for member in members.split()}
+        described = [member for member in labels if member in DESCRIBED.get(path, "").split()]
+        rows = [f"- `{labels[member]}`: {_member_summary(found, member)}" for member in described]
+        sections.append("\n".join(rows))
+        if others := [f"`{label}`" for member, label in labels.items() if member not in described]:
+            sections.append(f"{'Other members' if described else 'Members'}: {', '.join(others)}.")
     return "\n\n".join(filter(None, sections))
-
-
-def _argument_rows(function: Callable[..., Any]) -> str:
-    """A row for each argument, with the first sentence of its description in the docstring."""
-    texts = _entries(function, "Args")
-    names = [name for name in signature(function).parameters if name[0] != "_"]
-    return "\n".join(f"- `{name}`: {_summary(texts[name], is_brief=True)}" for name in names)
 
 
 def _member_label(owner: type, name: str) -> str:
@@ -379,13 +337,10 @@ def _member_label(owner: type, name: str) -> str:
     return f"{name}={member}" if isinstance(member, int | float) else name
 
 
-def _member_row(owner: type, name: str, is_brief: bool) -> str:
-    """A member's label and description."""
-    label, member = _member_label(owner, name), getattr(owner, name, None)
-    is_code = inspect.isfunction(member) or isinstance(member, property)
-    text = member.__doc__ if is_code else None  # not a docstring that torch's class has
-    text = _attribute_texts(owner).get(name, text)
-    return f"- `{label}`: {_summary(text, is_brief)}" if text else f"- `{label}`"
+def _member_summary(owner: type, name: str) -> str:
+    """The first sentence of a member's description."""
+    text = _attribute_texts(owner).get(name) or getattr(owner, name).__doc__
+    return re.split(r"(?<=[^.]\.) (?=[A-Z`])", _summary(text))[0]
 
 
 def _entries(owner: Callable[..., Any], title: str) -> dict[str, str]:
@@ -422,18 +377,14 @@ def _signature(function: Callable[..., Any]) -> str:
     return re.sub(r"<(?:built-in )?function (\w+)[^>]*>", r"\1", text)
 
 
-def _summary(docstring: str, is_brief: bool = False) -> str:
-    """The first paragraph of a docstring on one line, or if `is_brief`, its first sentence."""
-    text = " ".join(docstring.partition("\n\n")[0].split())
-    parts = (re.split(r"(?<=[^.]\.) (?=[A-Z`])", text)[0] if is_brief else text).split("`")
-    parts[::2] = [part.replace("*", "\\*").replace("<", "&lt;") for part in parts[::2]]
-    return "`".join(parts)
+def _summary(docstring: str) -> str:
+    """The first paragraph of a docstring, as one line of Markdown."""
+    return _sentence(docstring.partition("\n\n")[0])
 
 
 # What a page's comments stand for.
 MADE = {
     "the table of topologies": topology_table,
-    "a section for each topology": topology_sections,
     "the keys of a config": config_keys,
     "the keys of a sweep": compare_keys,
     "the names that a config chooses from": choices,
@@ -453,4 +404,6 @@ def updated(markdown: str) -> str:
 
 if __name__ == "__main__":
     for page in (ROOT / "docs").glob("*.md"):
-        page.write_text(updated(page.read_text(encoding="utf-8")), encoding="utf-8")
+        text = page.read_text(encoding="utf-8")
+        if (current := updated(text)) != text:
+            page.write_text(current, encoding="utf-8")

@@ -163,16 +163,16 @@ def test_the_example_of_an_own_method_is_what_its_formula_says():
 
 @pytest.mark.slow
 def test_the_page_on_topologies_lists_all_with_their_beta():
-    table, sections = reference.topology_table(), f"\n{reference.topology_sections()}"
-    rows = {line.split("[")[1].split("]")[0]: line for line in table.splitlines()[2:]}
+    header, _, *lines = reference.topology_table().splitlines()
+    rows = {line.split("`")[1]: line.split("|") for line in lines}
     assert list(rows) == list(GENERATORS)
-    column = table.splitlines()[0].split(" | ").index("beta, 16 workers")
+    column = header.split("|").index(" beta ")
     for name in GENERATORS:
-        assert f"\n### {name}\n" in sections
         beta = topologies.beta(topologies.build(16, name))
-        shown = float(rows[name].split(" | ")[column])
-        assert shown == round(beta, 4), name
-    assert "| 0.9493 | 0.9968 |" in rows["ring"]  # 1/3 + 2/3 cos(2 pi / n)
+        assert float(rows[name][column]) == round(beta, 4), name
+    assert float(rows["ring"][column]) == 0.9493  # 1/3 + 2/3 cos(2 pi / n)
+    assert " `degree=4`, `rewire=0.1`, `seed=0` " in rows["small_world"]
+    assert f"n = {reference.WORKERS} workers" in (DOCS / "topology.md").read_text()
 
 
 def test_the_first_pages_count_methods_and_topologies():
@@ -213,16 +213,15 @@ def test_every_key_of_a_config_has_a_description(section, nested_key):
 @pytest.mark.slow
 def test_the_reference_of_the_config_has_all_keys():
     keys = reference.config_keys()
-    default = "| `record.every` | integer | `10` | Steps between records. |"
-    nested = "| `network.stragglers.probability` | number | required |"
-    for row in (default, nested, "| **`kind: churn`** |", "| [`task`](#task) | section |"):
+    default = "| `record.every` | `10` | Steps between records. |"
+    nested = "| `network.stragglers.probability` | required |"
+    for row in (default, nested, "| **`kind: churn`** |", "| [`task`](#task) | required |"):
         assert f"\n{row}" in keys
-    assert "\n| `digits` | `model={name: mlp}`, `test_fraction=0.2`" in reference.choices()
+    assert "\n- `digits` (`model={name: mlp}`, `test_fraction=0.2`" in reference.choices()
 
 
 @pytest.mark.slow
 def test_all_columns_of_a_run_are_explained():
-    """The columns of diagnostics have their own page."""
     everything: dict[str, Any] = {
         "engine": "sim",
         "steps": 2,
@@ -233,7 +232,7 @@ def test_all_columns_of_a_run_are_explained():
         | {figure: {} for figure in ("gradient_norms", "sharpness", "trace")},
     }
     columns = decentral.run(QUICKSTART, **everything).metrics.columns
-    page = (DOCS / "run_directory.md").read_text() + (DOCS / "diagnostics.md").read_text()
+    page = (DOCS / "run_directory.md").read_text()
     assert [column for column in columns if f"`{column}`" not in page] == []
 
 
@@ -281,7 +280,7 @@ def test_the_reference_has_every_flag_of_every_command():
     assert list(sections) == [*program.commands]
     for name, command in program.commands.items():
         flags = {flag for each in command.params for flag in (*each.opts, *each.secondary_opts)}
-        listed = "/".join(re.findall(r"^- `([-\w/]+)", sections[name], re.MULTILINE)).split("/")
+        listed = "/".join(re.findall(r"`(-[-\w/]+)`", sections[name])).split("/")
         assert {flag for flag in flags if flag.startswith("-")} <= set(listed), name
     assert all(f" {option.opts[0]}`" in page for option in program.params)
 

@@ -97,9 +97,9 @@ class ParamGroup(Keys):
     params: Patterns
     """Names of parameters or modules, which may contain `*`."""
     lr: NonNegative | None = None
-    """Their learning rate."""
+    """The group's learning rate."""
     weight_decay: NonNegative | None = None
-    """Their weight decay."""
+    """The group's weight decay."""
 
 
 class OptimizerConfig(Choice):
@@ -153,11 +153,14 @@ class OptimizerConfig(Choice):
 
 
 class Partition(Kind):
-    """How the training samples are split over the workers."""
+    """How the training samples are split over the workers.
+
+    The `alpha` of `dirichlet_unequal` is per worker, and that of `dirichlet` is the sum over the
+    classes, so their values are not comparable.
+    """
 
     kind: str
-    """`iid`, `dirichlet`, `dirichlet_unequal`, `by_class` or `by_target`; the options of each are
-    listed below. All but `dirichlet_unequal` give shards of equal size."""
+    """One of the splits below. All but `dirichlet_unequal` give shards of equal size."""
 
 
 class ScheduleConfig(Component):
@@ -181,7 +184,7 @@ class TaskConfig(Component):
     """A built-in task, or your own function as `module:function`."""
     batch_size: PositiveInt = 32
     """Samples in one batch of one worker. If the task has a DataLoader, the default is its batch
-    size. Leave it out with `sampling: full`."""
+    size."""
     partition: Partition | None = None
     """How the training samples are split over the workers; by default evenly and at random."""
     sampling: Literal["shuffle", "replacement", "full"] = "shuffle"
@@ -319,7 +322,7 @@ class NetworkConfig(Keys):
     """Whether communication overlaps computation; the default matches workers on Ray.
     With `parallel_sgd`, true lets any gradient travel during the whole backward pass."""
     all_reduce: Literal["ring", "tree", "hierarchical"] = "ring"
-    """The all-reduce algorithm that computes a global average."""
+    """How a global average is computed."""
     all_reduce_gbps: Positive | None = None
     """The bandwidth that an all-reduce reaches; by default `bandwidth_gbps`. It does not apply to
     gossip, or to encoded averages, such as those with `bits`, which are sent directly."""
@@ -343,7 +346,8 @@ class OverConfig(Keys):
     outlier_factor: Annotated[float, Field(ge=1)] = 10.0
     """A pseudo-gradient is excluded if its norm exceeds that of recent rounds by this factor."""
     format: Literal[1, 2] = 2
-    """The version of the round protocol. Only stored runs have 1, and a resume converts them."""
+    """The version of the round protocol. Only stored runs have 1. A resume converts such a run, and
+    restarts its open rounds."""
 
 
 def _one_error(value: Any, validate: Callable[[Any], Any]) -> Any:
@@ -371,8 +375,8 @@ class RecordConfig(Keys):
     """`loss`, `accuracy` or one of the task's metrics. The run also keeps the model with the best
     value on the validation set, or else on the test set."""
     greater_is_better: Annotated[bool | dict[str, bool], WrapValidator(_one_error)] | None = None
-    """Whether that metric should be high, or the same for any metrics, as in `{dice: true}`. By
-    default a metric's `higher_is_better` decides. Without either, the metric is only recorded."""
+    """Whether higher values of that metric are better; `{dice: true}` sets this by name. By default
+    a metric's `higher_is_better` decides. Without either, the metric is only recorded."""
     early_stopping_patience: PositiveInt | None = None
     """The run finishes after this many evaluations in a row without a better model."""
     batch_size: PositiveInt | None = None
@@ -412,7 +416,7 @@ class TraceConfig(Keys):
 
 
 class DiagnosticsConfig(Keys):
-    """Measure more than the loss during a run; see docs/diagnostics.md."""
+    """Measure more than the loss during a run; see docs/run_directory.md."""
 
     every: PositiveInt
     """Steps between measurements."""
@@ -494,7 +498,7 @@ class RayConfig(Keys):
     its own GPU."""
     fsdp: bool = True
     """Whether these processes shard the model with FSDP. If false, each has the whole model, as in
-    DDP, and steps and sends one shard of it; see docs/gpu_clusters.md."""
+    DDP, but updates and sends only one shard; see docs/gpu_clusters.md."""
     fragments_per_shard: bool | None = None
     """Whether each of these processes cuts its own shard into equal `algorithm.fragments`, unlike
     the simulator. Resuming sets this where a stored run needs it."""
@@ -519,7 +523,7 @@ class RayConfig(Keys):
     timeout_s: Positive = 600.0
     """How long workers wait for a live worker that makes no progress, before it is dropped."""
     patience: Annotated[float, Field(ge=1, allow_inf_nan=False)] = 10.0
-    """Lengthens `timeout_s` to this multiple of a worker's time since its last exchange."""
+    """Extends `timeout_s` to this multiple of the time since a worker's last exchange."""
     ahead_s: NonNegative = 3.0
     """Seconds between workers' reports to the driver, when no decision depends on the reports."""
 
@@ -565,7 +569,7 @@ class Config(Keys):
     min_workers: PositiveInt | None = None
     """The run ends if fewer workers than this remain; `workers: {min: 4, max: 16}` sets it."""
     on_worker_failure: Literal["replace", "shrink", "stop"] = "replace"
-    """What to do when a worker fails: start a replacement, continue without it, or stop the run."""
+    """If a worker fails, `replace` it, `shrink` the run to the other workers, or `stop` the run."""
     on_not_finite: Literal["warn", "stop", "continue"] = "warn"
     """What to do when a loss or model becomes infinite or NaN. `warn` fails only if no worker's
     model is finite, `stop` fails at once, and `continue` never fails, as in a sweep."""
@@ -594,8 +598,8 @@ class Config(Keys):
     gradient: Section[GradientConfig, None] = default(GradientConfig())
     """How a worker computes its gradient."""
     buffers: Literal["average", "local", "recalibrate"] = "average"
-    """How to treat BatchNorm's statistics: average them, keep them local, or recompute them before
-    each evaluation."""
+    """How to treat BatchNorm's statistics: `average` them, keep them `local`, or `recalibrate` them
+    before each evaluation."""
     ema: Section[EmaConfig | None, float] = default(None)
     """Keeps a moving average of the weights; `ema: 0.999` is short for `ema: {decay: 0.999}`."""
     norm_test: Section[NormTestConfig | None, None] = default(None)

@@ -52,7 +52,11 @@ def read(
     Nodes named 0 to n - 1 keep these numbers. Otherwise the nodes are numbered from 0 in the order
     of the file, or of `parse_links`. A node's name becomes its attribute `label`. Self-loops are
     dropped, and parallel links are merged. Adjacency lists are undirected, and so are the links of
-    a table, unless its column Type says Directed.
+    a table, unless its column Type says Directed. In GML, a node's name is its label if all labels
+    differ, and otherwise its id.
+
+    An edge's `weight` is used only if all weights together form a mixing matrix, as in a graph from
+    `networkx.from_numpy_array(W)`. Adjacency lists, Pajek, graph6 and sparse6 store no latencies.
 
     Args:
         path: the file, with a suffix in `READERS` that may be followed by .gz.

@@ -5,7 +5,7 @@ list of graphs for a time-varying topology. A directed edge (u, v) means that u 
 edge has the attribute `mixing`, these are the construction's mixing weights. If no graph exists for
 n, the generator raises a UserError that suggests a valid n.
 
-The manual shows each generator's docstring as prose (docs/hooks.py).
+The table in docs/topology.md shows the first line of each generator's docstring.
 """
 
 import itertools

@@ -32,7 +32,8 @@ def parse_links(text: str, spaces: bool = True) -> nx.Graph:
     A line has two node names, optionally followed by a weight or by attributes as a Python
     dictionary. A header such as source,target,latency_ms may name the columns. Without a header,
     the first line may be the number of nodes, as in decentralizepy. A square table of numbers is
-    read as a matrix instead; see `_matrix_graph`.
+    read as a matrix instead; see `_matrix_graph`. A cell in double quotes may contain separators
+    and line breaks.
 
     Args:
         text: the lines, with columns separated by tabs, semicolons, commas or whitespace.

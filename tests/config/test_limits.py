@@ -1,4 +1,4 @@
-"""Input past a limit is refused before it is built, and the manual lists the limits."""
+"""Input past a limit is refused before it is built, and the manual lists the main limits."""
 
 import re
 import subprocess
@@ -6,43 +6,21 @@ import sys
 
 import pytest
 
-from decentral.analysis.results import runs
 from decentral.config import limits, reading, schema
 from decentral.config.sweep_keys import override_sweep
 from decentral.errors import UserError
-from decentral.records import run_directory
-from decentral.tasks.table import MAX_CLASSES
 from decentral.tasks.table_reader import files as table_files
 from decentral.tasks.text import MAX_BYTES as MAX_TEXT_BYTES
-from decentral.topology import files as graph_files
 from decentral.topology.random_graphs import MAX_LINKS
-from decentral.topology.weights import MAX_FASTEST_WORKERS
-from decentral.wrapper.bucket.files import MAX_JSON_BYTES
-from decentral.wrapper.bucket.overview import MAX_ROUNDS
 from tests.helpers.pages import ROOT
 
 LIMITS = {
-    "bytes of a config": limits.MAX_BYTES,
-    "keys and values": limits.MAX_VALUES,
-    "levels": limits.MAX_LEVELS,
-    "characters": limits.MAX_CHARACTERS,
     "runs of a sweep": limits.MAX_POINTS,
     "`workers`": schema.MAX_WORKERS,
-    "`workers` with": MAX_FASTEST_WORKERS,
-    "batches": schema.MAX_BATCHES,
-    "`ray.readers`": schema.MAX_READERS,
     "links": MAX_LINKS,
-    "nodes": graph_files.MAX_NODES,
-    "bytes of a graph file": graph_files.MAX_BYTES,
     "bytes of a text": MAX_TEXT_BYTES,
     "bytes of a table": table_files.MAX_BYTES,
     "numbers in a table": table_files.MAX_NUMBERS,
-    "classes": MAX_CLASSES,
-    "bytes of one record": run_directory.MAX_BYTES,
-    "bytes of a run's `split.npz`": runs.MAX_SPLIT,
-    "records times columns": runs.MAX_VALUES,
-    "bytes of a JSON file": MAX_JSON_BYTES,
-    "rounds": MAX_ROUNDS,
 }
 UNITS = {"": 1, "MiB": 2**20, "GiB": 2**30}
 

@@ -199,7 +199,7 @@ def launch(
 ) -> None:
     """Run your own training loop on workers that may fail and be replaced.
 
-    docs/launch.md shows how to write the loop.
+    The section "Survive worker failures" of docs/wrapper.md shows how to write the loop.
     """
     options = {k: v for k, v in locals().items() if k not in ("context", "words", "out", "resume")}
     if resume is not None and out is not None:
