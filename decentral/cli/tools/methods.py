@@ -27,7 +27,7 @@ Select a method with `algorithm.name`, and set its options beside the name, as i
 `algorithm: {name: gossip_pga, period: 8}`. Many methods accept [further
 options](config.md#methods-optimizers-and-learning-rates). To choose a method, see [where to
 start](plan.md#where-to-start). For FedAvg or D-PSGD, see [names in other
-papers](#names-in-other-papers).
+papers](#names-in-other-papers). `decentral methods NAME` also says what a method is designed for.
 
 In the equations, x is a worker's model with D parameters, g is its gradient, and gamma is the
 learning rate. W is the [mixing matrix](paper.md#one-equation-for-all-methods), H is the period, and
@@ -54,6 +54,8 @@ The numbers are examples.
 | in papers | config keys | note |
 |---|---|---|"""
 
+_PURPOSE = re.compile(r"\s*\bTake\s+it\s.*?\.(?=\s|$)", re.DOTALL)
+
 
 def markdown(rows: list[dict[str, str]]) -> str:
     """Format the methods as Markdown for the terminal, with one section per method."""
@@ -77,7 +79,8 @@ def page(rows: list[dict[str, str]]) -> str:
     for head, group in ((WITH_ALL, with_all), (WITH_NEIGHBOURS, with_neighbours)):
         lines += [head, *map(_table_row, group)] if group else []
         for row in map(_with_sending_options, group):
-            lines += ["", f"### {row['name']}", "", _wrapped(row["summary"]), ""]
+            about = _wrapped(_PURPOSE.sub("", row["summary"]))
+            lines += ["", f"### {row['name']}", "", about, ""]
             # Facts are not wrapped: Markdown reads a line that begins with a minus as a new bullet.
             lines += [f"- {fact}" for fact in _facts(row, shown)]
         lines.append("")
