@@ -26,7 +26,8 @@ _EPOCHS = int.from_bytes(b"streams", "little")  # separates this from other uses
 class Stream(Dataset[Any]):
     """Training data that each worker reads sequentially.
 
-    While a worker is absent, no other worker reads its samples.
+    While a worker is absent, no other worker reads its samples. Do not read from Ray Data here: its
+    tasks wait forever if the workers hold all CPUs, and by default it changes the order of rows.
 
     Args:
         read: a function `read(worker, epoch)` that returns the worker's samples, as tuples or

@@ -92,7 +92,13 @@ def table(
     """Learn from a LIBSVM, CSV or Parquet `file`, or from a `sklearn` table; see docs/tables.md.
 
     The loss is the mean over samples, plus l2/2 ||x||^2 over all parameters. The convex models
-    start at 0. A column is given by its name, or by its position counted from 1.
+    start at 0. A column is given by its name, or by its position counted from 1. Classes are
+    sorted, and the second of two is the positive class. Names and labels ignore letter case.
+
+    LIBSVM features count from 1, or from 0 if the file has that number. CSV columns are separated
+    by commas, semicolons, tabs, `|` or spaces. Decimal commas, title rows, UTF-16 and Windows-1252
+    are accepted. A Parquet column of equally long lists, or of Spark ML vectors, gives one feature
+    for each element. The columns of a test file are matched by name, if it has a header.
 
     Args:
         workers: the number of workers.
@@ -104,7 +110,7 @@ def table(
         l2: the strength of the regularisation.
         standardize: whether to scale each feature to mean 0 and variance 1 on the training rows.
         label: the column to predict; by default a column with a name such as `label`, or the last.
-        worker: a column that assigns each row to a worker.
+        worker: a column that assigns each row to a worker. Worker 0 gets its smallest value.
         ignore: columns to leave out.
         keep: columns to use as features even if they look like identifiers.
         header: whether a CSV file has a header; None detects it.
@@ -113,7 +119,7 @@ def table(
         rows: the size of a random subset of the rows to use, the same for every seed.
         reading: 1 reads a file as version 0.3 did, and 2 as versions 0.4 and 0.5 did.
         test_fraction: without a `test_file`, the fraction of the rows to use as the test set, the
-            same rows for every seed.
+            same rows for every seed. It is taken from each `worker`, or else from each class.
 
     Returns:
         The task.

@@ -103,6 +103,29 @@ def own_functions(module: Any) -> Mapping[str, Metric]:
 class Task:
     """A training problem: a model, a loss and data.
 
+    A run trains copies, and leaves these objects unchanged. Before training, it also calls the
+    model, the loss and the data set in trials, possibly on the CPU and with other batch sizes.
+
+    Batches. A batch is any nest of tuples, lists, dicts and dataclasses. Arrays and lists of
+    numbers at its top level become tensors. The model gets a string in a dict only if `forward`
+    names it. Before each batch, the run seeds the global generators of torch, NumPy and Python, and
+    those of the data set and the collator. Before each epoch, it calls `set_epoch` on the training
+    set and the sampler. At step t, worker w of n takes batch n t + w of a sampler. Without a
+    sampler, batches are always full, so one may span two epochs. Evaluations ignore `drop_last`.
+
+    Metrics. A function of the output and the target is called once, on the outputs of the whole
+    test set, so F1 is exact. If these outputs exceed 1 GiB, or padding would change the result,
+    pass an object with `update`, `compute` and `reset`, which is updated batch by batch. A function
+    of the model and the batch is averaged over batches. If its name marks it as a perplexity or an
+    RMSE, it gets the value of the whole set. For a loss on the next token, the default accuracy and
+    torchmetrics objects get shifted targets, but your own functions must shift them.
+
+    Evaluations. If the loss is a mean over samples or targets, the test loss is that mean over the
+    whole set. Otherwise, it is the mean over batches. A loss that requires the training mode, as
+    for torchvision's detectors, is evaluated in that mode, except for dropout and norm layers.
+    Functional dropout, as in `nn.MultiheadAttention`, then stays active. A metric that fails gives
+    NaN and a warning. If the last evaluation fails, the model is saved, and a resume repeats it.
+
     Args:
         model: the model in float32, with the initial parameters that all workers start from.
         loss: a function `loss(output, target)` that returns the mean over the batch as a scalar,
@@ -131,7 +154,7 @@ class Task:
             given, a run records its distance from them, unless it holds out validation samples.
         metrics: further functions like `loss`, or torchmetrics objects, by name. They are computed
             on the whole test set. `{"error": f}` adds the columns `eval_error` and so on. A
-            MetricCollection works too, and so does a metric that returns a dict.
+            MetricCollection works too. If `f` returns a dict, its columns are `eval_error_KEY`.
         test_shards: the test samples of each worker, as indices into `test`, shape [m_i]. The
             worker's local model is also evaluated on them. If the workers' data differ, the default
             is a sample with the class proportions of the worker's training data.
@@ -151,9 +174,12 @@ class Task:
             instead of the config's `task.validation` if `train` is augmented.
         before_step: a function `before_step(model, now)` that runs on each worker before each
             optimizer step, with that worker's model and a `Now`. It may set attributes, fill
-            buffers and change `requires_grad`, and must depend only on `now`.
+            buffers and change `requires_grad`, and must depend only on `now`. A parameter that
+            trains in neither the first nor the last step must start with `requires_grad=True`.
         after_step: a function `after_step(model, now)` that runs on each worker after each step and
             its average, under `no_grad`. It may change the weights, as in a teacher's update.
+            Neither hook may add or replace a layer or a parameter. All workers draw the same random
+            numbers in the hooks, and under FSDP the parameters are sharded `DTensor`s.
 
     Raises:
         UserError: if the data or the metrics do not have the form described above.

@@ -52,6 +52,9 @@ def mean_over_targets(total: Tensor, count: Tensor | float) -> Tensor:
     """Return `total / count`, and declare `count` as the number of targets of a loss.
 
     Evaluations, and training with `gradient.mean_over=targets`, weight the batch by `count`.
+    A loss does not need this function if it is one mean `cross_entropy` or `nll_loss`, or a sum
+    divided by a tensor, which may be clamped. It may also have a constant factor, and an added term
+    such as a penalty, which then has the weight of its batch.
 
     Args:
         total: The sum of the losses of all targets in a batch, a scalar.

@@ -20,6 +20,9 @@ BACKWARD = 2 / 3  # the share of a batch's time that its backward pass takes
 class EarlySending(NamedTuple):
     """The gradient buckets of a model.
 
+    With k equal buckets, a backward pass of B seconds and a transfer of S seconds, a step waits for
+    max(S / k, S - B (k - 1) / k) and one latency.
+
     Attributes:
         buckets: For the moment at which each bucket is ready, the share of the step that remains to
             be computed, and the share of the message in this and all later buckets.

@@ -517,9 +517,7 @@ class StackedGradient:
         """Compute `batch` on the module that all workers share, and return the losses."""
         rows, micros, is_everyone = selection
         self._seeds = {}
-        is_alone = (
-            self._is_collated and len(rows) == 1
-        )  # it draws without vmap, as on Ray
+        is_alone = self._is_collated and len(rows) == 1  # it draws without vmap, as on Ray
         if self._model.has_own_draws and not is_alone:
             self._seeds = {r: self.sampler.seed(m, r) for m, r in zip(micros, rows, strict=True)}
         has_groups = self.sampler.is_uneven or self._is_collated  # each needs its own seed

@@ -1,6 +1,8 @@
 """Records the passes of small models once, and replays them without their Python code.
 
 With 8 workers and a small model, Python, vmap and autograd take longer than the arithmetic.
+A user's model is not recorded with convolutions, `collate`, step hooks, a custom method or
+learning-rate schedule, or data that are not tensors in memory.
 """
 
 import logging
