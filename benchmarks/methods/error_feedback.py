@@ -1,4 +1,4 @@
-"""What does error feedback change in equal steps, with 1 and 2 bits?
+"""What does error feedback change in equal steps, with 2 bits?
 
     python -m benchmarks.methods.error_feedback --cifar cifar10.npz \
         --out benchmarks/results/methods/error_feedback.json
@@ -32,8 +32,6 @@ CODECS = {  # the bits, and whether they have feedback
     "exact": (None, False),
     "2 bits, without": (2, False),
     "2 bits": (2, True),
-    "1 bit, without": (1, False),
-    "1 bit": (1, True),
 }
 
 
@@ -42,7 +40,7 @@ def loss_of(row: str, method: str, codec: str, seed: int, steps: int | None, fol
     (bits, has_feedback), algorithm = CODECS[codec], ALGORITHMS[method]
     chosen = ROWS[row]._replace(period=algorithm.get("period"))
     steps = steps or chosen.job.steps
-    with patch.object(quantization, "MAX_FEEDBACK_BITS", bits if has_feedback else 0):
+    with patch.object(quantization, "FEEDBACK_BITS", bits if has_feedback else 0):
         return final_loss(chosen, algorithm | {"bits": bits}, seed, steps, folder)
 
 

@@ -45,7 +45,7 @@ class QuantizedParallel(Parallel):
         x^{k+1} = x^k - gamma * (1/n) sum_j Q(g_j(x^k))
 
     With more than two workers, the mean is quantized again before it is sent back. Q is nearly
-    unbiased. With 1 or 2 bits, both stages use error feedback (error_feedback.py).
+    unbiased. With 2 bits, both stages use error feedback (error_feedback.py).
     """
 
     equation = "x <- x - gamma (1/n) sum_j Q(g_j(x))"

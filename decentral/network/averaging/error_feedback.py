@@ -1,12 +1,14 @@
-"""Error feedback for the global means with 1 or 2 bits: what a message loses goes into the next.
+"""Error feedback for the global means with 2 bits: what a message loses goes into the next.
 
-    v = u + beta (e - (1 - a) u),    send Q(v),    e <- v - a Q(v)
+    v = u + beta e,    send Q(v),    e <- v - Q(v)
 
 u is a worker's gradient, or its change since the last global average. With more than two workers,
 it is also the mean of the worker's piece, in the second stage. See Tang et al. 2019, arXiv
 1905.05957. Q is unbiased here, because with beta < 1 a contracting codec would shorten the mean.
-With 2 bits, a is 1. With 1 bit, the error is measured from a shorter message, which is closer to v.
-Then e also holds (1 - a) v, and the term with u cancels that, so a steady u keeps its length.
+
+One bit has no feedback. Its errors are so large that they grow if local steps reach an optimum.
+Measuring them from a shortened Q(v) prevents that, but delays a part of u, which made a GPT with
+AdamW learn more slowly than without feedback.
 
 A group of the codec whose u is zero sends zeros, and keeps its e for later. So a row without a
 gradient stays still. Any other group sends its e, however small its u is.
@@ -27,7 +29,6 @@ from decentral.network.codecs.quantization import Quantizer
 # beta. Local steps that reach an optimum undo the last error themselves. Adding all of it again
 # would then make the errors grow.
 SHARE = 0.6
-SCALES = {1: 0.64, 2: 1.0}  # a, by bits; with 1 bit, 2 / pi gives the smallest error
 MAX_GROWTH = 10.0  # of the mean gradient's norm in one step; more is a spike
 PREFIX = "feedback_"  # of the names in `state_dict`
 NORM = f"{PREFIX}norm"  # of the last mean gradient
@@ -109,10 +110,9 @@ class ErrorFeedback:
             error = torch.zeros_like(groups, dtype=DTYPE)
         error = error.view_as(groups)
         is_used = groups.any(dim=-1, keepdim=True)
-        scale = SCALES[chunk.codec.bits]
-        groups = error.float().mul_(is_used * SHARE).add_(groups, alpha=1 - SHARE * (1 - scale))
+        groups = error.float().mul_(is_used * SHARE).add_(groups)
         message = chunk.encode(groups.view(values.shape))
-        lost = chunk.decode(message).view_as(groups).mul_(-scale).add_(groups).to(DTYPE)
+        lost = chunk.decode(message).view_as(groups).neg_().add_(groups).to(DTYPE)
         lost = lost.nan_to_num_(0.0, 0.0, 0.0).where(is_used, error)
         # An axis after that of the workers, so that no error has the shape of the model.
         self._errors[name] = lost.view(*values.shape, 1)

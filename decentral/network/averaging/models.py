@@ -174,7 +174,7 @@ class QuantizedMean(ModelAverage):
     """A global average of quantized differences from the anchor.
 
     If it `is_late`, each worker keeps its newer steps and its quantization error. Otherwise all
-    workers adopt the new anchor. The errors are then discarded, or with 1 or 2 bits fed back in
+    workers adopt the new anchor. The errors are then discarded, or with 2 bits fed back in
     part, so the codec must be unbiased.
     """
 

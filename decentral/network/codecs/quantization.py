@@ -31,7 +31,7 @@ Bits = Literal[1, 2, 4, 8]
 BITS: tuple[Bits, ...] = get_args(Bits)
 MessageBits = Literal[1, 2, 4, 8, 16]  # the option `bits` of a method
 BFLOAT16_BITS: Final = 16  # chunks.py then rounds to bfloat16, instead of using this codec
-MAX_FEEDBACK_BITS = 2  # with 4 bits, feedback saves no steps on the README's job
+FEEDBACK_BITS = 2  # with 4 bits, feedback saves no steps on the README's job
 
 # Numbers that are rotated together. 16 are a tenth faster than 32, but leave more bias.
 BLOCK_SIZES = (32, 16, 8)
@@ -122,7 +122,7 @@ class Quantizer(NamedTuple):
 
 def has_feedback(bits: int) -> bool:
     """Return whether global means with these `bits` use error feedback."""
-    return bits <= MAX_FEEDBACK_BITS
+    return bits == FEEDBACK_BITS
 
 
 def is_worth_compiling(size: int, steps: int | None = None) -> bool:

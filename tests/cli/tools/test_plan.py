@@ -868,11 +868,11 @@ def test_a_data_parallel_step_by_hand():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("hosts", "errors"), [(2, 1), (5, 1.2)])
-def test_the_memory_of_one_or_two_bits_includes_the_errors_in_bfloat16(hosts, errors):
+def test_the_memory_of_two_bits_includes_the_errors_in_bfloat16(hosts, errors):
     made = for_hosts(hosts=hosts, parameters=1e9, method=["parallel_sgd"])
     memory = {each.candidate.bits: each.bytes_per_gpu for each in made.estimates}
-    assert memory[8] == memory[4]
-    assert memory[1] == memory[2] == pytest.approx(memory[4] + errors * 2e9 / 8)
+    assert memory[8] == memory[4] == memory[1]
+    assert memory[2] == pytest.approx(memory[4] + errors * 2e9 / 8)
 
 
 @pytest.mark.slow

@@ -63,7 +63,8 @@ def test_the_estimate_equals_the_count_of_tensors(keys, copies):
     ("algorithm", "copies"),
     [
         ({"name": "parallel_sgd", "bits": 2}, 4.5),
-        ({"name": "local_sgd", "period": 2, "bits": 1}, 5.5),
+        ({"name": "local_sgd", "period": 2, "bits": 2}, 5.5),
+        ({"name": "local_sgd", "period": 2, "bits": 1}, 5),
         ({"name": "local_sgd", "period": 2, "bits": 2, "overlap": True}, 5),
     ],
 )

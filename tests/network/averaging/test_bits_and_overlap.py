@@ -85,13 +85,12 @@ def by_hand(n, matrices, period, bits=None, overlap=False, outer_lr=1.0):
         u = u.float().unflatten(-1, (ROWS, WIDTH))
         error = errors.get(stage, torch.zeros_like(u)).float()
         is_kept = u.any(dim=-1, keepdim=True)
-        a = 0.64 if bits == 1 else 1
-        v = torch.add(is_kept * 0.6 * error, u, alpha=1 - 0.6 * (1 - a)).flatten(-2)
+        v = (is_kept * 0.6 * error + u).flatten(-2)
         q = quantize(v, unbiased=True)
-        errors[stage] = (v - a * q).bfloat16().view_as(u)
+        errors[stage] = (v - q).bfloat16().view_as(u)
         return q
 
-    feeds = bits in (1, 2)
+    feeds = bits == 2
     anchor = Point().x.detach().double().flatten()
     x = anchor.repeat(n, 1)
     arrivals = {}

@@ -1,4 +1,4 @@
-"""With 1 or 2 bits, what a global mean loses goes into the next one."""
+"""With 2 bits, what a global mean loses goes into the next one."""
 
 from itertools import product
 
@@ -23,43 +23,40 @@ def normal(*shape, seed=0):
     return torch.randn(*shape, generator=torch.Generator().manual_seed(seed))
 
 
-def mean_of(gradients, errors, bits=2, shapes=SHAPES):
+def mean_of(gradients, errors, shapes=SHAPES):
     flat, comm = gradients.clone(), StackedComm(len(gradients), None, gradients.dtype)
-    chunks = split_into_chunks(shapes, bits)
+    chunks = split_into_chunks(shapes, 2)
     for _ in average_in_stages(flat, chunks, comm, errors):
         pass
     assert (flat == flat[0]).all()
     return flat[0]
 
 
-@pytest.mark.parametrize(("bits", "a"), [(1, 0.64), (2, 1.0)])
-def test_both_stages_follow_the_equations(bits, a):
-    quantizer, errors = Quantizer(bits, 96, 32), ErrorFeedback()
+def test_both_stages_follow_the_equations():
+    quantizer, errors = Quantizer(2, 96, 32), ErrorFeedback()
 
     def stage(u, error):
-        v = torch.add(0.6 * error.float(), u, alpha=1 - 0.6 * (1 - a))
+        v = u + 0.6 * error.float()
         sent = quantizer.decode(quantizer.encode(v))
-        return sent, (v - a * sent).bfloat16()
+        return sent, (v - sent).bfloat16()
 
     own, of_mean = torch.zeros(3, 7, 96), torch.zeros(7, 96)
     for step in range(4):
         gradients = normal(3, 7, 96, seed=step)
         sent, own = stage(gradients, own)
         result, of_mean = stage((sent[0] + sent[1] + sent[2]) * (1 / 3), of_mean)
-        assert mean_of(gradients.flatten(1), errors, bits, SHAPES[:1]).equal(result.flatten())
+        assert mean_of(gradients.flatten(1), errors, SHAPES[:1]).equal(result.flatten())
 
 
-@pytest.mark.parametrize("bits", [1, 2])
-def test_a_steady_gradient_keeps_its_length(bits):
+def test_a_steady_gradient_keeps_its_length():
     errors, steady = ErrorFeedback(), normal(SIZE)
-    mean = sum(mean_of(steady + each, errors, bits) for each in normal(50, 4, SIZE, seed=1)) / 50
-    # With 1 bit, the codec itself loses 2%, and the first steps without errors 1%.
-    assert mean @ steady / steady.square().sum() == pytest.approx(1, abs=0.05 / bits)
+    mean = sum(mean_of(steady + each, errors) for each in normal(50, 4, SIZE, seed=1)) / 50
+    assert mean @ steady / steady.square().sum() == pytest.approx(1, abs=0.025)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("bits", [1, 2])
-@pytest.mark.parametrize("workers", [2, 8])
+@pytest.mark.parametrize("workers", [2, 3, 8])
 def test_workers_that_reach_their_optimum_in_each_period_stay_near_it(workers, bits):
     targets = 1 + 0.01 * normal(workers, 8, 64)
     task = decentral.Task(Distance(), lambda output, _: output.mean(), (targets, targets))

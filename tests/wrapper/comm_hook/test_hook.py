@@ -83,7 +83,7 @@ def simulated_mean(model, gradients, bits=2, errors=None):
     """Return the mean, with the `errors` of the earlier ones."""
     flat, shapes = torch.stack(gradients), tuple(p.shape for p in model.parameters())
     comm = StackedComm(len(flat), None, flat.dtype)
-    errors = (errors or ErrorFeedback()) if bits <= 2 else None
+    errors = (errors or ErrorFeedback()) if bits == 2 else None
     for _ in average_in_stages(flat, split_into_chunks(shapes, bits), comm, errors):
         pass
     if errors is not None:
