@@ -3,7 +3,8 @@
     ema <- ema + (1 - decay) (x - ema)
 
 This is linear, so the mean of the workers' EMAs is the EMA of their mean model. Workers therefore
-exchange their EMAs only for an evaluation, and when a worker joins or is repaired.
+exchange their EMAs only for an evaluation, and when a worker joins or is repaired. A resume
+with fewer workers requires the checkpoint files of the workers that leave.
 """
 
 from collections.abc import Collection, Mapping

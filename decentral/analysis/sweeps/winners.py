@@ -146,7 +146,8 @@ def _training_lines(path: Path, group: Group) -> Iterator[str]:
         yield command
         return
     needs_gpus = config.sim.device == "cuda" and not config.ray.gpus_per_worker
-    length = f"{config.epochs:g} epochs" if config.epochs else f"{config.steps:,} steps"
+    epochs = "epoch" if config.epochs == 1 else "epochs"
+    length = f"{config.epochs:g} {epochs}" if config.epochs else f"{config.steps:,} steps"
     subject = "the winner" if path.name == WINNER else "a winner"
     yield f"Train {subject} on Ray for {length} (on a cluster, add ray.address=auto):"
     yield f"{command} engine=ray{' ray.gpus_per_worker=1' * needs_gpus}"

@@ -193,7 +193,7 @@ def launch(
         Path | None,
         Option(
             callback=expanded,
-            help="Directory of a run to continue. Omitted options keep their previous values.",
+            help="Directory of a run to continue. Omit the function to keep its options.",
         ),
     ] = None,
 ) -> None:

@@ -19,6 +19,8 @@ def form_hint(task: Task, batch: Sequence[Any], error: Exception) -> str:
         if isinstance(given, tuple | list) and [*map(type, given)] == [Tensor, Tensor]:
             return ""
         hint = f"\nThe batch is {_describe(given)}."
+        if isinstance(given, Mapping) and "unexpected keyword argument" in str(error):
+            return f"{hint} Remove the entry that forward does not take, or use loss(model, batch)"
         is_split = isinstance(given, tuple) and "loss" not in task.take_model
         if is_split and target_of(given) is not None:
             hint += " Its last element is the target, and the others are the model's inputs."

@@ -21,7 +21,7 @@ def announce_directions(experiment: Experiment) -> None:
     declared = _declared(experiment)
     if names := [name for name in plan.expanded(plan.metrics) if name not in declared]:
         say(
-            f"to record the worst worker and to rank runs by {first_few(names, 3)}, say which"
+            f"to record the worst worker for {first_few(names, 3)}, say which"
             f" direction is better, as in 'record.greater_is_better={{{names[0]}: true}}'"
         )
 

@@ -2,7 +2,8 @@
 
 A plain loop gives the optimizer each parameter in its own shape. It is faster to give it one flat
 tensor that holds a model, or the models of all simulated workers. In both cases, averages change
-the parameters between two steps.
+the parameters between two steps. A new worker gets the mean state of an element-wise optimizer, and
+otherwise one worker's state.
 """
 
 from collections.abc import Callable

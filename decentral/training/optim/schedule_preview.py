@@ -131,7 +131,7 @@ def _mistakes(config: Config, rates: np.ndarray, timing: Timing) -> Iterator[str
     milestones = [options["step_size"]] if "step_size" in options else options.get("milestones", ())
     whole = [each for each in milestones if isinstance(each, int | float) and not each % 1]
     if missed := [each for each in milestones if each not in whole or not 0 <= each < length]:
-        yield f"the learning rate never drops at {missed}: that takes whole numbers below {length}"
+        yield f"the learning rate never drops at {missed}: milestones must be integers < {length}"
     if isinstance(period := options.get("T_max"), int) and period < length - 1:
         yield f"the learning rate rises again after T_max={period}"
     for fraction, share in VANISHED:

@@ -40,6 +40,7 @@ def with_wrong_call(output, target):
         (Graph(), cross_entropy, "got a Graph"),
         ((Graph(), 1), cross_entropy, "a list of 3 Graph objects"),
         ({"x": ROW, "y": 1}, with_typo, "{x: a tensor [3, 4], y: a tensor [3]}"),
+        ({"input": ROW, "index": 7, "y": 1}, cross_entropy, "Remove the entry that forward"),
         ((ROW, 1), with_typo, None),
         ((ROW, 1), with_wrong_call, None),
         ((torch.ones(5), 1), cross_entropy, None),
