@@ -1,4 +1,4 @@
-"""A small GPT, and the task of predicting the next token of novels, for other benchmarks.
+"""A small GPT, and the tasks of predicting the next token or character, for other benchmarks.
 
 benchmarks/common/books.py builds books.jsonl. The eight authors with the most text are used.
 """
@@ -7,6 +7,7 @@ import functools
 import json
 import random
 from collections import defaultdict
+from pathlib import Path
 
 import numpy as np
 import torch
@@ -88,3 +89,17 @@ def loss_on(samples: Tensor, model: torch.nn.Module) -> float:
     parts = samples.split(256)
     losses = [next_character_loss(model(part[:, :-1]), part[:, 1:]).item() for part in parts]
     return float(np.average(losses, weights=[len(part) for part in parts]))
+
+
+def characters(workers: int, seed: int, *, file: str, width: int = 64) -> decentral.Task:
+    """Build a GPT that predicts the next ASCII character. Width 64 has 110,000 parameters."""
+    text = torch.frombuffer(bytearray(Path(file).read_bytes()), dtype=torch.uint8)
+    samples = text[text < 128].unfold(0, 65, 65).long()
+    samples = samples[torch.randperm(len(samples), generator=torch.Generator().manual_seed(0))]
+    test, train = samples[:512], samples[512:]
+    return decentral.Task(
+        model=gpt(width, seed, context=64, vocabulary=128),
+        loss=next_character_loss,
+        train=(train[:, :-1], train[:, 1:]),
+        test=(test[:, :-1], test[:, 1:]),
+    )

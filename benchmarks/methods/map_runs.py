@@ -19,7 +19,6 @@ import typer
 
 from benchmarks.common import machine
 from benchmarks.common.driver import Out
-from benchmarks.methods.slow_link import CHARACTERS
 from benchmarks.methods.tuning import images_from, tuned
 from decentral.analysis.sweeps.length import with_steps
 from decentral.analysis.sweeps.one_machine import NAME
@@ -30,6 +29,11 @@ SWEEP = read(Path(__file__).parents[2] / "configs" / "compare" / "map.yaml")
 METHODS = {m: keys for m, keys in SWEEP["compare"]["methods"].items() if not m.startswith(NAME)}
 PARTITIONS = {"iid": {"kind": "iid"}, "non_iid": {"kind": "dirichlet", "alpha": 0.1}}
 SEEDS = 2
+CHARACTERS = {
+    "name": "benchmarks.methods.language_models:characters",
+    "batch_size": 2,
+    "validation": 0.01,
+}
 
 
 class MapTask(NamedTuple):
@@ -109,7 +113,7 @@ def train(entry: Entry, cifar: Path | None, text: Path, shorten: int) -> list[di
     alone = [round(length * task.batches[-1]) for length in task.alone]
     for batches in alone if entry.method == NAME else task.batches:
         steps = max(1, batches // config.gradient.accumulate // shorten)
-        best = tuned(with_steps(config, steps), SEEDS, confirms=True)
+        best = tuned(with_steps(config, steps), SEEDS)
         rows.append(entry._asdict() | {key: best[key] for key in ("steps", "lr", "loss")})
         config = load(config, {"optimizer.lr": best["lr"]})
     return rows

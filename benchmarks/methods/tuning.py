@@ -1,4 +1,4 @@
-"""Finds the best learning rate of a config, for slow_link.py and map_runs.py."""
+"""Finds the best learning rate of a config, for map_runs.py."""
 
 import json
 import math
@@ -29,11 +29,11 @@ def losses_of(config: Config, lr: float, seed: int = 0) -> tuple[float, float]:
     return losses(json.dumps(load(config, {"optimizer.lr": lr, "seed": seed}).known()))
 
 
-def tuned(config: Config, seeds: int, confirms: bool = False) -> dict[str, Any]:
+def tuned(config: Config, seeds: int) -> dict[str, Any]:
     """Find the best learning rate of `config`, and return its mean test loss over the seeds.
 
-    The rate is doubled or halved until the first seed's validation loss rises on both sides. If
-    `confirms`, it is then halved as long as that lowers the mean validation loss of all seeds.
+    The rate is doubled or halved until the first seed's validation loss rises on both sides. It
+    is then halved as long as that lowers the mean validation loss of all seeds.
     """
     run = partial(losses_of, config)
     lr = config.optimizer.options["lr"]
@@ -42,10 +42,8 @@ def tuned(config: Config, seeds: int, confirms: bool = False) -> dict[str, Any]:
     for factor in (0.5, 2) if config.workers == 1 else (2, 0.5):
         while lr > MIN_RATE and run(lr * factor) < run(lr):
             lr *= factor
-    while (
-        confirms
-        and lr > MIN_RATE
-        and sum(run(lr / 2, s)[0] for s in range(seeds)) < sum(run(lr, s)[0] for s in range(seeds))
+    while lr > MIN_RATE and sum(run(lr / 2, s)[0] for s in range(seeds)) < sum(
+        run(lr, s)[0] for s in range(seeds)
     ):
         lr /= 2
     each = [run(lr, seed)[1] for seed in range(seeds)]

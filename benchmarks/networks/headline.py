@@ -25,7 +25,6 @@ from benchmarks.common.driver import Out
 from benchmarks.common.ranks import hosts
 from benchmarks.networks.beside_ray_train import link_mbit, time_job
 from benchmarks.networks.ray_train_tuning import DDP, FP16, PGA, held_out_loss
-from benchmarks.networks.two_machines import FAST_MBIT
 from benchmarks.networks.whole_job_programs import jobs
 from benchmarks.networks.whole_job_programs.jobs import FIRST_STEPS, Method, Recipe
 from decentral.algorithms.algorithm import DDP_WARMUP
@@ -46,6 +45,7 @@ METHODS = {FP16: Method(fp16=True), "DDP, PowerSGD rank 8": Method(powersgd=8)} 
 # The lengths to try, in percent of DDP's. Each search begins at the method's first length.
 PERCENTS = [100 + 2.5 * index for index in range(41)]
 FIRST_PERCENT = dict(zip(METHODS, (100, 115, 105, 107.5, 110, 110, 125, 130), strict=True))
+FAST_MBIT = 10_000  # of the unlimited link
 SLOWDOWNS = 1, 4  # of the link
 UNLIMITED = 0  # stands for a link too fast to matter, on which plain DDP gives the bound
 ONE_MACHINE = "one machine"  # with the batches of all hosts

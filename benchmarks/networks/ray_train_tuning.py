@@ -22,7 +22,7 @@ import typer
 import decentral
 from benchmarks.common import machine
 from benchmarks.common.driver import Out, console
-from benchmarks.networks.whole_job import RATE_FACTOR, best_rate
+from benchmarks.common.rates import best_rate
 from benchmarks.networks.whole_job_programs import ddp, jobs
 from benchmarks.networks.whole_job_programs.jobs import Method, Recipe
 
@@ -38,6 +38,7 @@ METHODS = {
     BFLOAT16: Method({"name": "parallel_sgd", "bits": 16}),
 }
 # Tuning needs only the held-out loss of the averaged model.
+RATE_FACTOR = 1.5
 RECORD = {"worker_test_samples": 1, "train_samples": 1, "batch_size": 250}
 Cifar = Annotated[Path | None, typer.Option(help="For the ResNet: CIFAR-10 as an .npz file.")]
 Books = Annotated[
@@ -51,7 +52,7 @@ RecipeLoss = Callable[[Recipe], float]
 
 def tune_sgd(loss: RecipeLoss) -> Recipe:
     """Return a rate that is better than both of its neighbours."""
-    return Recipe(best_rate(lambda lr: loss(Recipe(lr)), 0.1))
+    return Recipe(best_rate(lambda lr: loss(Recipe(lr)), 0.1, RATE_FACTOR))
 
 
 def moved(recipe: Recipe, setting: str, sign: int) -> Recipe:

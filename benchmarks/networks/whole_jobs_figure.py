@@ -1,7 +1,4 @@
-"""Draw pictures/whole_jobs.png from the stored results.
-
-They are those of headline.py, beside_ray_train.py and whole_job.py.
-"""
+"""Draw pictures/whole_jobs.png from the stored results of headline.py and beside_ray_train.py."""
 
 import json
 from pathlib import Path
@@ -15,16 +12,10 @@ from benchmarks.networks.ray_train_tuning import FP16
 
 BENCHMARKS = Path(__file__).parents[1]
 JOBS = {
-    "headline": "Transformer on 4 hosts; sending takes 2.4 steps",
-    "beside_ray_train": "ResNet on 4 hosts x 2; sending takes 0.82 steps",
+    "headline": "Transformer on 4 hosts; sending takes as long as 2.4 steps",
+    "beside_ray_train": "ResNet on 4 hosts x 2; sending takes as long as 0.82 steps",
 }
 NAMES = {"gossip_pga": "Gossip-PGA", "local_sgd": "Local SGD", "parallel_sgd": "averaged gradients"}
-CURVES = {
-    "gossip_pga": ("Gossip-PGA, 2 bits, overlap", "#882255", "-"),
-    "local_sgd": ("Local SGD, 2 bits, overlap", "#ddaa33", "-"),
-    "parallel_sgd, 2 bits": ("averaged gradients, 2 bits", "#0077bb", "-"),
-    "one machine": ("one machine", "#555555", "--"),
-}
 
 
 def read_runs(benchmark: str) -> dict[str, Any]:
@@ -58,31 +49,16 @@ def draw_times(panel: Axes, runs: dict[str, Any]) -> None:
     panel.invert_yaxis()
 
 
-def draw_curves(panel: Axes, runs: dict[str, Any]) -> None:
-    for method, (label, colour, dashes) in CURVES.items():
-        run = runs[method]
-        panel.plot(*zip(*run["curve"], strict=True), dashes, color=colour, label=label)
-        panel.plot(run["seconds"], run["loss"], "o", color=colour)
-    panel.plot([], [], "o", color="black", label="test loss of the saved model")
-    panel.set(xlabel="seconds since the command", ylabel="training loss", xlim=0)
-    panel.set_title("MiniLM on 2 hosts, 100 Mbit/s", fontsize=10, loc="left")
-    panel.legend(frameon=False, fontsize=9)
-
-
 def main() -> None:
-    figure = Figure(figsize=(11, 4.8), layout="constrained")
+    figure = Figure(figsize=(7.5, 4.8), layout="constrained")
     results = {job: read_runs(job) for job in JOBS}
-    panels = figure.subplot_mosaic(
-        [[job, "curves"] for job in JOBS],
-        height_ratios=[*map(len, results.values())],
-        width_ratios=(5, 4),
-    )
+    heights = [*map(len, results.values())]
+    panels = figure.subplot_mosaic([[job] for job in JOBS], height_ratios=heights)
     for job, title in JOBS.items():
         draw_times(panels[job], results[job])
         panels[job].set_title(title, fontsize=10, loc="left")
     lowest = panels[[*JOBS][-1]]
     lowest.set_xlabel("seconds of training, and the speed-up over the fp16 hook")
-    draw_curves(panels["curves"], read_runs("whole_job"))
     for panel in figure.axes:
         panel.spines[["top", "right"]].set_visible(False)
     figure.savefig(BENCHMARKS / "pictures/whole_jobs.png", dpi=130)

@@ -2,8 +2,8 @@
 # small CNN on CIFAR-10. All methods take the same steps, each with its best learning rate, found in
 # steps of a factor of 2. The first run downloads the images.
 #   decentral compare compare/quantized
-# Expect: 21 runs; ten minutes on one core. DDP is worth about 1.7 machines, two bits 1.6, one bit
-# 1.5 and DiLoCo 1.7: see benchmarks/methods/README.md.
+# Expect: 21 runs; ten minutes on one core. DDP, two bits and DiLoCo are worth about 1.7 machines,
+# and one bit 1.4: see benchmarks/methods/README.md.
 #
 # With 8 workers whose data differ:
 #   decentral compare compare/quantized workers=8 steps=600 lr_schedule.warmup=60 \
@@ -27,7 +27,7 @@ record: {every: 50, evaluate_every: 750, train_samples: 1000}
 compare:
   methods:
     DDP: {optimizer.lr: 0.008}
-    2-bits: {algorithm.bits: 2}
+    2-bits: {algorithm.bits: 2, optimizer.lr: 0.008}
     1-bit: {algorithm.bits: 1}
     DiLoCo: {algorithm: {name: diloco, period: 30, lr: 0.7, momentum: 0.5}}
   one_machine: [1, 1.5, 2.25]

@@ -13,21 +13,17 @@ from tests.helpers.small_benchmarks import (
     MORE_RESULTS,
     NEEDS_HOSTS,
     RESULTS,
-    ROOT,
     SCRIPTS,
     SMALL,
     SUBCOMMANDS,
-    SWEEPS,
 )
 
 
 def test_every_benchmark_has_a_small_size_and_a_committed_result():
     assert {*SCRIPTS} == {*SMALL, *NEEDS_HOSTS}
-    # The runs of lora.py are in equal_steps.json.
-    assert {*RESULTS} == {*SCRIPTS, *MORE_RESULTS, *SWEEPS} - {"lora"}
-    assert all((ROOT / f"configs/compare/{name}.yaml").exists() for name in SWEEPS)
+    assert {*RESULTS} == {*SCRIPTS, *MORE_RESULTS}
     for name, path in SCRIPTS.items():
-        assert RESULTS.get(name, path).parent.name == path.parent.name, name
+        assert RESULTS[name].parent.name == path.parent.name, name
         start = "app()" if name in SUBCOMMANDS else "typer.run(main)"
         program = path.with_name("__main__.py") if name in SUBCOMMANDS else path
         text = program.read_text(encoding="utf-8")

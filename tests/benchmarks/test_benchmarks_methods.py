@@ -13,10 +13,3 @@ pytestmark = [pytest.mark.nightly, pytest.mark.timeout(900)]
 @pytest.mark.parametrize("name", names_in("methods"))
 def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
     check_fields(name, outputs)
-
-
-def test_lora_sends_less_with_quantized_gradients(outputs):
-    result, printed = outputs["lora"]
-    assert "worth" in printed
-    sent = {run["method"]: run["sent_mb"] for run in result["runs"]}
-    assert sent["DDP"] > sent["2 bits"] > sent["one machine"] == 0

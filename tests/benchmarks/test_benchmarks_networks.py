@@ -15,7 +15,7 @@ from tests.helpers.small_benchmarks import check_fields, names_in, write_books
 
 
 @pytest.mark.nightly
-@pytest.mark.timeout(900)  # two_machines tunes its learning rates in about 25 runs of torchrun
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", names_in("networks"))
 def test_a_result_has_the_fields_of_the_committed_one(name, outputs):
     check_fields(name, outputs)
@@ -47,7 +47,7 @@ def test_the_transformer_is_trained_tuned_and_tested_on_different_passages(tmp_p
     assert len(train | test | validation) == len(train) + len(test) + len(validation)
 
 
-@pytest.mark.filterwarnings("ignore:`broadcast_buffers`")  # torch 2.9 lacks its replacement
+@pytest.mark.filterwarnings("ignore:`broadcast_buffers`")
 def test_powersgd_is_tuned_with_the_batches_and_the_recipe_of_ddp(tmp_path):
     jobs.JOBS["transformer"].prepare(Path(write_books(tmp_path)[1]), tmp_path)
 

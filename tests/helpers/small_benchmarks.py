@@ -26,7 +26,6 @@ HELPERS = {
     "programs",
     "race_figure",
     "recipe_jobs",
-    "trials",
     "tuning",
     "whole_jobs_figure",
 }
@@ -45,11 +44,11 @@ SUBCOMMANDS = {
     "own_models",
 }
 RESULTS = {path.stem: path for path in ROOT.glob("benchmarks/results/*/*.json")}
-SWEEPS = {"wire_formats"}  # for `decentral compare`
 SMALL = {
     "codec": ["--bits", "2", "--rows", "8", "--rounds", "1"],
     "gpu_rate": ["--workers", "2", "--models", "mlp", "--models", "gpt", "--rounds", "1"],
     "ddp_recipe": ["--steps", "1", "--seeds", "1", "--row", "MiniLM", "--row", "ResNet, SGD"],
+    "equal_steps": ["--job", "gpt_2_short", "--shorten", "100"],
     "error_feedback": ["--steps", "2", "--seeds", "1", "--row", "digits, non-iid"],
     "headline": [
         "--steps",
@@ -61,7 +60,6 @@ SMALL = {
         "--method",
         "gossip_pga, 4 bits",
     ],
-    "lora": ["--length", "4", "--seeds", "1"],
     "many_workers": ["--workers", "3"],
     "map_runs": ["--task", "mlp_long", "--shorten", "4096"],
     "ray_train_tuning": ["--steps", "1", "--seeds", "1"],
@@ -71,13 +69,8 @@ SMALL = {
     "outer_settings": ["--steps", "10", "--runs", "12"],
     "site_size": ["--parameters", "1000", "--sites", "2", "--rounds", "2", "--step-ms", "10"],
     "own_models": ["--workers", "3", "--rounds", "1", "--seconds", "0"],
-    "slow_link": ["--race", "mlp", "--budget", "20"],
     "memory": ["--width", "64", "--case", "Local SGD"],
     "step": ["--model", "deep", "--pairs", "1"],
-    "transients": [
-        *("--trials", "3", "--steps", "40", "--stage", "20", "--samples", "20", "--law", "own"),
-        *("--workers", "4", "--workers", "6"),
-    ],
 }
 NEEDS_HOSTS = {
     "bad_days": ["--command", "launch", "--faults", "1", "--kind", "kill", "--build-s", "0"],
@@ -88,19 +81,15 @@ NEEDS_HOSTS = {
         *("--rate", "1000", "--records", "2", "--hidden", "8"),
         *("--method", "gossip_pga, ring", "--method", "streaming_diloco"),
     ],
-    "whole_job": ["--workers", "2", "--steps", "10", "--method", "gossip_pga"],
     "beside_ray_train": ["--steps", "3", "--method", "DDP, fp16 hook", "--method", "gossip_pga"],
     "exchange": ["--rate", "1000", "--megabytes", "0.01", "--rounds", "1", "--round-trip", "2"],
-    "two_machines": [
-        *("--method", "DDP", "--pairs", "1"),
-        *("--rate", "5", "--width", "32", "--steps", "20"),
-    ],
 }
 
 
 # With child processes of their own.
 AS_A_USER = (
     "bad_days",
+    "equal_steps",
     "many_workers",
     "map_runs",
     "step",
@@ -108,10 +97,7 @@ AS_A_USER = (
 # Of the same scripts.
 MORE_RESULTS = {
     "bad_days_launch",
-    "bad_days_spot",
-    "equal_steps",  # of the sweeps that test_worth.py loads, and of lora.py
     "exchange_4_hosts",
-    "exchange_1ms",
     "ray_train_tuning_transformer",
 }
 
@@ -144,7 +130,7 @@ def write_books(folder, length=4000):
     rng, path = random.Random(0), folder / "books.jsonl"
     words = ["".join(rng.choices("abcdefghij", k=rng.randint(2, 8))) for _ in range(300)]
     texts = [" ".join(rng.choices(words, k=length)) for _ in range(8)]
-    books = [{"author": f"{n}", "title": "", "text": text} for n, text in enumerate(texts)]
+    books = [{"author": f"{n}", "title": "The Warden", "text": t} for n, t in enumerate(texts)]
     path.write_text("".join(json.dumps(book) + "\n" for book in books))
     return ["--books", str(path)]
 
@@ -162,12 +148,6 @@ def write_images(folder):
         arrays[f"{part}_y"] = np.arange(count) % 10
     np.savez(folder / "images.npz", **arrays)
     return ["--images", str(folder / "images.npz")]
-
-
-def write_pretrained(folder):
-    """Write a small model and a text. Returns the options that name them."""
-    text = write_text(folder / "book.txt")
-    return ["--text", str(text), "--model", str(write_model(folder / "base", text))]
 
 
 def write_novels_and_encoder(folder):
@@ -188,14 +168,11 @@ DATA = {
     ],
     "error_feedback": lambda folder: ["--cifar", write_images(folder)[1]],
     "headline": lambda folder: ["--books", write_books(folder)[1]],
-    "lora": write_pretrained,
+    "equal_steps": lambda folder: write_books(folder, 20_000),
     "outer_settings": write_text_and_books,
-    "two_machines": lambda folder: ["--text", str(write_text(folder / "book.txt"))],
     "map_runs": lambda folder: ["--cifar", write_images(folder)[1]],
-    "slow_link": lambda folder: ["--cifar", write_images(folder)[1]],
     "beside_ray_train": lambda folder: ["--cifar", write_images(folder)[1]],
     "ray_train_tuning": lambda folder: ["--cifar", write_images(folder)[1]],
-    "whole_job": write_novels_and_encoder,
 }
 
 

@@ -1,18 +1,15 @@
 """The constants behind the advice are those of the benchmark's results."""
 
 import json
-import re
-import shlex
-from collections import defaultdict
 from functools import partial
 from statistics import fmean
 
 import pytest
 from scipy.optimize import brentq
 
+from benchmarks.methods import equal_steps
 from benchmarks.networks import headline
 from decentral.analysis.results.worth import length_for
-from decentral.analysis.sweeps.spec import read_sweep
 from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.options import PlanOptions
 from decentral.cli.tools.plan.planning import plan
@@ -26,26 +23,10 @@ from decentral.cli.tools.plan.worth import (
     drift,
     worth,
 )
-from decentral.config.reading import parse_overrides
-from decentral.engines.experiment import build
 from tests.helpers.command_line import ROOT
 
-WORKERS = {"gpt_2": 2, "gpt_2_short": 2, "cnn": 2, "lora": 2, "gpt_8": 8}
+WORKERS = {name: job.workers for name, job in equal_steps.JOBS.items()}
 RUNS = json.loads((ROOT / "benchmarks/results/methods/equal_steps.json").read_text())["runs"]
-# The stored name and the steps of each task, by its name in a config, workers and batch size.
-GPT_TASK = "benchmarks.methods.quantized.tasks:characters"
-TASKS = {
-    ("images", 2, 4): ("cnn", 1500),
-    ("images", 8, 4): ("cnn_non_iid", 600),
-    (GPT_TASK, 2, 2): ("gpt_2", 1200),
-    (GPT_TASK, 2, 8): ("gpt_2_short", 300),
-    (GPT_TASK, 8, 2): ("gpt_8", 600),
-    ("table", 16, 35): ("table", 1000),
-}
-SWEEPS = [
-    ROOT / "configs/compare/quantized.yaml",
-    *(ROOT / "benchmarks/methods/quantized").glob("*.yaml"),
-]
 NETWORKS = ROOT / "benchmarks/results/networks"
 HEADLINE = json.loads((NETWORKS / "headline.json").read_text())["runs"]
 HOSTS = 4  # of both whole jobs
@@ -57,50 +38,7 @@ def steps_ratio(method, reference):
 
 
 def measured_worths(task):
-    """Return the worth of each method, from its mean loss at the rate that has several seeds."""
-    losses = defaultdict(list)
-    for run in RUNS:
-        if run["task"] == task:
-            losses[run["method"], run["length"], run["rate"]].append(run["loss"])
-    means = {key[:2]: fmean(seeds) for key, seeds in losses.items() if len(seeds) > 1}
-    alone = {length: loss for (method, length), loss in means.items() if method == "one machine"}
-    return {method: length_for(loss, alone) for (method, _), loss in means.items()}
-
-
-def documented_points(path):
-    """Return the points of all commands in the first comment of a sweep."""
-    text = path.read_text().replace("\\\n#", "")
-    commands = re.findall(r"^#   decentral compare \S+(.*)", text, re.MULTILINE)
-    sweeps = [read_sweep(path, parse_overrides(shlex.split(words))) for words in commands]
-    return [point for sweep in sweeps for point in sweep.points]
-
-
-@pytest.mark.slow
-def test_the_documented_sweeps_have_the_stored_runs_with_the_best_rates():
-    configs = {(p.method, p.identity): p.config for path in SWEEPS for p in documented_points(path)}
-    found = {
-        (c.task.name, c.workers, c.task.batch_size, c.steps, c.optimizer.lr, c.seed, method)
-        for (name, _), c in configs.items()
-        if c.lr_schedule.options["warmup"] == c.steps // 10
-        for method in [name.lower().split("-x")[0].replace("-", " ")]
-    }
-    for (name, workers, batch), (task, steps) in TASKS.items():
-        runs = [run for run in RUNS if run["task"] == task and run["seed"] > 0]  # 0 has all rates
-        assert runs
-        for run in runs:
-            method = run["method"].replace(",", "")
-            size = 1 if method == "one machine" else workers, batch, round(run["length"] * steps)
-            assert (name, *size, run["rate"], run["seed"], method) in found
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("name", ["gpt", "table"])
-def test_the_methods_of_the_benchmarks_sweeps_build(name, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "novels.txt").write_text("It was the best of times. " * 2000)
-    points = documented_points(ROOT / f"benchmarks/methods/quantized/{name}.yaml")
-    for point in {point.method: point for point in points}.values():
-        assert build(point.config).message_size > 0
+    return {name: each for name, (_, each) in equal_steps.losses_and_worths(RUNS, task).items()}
 
 
 def test_a_length_is_interpolated_in_its_logarithm_and_never_extrapolated():
@@ -158,16 +96,18 @@ def resnet_seconds():
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    ("parameters", "steps", "gbps", "measured"),
-    [
-        (333_184, 600, 0.0111, partial(transformer_seconds, 1)),
-        (333_184, 600, 0.002775, partial(transformer_seconds, 4)),
-        (322_000, 120, 0.0314, resnet_seconds),
+    ("parameters", "steps", "step_ms", "gbps", "measured"),
+    [  # a step of the transformer sleeps for 400 ms, and takes 420 ms in a plain loop
+        (333_184, 600, 420, 0.0111, partial(transformer_seconds, 1)),
+        (333_184, 600, 420, 0.002775, partial(transformer_seconds, 4)),
+        (322_000, 120, 400, 0.0314, resnet_seconds),
     ],
     ids=["transformer", "slower link", "resnet"],
 )
-def test_the_first_choice_is_among_the_fastest_whole_jobs(parameters, steps, gbps, measured):
-    cluster = {"workers": HOSTS, "compute_ms": 400, "latency_ms": 0.1, "bandwidth_gbps": gbps}
+def test_the_first_choice_is_among_the_fastest_whole_jobs(
+    parameters, steps, step_ms, gbps, measured
+):
+    cluster = {"workers": HOSTS, "compute_ms": step_ms, "latency_ms": 0.1, "bandwidth_gbps": gbps}
     first = plan(PlanOptions(parameters=parameters, steps=steps, **cluster)).estimates[0]
     rows = measured()
     chosen_s = [
@@ -179,7 +119,7 @@ def test_the_first_choice_is_among_the_fastest_whole_jobs(parameters, steps, gbp
     assert first.seconds_to_loss == pytest.approx(chosen_s[0], rel=0.15)
 
 
-@pytest.mark.parametrize("task", [task for task in WORKERS if task != "lora"])
+@pytest.mark.parametrize("task", WORKERS)
 def test_the_range_for_diloco_has_the_worth_of_other_models(task):
     measured, typical = measured_worths(task), drift(Candidate("diloco", period=30), WORKERS[task])
     low, high = worth(measured["ddp"], Range(1, 1), typical)

@@ -887,7 +887,7 @@ def test_between_them_hosts_get_the_mildest_quantization_that_hardly_waits(capsy
     def first(wan_gbps, **options):
         return for_hosts(wan_gbps=wan_gbps, latency_ms=0.1, **options).estimates[0].candidate
 
-    assert [first(gbps).bits for gbps in (100.0, 25.0)] == [4, 2]
+    assert [first(gbps).bits for gbps in (200.0, 25.0)] == [4, 2]
     assert first(100.0, compute_ms=1000.0, dtype="bfloat16").bits is None, "DDP hides this link"
     assert first(25.0, codec_ms=500.0).method == "streaming_diloco"
     monkeypatch.setenv("COLUMNS", "80")

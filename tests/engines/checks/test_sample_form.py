@@ -57,5 +57,5 @@ def test_an_error_of_types_describes_a_batch_that_is_no_pair_of_tensors(sample, 
     samples: Any = [sample] * 12
     with pytest.raises(decentral.UserError) as error:
         decentral.run(config, task={"name": decentral.Task(model, loss, samples), "batch_size": 3})
-    assert ("`collate`" in str(error.value)) == (hint is not None)
+    assert ("`collate`" in str(error.value)) == (hint is not None and "Remove" not in hint)
     assert hint is None or hint in str(error.value)

@@ -48,7 +48,7 @@ class Range(NamedTuple):
 WORTH_OF_TWO = Range(1.4, 1.9)  # of DDP on two machines
 MEASURED_WORKERS = (2, 8)
 # The fraction of DDP's gain that quantization kept, by bits, in equal_steps.json and headline.json.
-KEPT = {8: Range(1.0, 1.0), 4: Range(0.93, 1.0), 2: Range(0.84, 1.0), 1: Range(0.53, 0.83)}
+KEPT = {8: Range(1.0, 1.0), 4: Range(0.93, 1.0), 2: Range(0.9, 1.0), 1: Range(0.59, 0.8)}
 # The drift of each local step: of the MLP in map_runs.json, and of Local SGD in headline.json.
 LOCAL_DRIFT = Range(0.0065, 0.0145)
 # Drifts of that MLP: for the square root of DiLoCo's period, and for late corrections.
