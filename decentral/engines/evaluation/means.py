@@ -69,6 +69,8 @@ def means_of(
 
     def weighted_entries(rows: slice) -> dict[str, tuple[float, float]]:
         def select(leaf: Any) -> Any:
+            if _is_flattened(leaf, target):
+                return select(leaf.unflatten(0, (size, -1))).flatten(0, 1)
             if not isinstance(leaf, Tensor) or leaf.shape[:1] != (size,):
                 return leaf
             is_rounded = leaf.dtype in (torch.float16, torch.bfloat16)
@@ -90,6 +92,13 @@ def means_of(
     }
 
 
+def _is_flattened(leaf: Any, target: Any) -> bool:
+    """Return whether `leaf` has a row for each position of all samples, as `logits.view(-1, V)`."""
+    if not (isinstance(leaf, Tensor) and isinstance(target, Tensor) and leaf.ndim and target.ndim):
+        return False
+    return len(leaf) == target.numel() > len(target)
+
+
 def varied(output: Any, target: Any, size: int, shift: int = 0) -> Any:
     """Return an `output` whose samples range from right to random, so that their metrics differ.
 
@@ -98,6 +107,8 @@ def varied(output: Any, target: Any, size: int, shift: int = 0) -> Any:
     """
 
     def vary(leaf: Any) -> Any:
+        if _is_flattened(leaf, target):
+            return vary(leaf.unflatten(0, target.shape)).reshape(leaf.shape)
         if not (isinstance(leaf, Tensor) and leaf.is_floating_point()) or leaf.shape[:1] != (size,):
             return leaf
         rates = torch.linspace(0, 1, size, device=leaf.device).view(-1, *[1] * (leaf.ndim - 1))

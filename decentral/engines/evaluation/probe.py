@@ -781,9 +781,12 @@ class _MetricTrial:
         self, plan: EvaluationPlan, name: str, samples: Tensor
     ) -> Mapping[str, Mean | None]:
         """Return `means_of` the metric `name` on varied outputs, or nothing if that fails."""
-        if self._lists:
+        if self._lists or not [*tensors_in(self._output)]:  # such as a torch distribution
             return self._means_of_batches(plan, name, samples)
         alignment, size = self._alignment, len(samples)
+        if alignment is None and self._uses_compared_scores and len(self._compared) == 1:
+            # The scores are flattened, or have their classes on the second axis, as for images.
+            alignment = Alignment(0, self._compared[0].ignore_index)
         for masks_targets in True, False:
             with suppress(Exception):  # the model or the metric takes only some sizes or targets
                 seed_generators(0)

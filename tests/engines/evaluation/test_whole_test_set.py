@@ -213,6 +213,53 @@ def test_perplexity_and_masked_accuracy_are_exact_without_keeping_outputs(monkey
     assert final["eval_exp_workers"] == pytest.approx(final["eval_exp"])
 
 
+class Flattening(nn.Embedding):
+    def forward(self, tokens):
+        return super().forward(tokens).flatten(0, 1)
+
+
+class ClassesFirst(nn.Embedding):
+    def forward(self, tokens):
+        return super().forward(tokens).mT
+
+
+@pytest.mark.parametrize("void", [slice(1, 8), slice(0, 40, 3)])
+@pytest.mark.parametrize(("kind", "shape"), [(Flattening, (-1,)), (ClassesFirst, (-1, 9))])
+def test_a_masked_accuracy_is_exact_in_other_layouts(kind, shape, void, monkeypatch):
+    def loss(output, target):
+        return cross_entropy(output, target.view(shape), ignore_index=255)
+
+    def hits(output, target):
+        target = target.view(shape)
+        return (output.argmax(1) == target)[target != 255].double().mean()
+
+    monkeypatch.setattr(outputs, "MAX_BYTES", 2000)
+    tokens = (torch.arange(40)[:, None] ** 2 + torch.arange(9)) % 50
+    targets = tokens.clone()
+    targets[void, 3:] = 255
+    torch.manual_seed(0)
+    data = tokens, targets
+    task = decentral.Task(kind(50, 50), loss, data, data, metrics={"hits": hits})
+    result = decentral.run(config_of(task, optimizer={"name": "sgd", "lr": 10}))
+    expected = hits(result.model(tokens), targets).item()
+    assert 0 < expected < 1
+    assert result.summary["final"]["eval_hits"] == pytest.approx(expected)
+
+
+class Gaussian(nn.Linear):
+    def forward(self, x):
+        return torch.distributions.Normal(super().forward(x)[:, 0], 1.0)
+
+
+def test_a_mean_of_an_output_that_is_a_distribution_is_exact():
+    def error(output, target):
+        return (output.mean - target).abs().mean()
+
+    task = task_of(Gaussian, lambda output, y: -output.log_prob(y).mean(), metrics={"mae": error})
+    result = decentral.run(config_of(task))
+    assert result.summary["final"]["eval_mae"] == pytest.approx(error(result.model(X), Y).item())
+
+
 def test_f1_is_refused_where_it_would_be_a_mean_over_batches(monkeypatch):
     of_batch = {"f1": lambda model, batch: f1(model(batch[0]), batch[1])}
     with pytest.raises(decentral.UserError, match="f1 is not a mean over samples"):
