@@ -160,6 +160,8 @@ class ElasticPeers(Peers):
                 "the worker has not joined the others; loop over worker.steps(...), which waits for"
                 " them"
             )
+        if self._uses_scaler and self.gradients.is_due:
+            self._check_scaler()
         exchanges = self.exchanges(segment)
         if exchanges and not self._has_started:
             gossips = self.algorithm.needs_topology and not segment.global_average
@@ -172,6 +174,14 @@ class ElasticPeers(Peers):
             self._elastic.owes_average |= segment.global_average
         elif exchanges and self._needs_rendezvous(segment.global_average):
             self._elastic.owes_average, self._is_due = segment.global_average, True
+
+    def _check_scaler(self) -> None:
+        """Raise UserError unless a new worker would get the loss scale of the others."""
+        if not any(isinstance(each, torch.amp.GradScaler) for each in self._others.values()):
+            raise UserError(
+                "the workers average scaled gradients, so a new worker needs their loss scale, but"
+                " the GradScaler was not passed; loop over worker.steps(..., scaler=scaler)"
+            )
 
     def uneven_inputs(self, announce_batch: Callable[[], None]) -> NoReturn:
         """Raise UserError, because `optimizer.join()` is unsupported under `decentral.launch`."""

@@ -215,8 +215,9 @@ class MeanGradient:
         if comm.failure is None and differs > 0:
             raise UserError(
                 "gradients are averaged when backward() returns, and must then stay equal on all"
-                " workers, but the loop changes them differently, or has different loss scales. To"
-                " average them in step(), call backward() inside `with optimizer.no_sync():`"
+                " workers, but the loop changes them differently, or has different loss scales."
+                " Load the same GradScaler state on all workers. To average gradients in step(),"
+                " call backward() inside `with optimizer.no_sync():`"
             )
 
     def _values(self) -> list[Tensor]:

@@ -976,6 +976,25 @@ def test_a_new_worker_evaluates_alone_while_the_others_train(launch, tmp_path):
     assert launch(partial(evaluate_first, steps=40, folder=tmp_path), 2) == [(1, -39), (2, -39)]
 
 
+def with_scaler(worker, passes_scaler):
+    model = nn.Linear(1, 1, bias=False)
+    nn.init.zeros_(model.weight)
+    optimizer = decentral.wrap(model, torch.optim.SGD(model.parameters(), 1.0), "parallel_sgd")
+    scaler = torch.amp.GradScaler("cpu", growth_interval=1)
+    for _ in worker.steps(int, 3, **({"scaler": scaler} if passes_scaler else {})):
+        optimizer.zero_grad()
+        scaler.scale(model.weight.sum() * (1 + worker.number)).backward()
+        scaler.step(optimizer)
+        scaler.update()
+    return model.weight.item()
+
+
+def test_averaged_gradients_require_a_scaler_that_new_workers_can_copy(launch):
+    assert launch(partial(with_scaler, passes_scaler=True), 2) == [-4.5, -4.5]
+    with pytest.raises(decentral.WorkerError, match="scaler=scaler"):
+        launch(partial(with_scaler, passes_scaler=False), 2)
+
+
 @pytest.mark.parametrize("method", ["local_sgd", "gossip_pga"])
 def test_a_worker_may_skip_a_bad_batch(method, launch):
     def train(worker):
