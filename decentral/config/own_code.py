@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any
 
 from decentral.config.schema import Config
 
@@ -106,21 +106,26 @@ def changed(
     return [each for each in functions if used([each], before) != used([each], now)]
 
 
-def until_run(texts: Mapping[str, str]) -> dict[str, str]:
+def until_run(texts: Mapping[str, str], later_runs: int = 0) -> dict[str, str]:
     """Return `texts` without the statements that follow a script's last call with `auto_resume`.
 
     They only use the result, for example for a plot, so editing them does not outdate the run.
+    With `later_runs`, this number of calls at the end are omitted too.
     """
     script = f"{MAIN}.py"
     with suppress(KeyError, SyntaxError, ValueError, RecursionError, MemoryError):
         tree = ast.parse(texts[script])
         for node in [tree, *(each for each in tree.body if isinstance(each, ast.FunctionDef))]:
-            for index, statement in reversed([*enumerate(node.body)]):
-                is_simple = isinstance(statement, ast.Assign | ast.Expr)
-                if is_simple and any(map(_is_resumable_run, ast.walk(statement))):
-                    # Without its assignment, the call is a side effect, which `used` follows.
-                    node.body[index:] = [ast.Expr(cast(ast.Expr, statement).value)]
-                    break
+            runs = [
+                (index, statement.value)
+                for index, statement in enumerate(node.body)
+                if isinstance(statement, ast.Assign | ast.Expr)
+                and any(map(_is_resumable_run, ast.walk(statement)))
+            ]
+            if runs:
+                index, call = runs[max(0, len(runs) - 1 - later_runs)]
+                # Without its assignment, the call is a side effect, which `used` follows.
+                node.body[index:] = [ast.Expr(call)]
         return {**texts, script: ast.unparse(tree)}
     return dict(texts)
 

@@ -528,8 +528,10 @@ def changed_code(directory: Path, config: Config) -> list[str]:
     if not (before := read_code(directory)):
         return []
     now = own_code.read(functions, as_imported=True)
-    before, now = (own_code.until_run(without_secrets(texts, config)) for texts in (before, now))
-    return own_code.changed(functions, before, now)
+    before, now = own_code.until_run(without_secrets(before, config)), without_secrets(now, config)
+    calls = now.get(f"{own_code.MAIN}.py", "").count("auto_resume")  # the script may have new runs
+    versions = (own_code.until_run(now, later_runs) for later_runs in range(max(1, calls)))
+    return min((own_code.changed(functions, before, each) for each in versions), key=len)
 
 
 def without_secrets(texts: Mapping[str, str], config: Config) -> dict[str, str]:

@@ -11,6 +11,8 @@ import decentral
 from decentral.algorithms import PRESETS
 from decentral.analysis.results import groups
 from decentral.analysis.results.runs import read_all
+from decentral.analysis.sweeps.places import differences
+from decentral.analysis.sweeps.spec import read_sweep
 from decentral.config.storing import to_json
 from decentral.engines.checkpoints import checkpoint_writer
 from decentral.errors import RunError, UserError
@@ -118,6 +120,21 @@ def test_a_sweep_of_an_earlier_release_adds_runs_with_its_defaults(tmp_path):
     decentral.compare(sweep | {"compare": {"seeds": [0, 1]}}, out=tmp_path)
     (second,) = {*(tmp_path / "points").iterdir()} - {first}
     assert yaml.safe_load((second / "config.yaml").read_text())["algorithm"]["momentum"] == 0.9
+    assert differences(second, read_sweep(sweep | {"compare": {"seeds": [1]}}).points) == []
+
+
+def in_float64(workers, seed):
+    x = torch.randn(16, 2, dtype=torch.float64)
+    return decentral.Task(nn.Linear(2, 2).double(), nn.MSELoss(), (x, x))
+
+
+def test_a_sweep_recognizes_the_runs_of_a_float64_model(tmp_path, runner):
+    sweep = RUN | {"task": {"name": f"{__name__}:in_float64", "batch_size": 2}}
+    sweep |= {"compare": {"seeds": [0]}}
+    decentral.compare(sweep, out=tmp_path)
+    (run,) = (tmp_path / "points").iterdir()
+    assert yaml.safe_load((run / "config.yaml").read_text())["dtype"] == "float64"
+    assert differences(run, read_sweep(sweep).points) == []
 
 
 def test_a_sweep_recognizes_its_runs_after_their_data_have_changed(tmp_path):

@@ -26,7 +26,6 @@ from decentral.analysis.sweeps.spec import (
     uses_topology,
     without_unused_topology,
 )
-from decentral.compat.sweeps import has_earlier_defaults
 from decentral.config.defaults import with_earlier_defaults, with_stored_defaults
 from decentral.config.keys import changed_keys
 from decentral.config.reading import dump, load, open_config
@@ -43,7 +42,6 @@ from decentral.records.run_directory import (
     load_stored,
     open_file,
     read_summary,
-    read_version,
     remove,
     write_atomically,
 )
@@ -272,13 +270,15 @@ def _planned_config(path: Path, points: Sequence[Point]) -> Config:
     planned = next((p.config for p in points if p.method == stored.name), stored)
     if (stored.on_not_finite, planned.on_not_finite) == ("continue", "warn"):
         stored = stored.model_copy(update={"on_not_finite": "warn"})
+    if "dtype" not in planned.model_fields_set:  # the run takes that of a float64 model
+        stored = stored.model_copy(update={"dtype": planned.dtype})
     added = options_of(with_defaults(planned, planned.workers)).keys() - options_of(planned).keys()
     if not added:
         return stored
     bare = load(stored, dict.fromkeys(added))
-    is_old = has_earlier_defaults(read_version(path))
-    completed = with_earlier_defaults(bare) if is_old else with_defaults(bare, bare.workers)
-    return bare if options_of(completed) == options_of(stored) else stored
+    # New runs of a sweep that an earlier release has begun have that release's defaults too.
+    completed = with_defaults(bare, bare.workers), with_earlier_defaults(bare)
+    return bare if options_of(stored) in map(options_of, completed) else stored
 
 
 def _has_content_identity(point: Point) -> bool:

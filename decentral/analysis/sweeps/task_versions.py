@@ -248,15 +248,30 @@ def _named_modules(config: Config, definitions: Sequence[str]) -> list[str]:
         functions = [config.task.name, *definitions, *modules]
         texts = own_code.read(functions)
         statements = [statement for _, statement in own_code.used(functions, texts)]
-        quoted = re.findall(r"'([\w.:]+)'", " ".join([repr(config.task.options), *statements]))
+        code = " ".join(statements)
+        quoted = re.findall(r"'([\w.:]+)'", f"{config.task.options!r} {code}")
         words = {*re.findall(r"\w+", " ".join([*functions, *quoted]))}
-        depth = 1 if words & {"import_module", "__import__"} else None
-        named = [module for module in unseen if words.issuperset(module.split(".")[:depth])]
+        if words & {"import_module", "__import__"}:
+            named = [module for module in unseen if module.partition(".")[0] in words]
+        else:  # `torch.utils.data` must not count as the user's utils.py or data.py
+            packages = _packages_in([*functions, repr(config.task.options)], code)
+            named = [module for module in unseen if module.partition(".")[0] in packages]
+            named = [module for module in named if words.issuperset(module.split("."))]
         unseen = [module for module in unseen if module not in named]
         new = [f"{m}:*" for m in named if own_code.read([f"{m}:*"]).keys() - texts.keys()]
         if not new:
             return modules
         modules += new
+
+
+def _packages_in(names: Sequence[str], code: str) -> set[str]:
+    """Return the first part of each dotted name in `names`, and in the imports of `code`.
+
+    `code` is the result of `ast.dump`. A string such as "models:Net" counts as an import.
+    """
+    imports = re.findall(r"\bImport\(names=\[.*?\]|module='[\w.]+'|value='\w+[.:][\w.:]*'", code)
+    quoted = re.findall(r"'(\w+)[\w.:]*'", " ".join([*imports, *names]))
+    return {*quoted, *(re.split(r"[.:]", name)[0] for name in names)}
 
 
 def _is_own_module(name: str) -> bool:

@@ -221,6 +221,25 @@ class TestLoadedTask:
         loss_after_editing(file)
         assert len(runner.jobs) == 2
 
+    def test_a_module_is_not_used_just_because_an_attribute_has_its_name(self, runner):
+        Path("model_job.py").write_text(JOB.replace("importlib.import_module", "str"))
+        Path("library").mkdir()
+        sys.path[:0] = str(Path.cwd()), str(Path("library").absolute())
+
+        def runs_after_editing(path, activation):
+            Path(path).write_text(NETWORK.format(activation))
+            importlib.invalidate_caches()
+            importlib.import_module("functional")  # as in torch.nn.functional
+            sweep(fixed, rates(0.1), **{"task.name": "model_job:task", "task.kind": "sibling"})
+            for name in "model_job", "model_library", "functional":
+                del sys.modules[name]
+            return len(runner.jobs)
+
+        Path("functional.py").touch()
+        assert runs_after_editing("library/model_library.py", "Tanh") == 1
+        assert runs_after_editing("functional.py", "Sigmoid") == 1
+        assert runs_after_editing("library/model_library.py", "Sigmoid") == 2
+
     @pytest.mark.parametrize("budget", [None, {"seconds": 0.05}])
     def test_the_batch_size_of_a_loader_is_not_that_of_the_default(self, runner, budget):
         for size, trained, jobs in (

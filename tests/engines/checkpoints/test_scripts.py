@@ -14,7 +14,7 @@ import yaml
 import decentral
 from decentral.records.failures import Failure
 from decentral.records.signals import STOPPING, handling
-from tests.helpers.runs import Diary, command, crash, rows_of, same_model, saved, summary_of
+from tests.helpers.runs import Diary, command, crash, python, rows_of, same_model, saved, summary_of
 
 pytestmark = pytest.mark.slow
 
@@ -145,6 +145,27 @@ def test_added_steps_follow_the_schedule_of_the_longer_run(
     decentral.resume(tmp_path, steps=20, watcher=Diary(stop_at=16))
     resumed = decentral.run(config(13), steps=20, out=tmp_path, auto_resume=True)
     assert [*resumed.metrics.lr[13:]] == pytest.approx([*decentral.run(config(20)).metrics.lr[13:]])
+
+
+SCRIPT = """
+import torch, decentral
+SIZE = 2
+x = torch.ones(8, SIZE)
+def task(workers, seed):
+    return decentral.Task(torch.nn.Linear(SIZE, SIZE), torch.nn.MSELoss(), (x, x))
+config = {"workers": 2, "steps": 2, "task": {"name": task, "batch_size": 2}}
+config |= {"algorithm": "parallel_sgd", "optimizer": {"name": "sgd", "lr": 0.1}}
+first = decentral.run(config, out="first", auto_resume=True)
+"""
+
+
+def test_a_script_may_get_a_second_run_after_a_finished_one(tmp_path):
+    (tmp_path / "train.py").write_text(SCRIPT)
+    python("train.py", cwd=tmp_path)
+    second = 'second = decentral.run(config, out="second", auto_resume=True, workers=3)\n'
+    (tmp_path / "train.py").write_text(SCRIPT + second)
+    python("train.py", cwd=tmp_path)
+    assert summary_of(tmp_path / "second")["status"] == "done"
 
 
 def test_added_steps_without_a_learning_rate_are_refused(small, tmp_path):
