@@ -2,7 +2,7 @@
 
 Four simulated sites train a small GPT on the source code of Python's standard library, for 20
 periods. They either wait for each round, or their links are so slow that a round stays open for a
-period: by today's rule, and by that of format 1, which has k = 0 (wrapper/bucket/fragment.py).
+period.
 
     python -m benchmarks.buckets.open_rounds --out benchmarks/results/buckets/open_rounds.json
 """
@@ -19,11 +19,8 @@ import decentral
 from benchmarks.common import machine
 
 SITES, ROUNDS, STEP_S = 4, 20, 1.0
-WAYS = {  # the options, and how many models travel one after the other in a round
-    "waiting": ({"delay": 0}, 6),
-    "open": ({}, 6),
-    "open, k = 0": ({"format": 1, "grace_s": 0}, 4),
-}
+WAYS = {"waiting": {"delay": 0}, "open": {}}
+MODELS = 6  # that travel one after the other in a round
 
 
 def main(
@@ -56,12 +53,12 @@ def main(
                 "parameters"
             ]
         )
-        for method, outer in ("diloco", {"momentum": 0.9}), ("local_sgd", {}):
+        for method in "diloco", "local_sgd":
             waiting: list[float] = []
-            for way, (over, models) in WAYS.items():
-                gbps = 8e-9 * size * models / (0.95 * period * STEP_S)
+            for way, over in WAYS.items():
+                gbps = 8e-9 * size * MODELS / (0.95 * period * STEP_S)
                 keys = config | {
-                    "algorithm": {"name": method, "period": period, **outer},
+                    "algorithm": {"name": method, "period": period},
                     "network": {"compute_ms": 1e3 * STEP_S, "bandwidth_gbps": gbps},
                     "over": {"quorum": SITES, **over},
                 }

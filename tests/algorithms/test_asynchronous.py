@@ -24,6 +24,7 @@ from decentral.network.matchings import Matchings, acceleration, rounds
 from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
+from decentral.training.model.flat_model import Layout
 from decentral.training.model.gradients import Reduction
 from decentral.training.optim.lr_schedules import lr_schedule
 from decentral.training.optim.optimizers import optimizer
@@ -554,6 +555,7 @@ def run_on_peer(rank, name):
 
         def __init__(self):
             self.parameters = problem.parameters[rank].clone()
+            self.layout = Layout({"x": self.parameters})
             self.buffers = torch.full((2,), float(rank), dtype=torch.float64)
             self.counters = {}
             self.reduction = Reduction()
@@ -621,6 +623,7 @@ def run_with_slow_exchanges(rank):
     class Fast:
         def __init__(self):
             self.parameters = self.buffers = self.value = torch.zeros(1)
+            self.layout = Layout({"x": self.parameters})
             self.counters = {}
             self.reduction = Reduction()
 

@@ -16,10 +16,11 @@ from decentral.algorithms import Algorithm
 from decentral.algorithms.rules.parallel import Parallel
 from decentral.algorithms.segments import adapt_to_consensus, next_segment
 from decentral.errors import UserError
+from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
 from decentral.training.measurements import squared_distance
-from decentral.training.model.flat_model import copy_tensors
+from decentral.training.model.flat_model import copy_tensors, local
 from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
@@ -164,6 +165,10 @@ class Peers(Strategy):
             self._find_pruned()
         if is_replaced and not self.algorithm.rule.plain_average:
             replaced.found.zero_()
+            # Averages leave out a worker that is not finite, and `clip_changes` limits its jump.
+            weights = map(local, self.model.named.values())
+            if self.algorithm.clip_changes or not all(map(all_finite, weights)):
+                return
             raise UserError(
                 f"weights were replaced before step {self.steps + 1}, but the state of"
                 f" {self.algorithm.name} belongs to the old ones; call optimizer.restart() on all"
