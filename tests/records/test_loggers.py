@@ -762,7 +762,8 @@ class Scrapes(Diary):
             return
         self.record = record
         (line,) = [line for line in self.said if line.startswith("ray: ")]
-        url = line.split()[-1]
+        token = (Path.home() / ".ray/auth_token").read_text().strip()  # as in docs/run_directory.md
+        url = urllib.request.Request(line.split()[-1], headers={"Authorization": f"Bearer {token}"})
         deadline = time.monotonic() + 60
         sent = 0.0
         while self.found.get("ray_decentral_step") != {None: step} or sent != record["bytes_sent"]:
