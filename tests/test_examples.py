@@ -226,7 +226,8 @@ def test_a_resnet_learns_the_colours_of_a_folder_of_images(tmp_path):
         (folder / "notes.txt").touch()
         for i in range(32):
             image.new("RGB", (9 + i, 20), folder.name).save(folder / f"{i}.png")
-    small = "--machines=2", "--epochs=12", "--batch-size=16", "--size=16", "--width=2"
+    # In fewer epochs, BatchNorm's running statistics may lag behind the weights.
+    small = "--machines=2", "--epochs=24", "--batch-size=16", "--size=16", "--width=2"
     assert "accuracy 1.000" in python(ROOT / "examples/resnet.py", ".", *small, cwd=tmp_path)
     assert (tmp_path / "runs/resnet/model.pt").exists()
 
