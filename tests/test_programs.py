@@ -168,6 +168,7 @@ SWEEPS = {"sample": ["vocabulary_from_set", "model_built_at_import", "plain_opti
 
 @pytest.mark.parametrize("names", SWEEPS.values(), ids=SWEEPS)
 @pytest.mark.nightly_except("sample")
+@pytest.mark.timeout(900)
 def test_a_sweep_trains_the_programs(names, tmp_path):
     methods = {name: {"task": config_of(name)["task"]} for name in names}
     for method in methods.values():
