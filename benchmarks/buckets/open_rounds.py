@@ -20,7 +20,7 @@ from benchmarks.common import machine
 
 SITES, ROUNDS, STEP_S = 4, 20, 1.0
 WAYS = {"waiting": {"delay": 0}, "open": {}}
-MODELS = 6  # that travel one after the other in a round
+MODELS = 6  # the number of sequential model transfers in a round
 
 
 def main(

@@ -298,7 +298,8 @@ def test_a_run_joins_a_cluster_with_the_users_token_only(no_token, quick, monkey
         joining = f"running 2 workers with Ray, on the CPUs of the cluster at {address}\n"
         joining += f"starting the workers on Ray\njoining the Ray cluster at {address}\n"
         assert done.stdout == joining
-        assert f"error: ray.address: cannot join a Ray cluster at '{address}'" in done.stderr
+        error = f"error: ray.address: cannot join a Ray cluster at '{address}'"
+        assert any(line.startswith(error) for line in done.stderr.splitlines())
         assert "Set the cluster's token as RAY_AUTH_TOKEN" in done.stderr
         assert "Traceback" not in done.stderr
         assert tokenless.returncode == 2, tokenless.stderr
