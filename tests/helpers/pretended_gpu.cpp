@@ -13,6 +13,7 @@
 #include <ATen/ops/view_native.h>
 #include <c10/core/impl/DeviceGuardImplInterface.h>
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
+#include <torch/csrc/distributed/c10d/reducer_timer.hpp>
 #include <torch/library.h>
 
 #include <dlfcn.h>
@@ -260,6 +261,12 @@ struct Guard final : c10::impl::NoOpDeviceGuardImpl<c10::DeviceType::CUDA> {
   bool queryEvent(void*) const override { return true; }
 };
 
+// DDP times its first steps. Torch's timer for GPUs would ask the driver for a stream.
+struct Timer final : c10d::Timer {
+  explicit Timer(c10::Device) {}
+  std::optional<int64_t> measureDifference(Event, Event) override { return std::nullopt; }
+};
+
 }  // namespace
 
 // A build of torch for CUDA loads after this file. It must not replace anything with the real thing.
@@ -267,6 +274,10 @@ struct Guard final : c10::impl::NoOpDeviceGuardImpl<c10::DeviceType::CUDA> {
 namespace at {
 C10_REGISTER_TYPED_CLASS_WITH_PRIORITY(
     CUDAHooksRegistry, "CUDAHooks", c10::REGISTRY_PREFERRED, CUDAHooks)
+}
+
+namespace c10d {
+C10_REGISTER_TYPED_CLASS_WITH_PRIORITY(TimerRegistry, c10::kCUDA, c10::REGISTRY_PREFERRED, ::Timer)
 }
 
 torch::Library& torch::Library::_impl(const char* name, CppFunction&& f, _RegisterOrVerify how) & {

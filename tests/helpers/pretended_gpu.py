@@ -214,7 +214,6 @@ def pretend() -> None:
     distributed_c10d._NCCL_AVAILABLE = True
     dist.ProcessGroupNCCL = distributed_c10d.ProcessGroupNCCL = Nccl  # pyright: ignore
     distributed_c10d.ProcessGroupNCCL2 = Nccl  # pyright: ignore
-    dist.Logger.set_runtime_stats_and_log = lambda self: None  # DDP has no timer for this GPU
     group = dist.ProcessGroup
     for name in ("allreduce", "broadcast", "send", "recv"):
         setattr(group, name, _as_nccl(name, getattr(group, name)))
