@@ -219,10 +219,10 @@ def test_machines_need_equal_numbers_of_ranks_that_follow_each_other():
             machines_of([*names])
 
 
-def test_the_files_that_a_script_touches_are_named(tmp_path, monkeypatch):
+def test_the_files_that_a_script_touches_are_named_and_none_is_lost(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("old").mkdir()
-    for name in "best.pt", "last.pt", "log.txt", "data.txt", "gone.txt", "old/model":
+    for name in "best.pt", "last.pt", "log.txt", "data.txt", "gone.txt", "notes.txt", "old/model":
         Path(name).write_text("from a real training")
     files = Files()
     with files.watching():
@@ -230,6 +230,8 @@ def test_the_files_that_a_script_touches_are_named(tmp_path, monkeypatch):
         with open("log.txt", "a") as log:
             log.write("step 1")
         torch.save(1, f="best.pt")
+        torch.save(2, f="best.pt")
+        Path("notes.txt").write_text("")
         torch.save(1, "last.tmp")
         os.replace("last.tmp", "last.pt")
         safetensors.torch.save_file({"x": torch.ones(1)}, "model.safetensors")
@@ -240,11 +242,26 @@ def test_the_files_that_a_script_touches_are_named(tmp_path, monkeypatch):
         os.mkdir("scratch")
         shutil.rmtree("scratch")
     Path("later.txt").write_text("")
-    assert left_behind(files.created, files.changed, files.removed, 7).splitlines()[-3:] == [
+    assert left_behind(files, 7).splitlines()[-4:] == [
         "  created: model.safetensors",
-        "  changed: best.pt, last.pt, log.txt",
+        "  changed: best.pt, last.pt, log.txt, notes.txt",
         "  removed: gone.txt, old",
+        f"  earlier versions: {files.backup.name}",
     ]
-    assert left_behind([], [], [], 7) == ""
-    many = [tmp_path / f"step-{n % 2}" / f"{n}" for n in range(9)]
-    assert "created: files in step-0, files in step-1" in left_behind(many, [], [], None)
+    copies = [path for path in files.backup.rglob("*") if path.is_file()]
+    assert {str(path.relative_to(files.backup)): path.read_text() for path in copies} == (
+        dict.fromkeys(
+            ["best.pt", "last.pt", "gone.txt", "notes.txt", "old/model"], "from a real training"
+        )
+    )
+
+
+def test_a_script_that_only_creates_files_needs_no_backup(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    files = Files()
+    assert left_behind(files, 7) == ""
+    with files.watching():
+        for n in [*range(9), *range(9)]:
+            os.makedirs(f"step-{n % 2}", exist_ok=True)
+            Path(f"step-{n % 2}/{n}").write_text("new")
+    assert left_behind(files, None).endswith("created: files in step-0, files in step-1")

@@ -1,14 +1,15 @@
-"""Tracks the files that a profiled script writes or removes, in order to warn the user about them.
+"""Tracks the files that a profiled script writes or removes, and copies those that it would lose.
 
 An audit hook sees the files that Python opens. torch.save and safetensors open files in compiled
 code, so they are patched too. Other compiled code and other processes are not seen.
 """
 
 import os
+import shutil
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import wraps
 from pathlib import Path
 from typing import Any
@@ -21,7 +22,12 @@ CACHE_FOLDERS = {"__pycache__", ".cache", ".triton"}
 
 
 class Files:
-    """The absolute paths of the files that the script has created, changed or removed so far."""
+    """The absolute paths of the files that the script has created, changed or removed so far.
+
+    Attributes:
+        backup: The folder with the earlier versions of replaced and removed files, if there are
+            any. Each process has its own, because it cannot know what the others have written.
+    """
 
     def __init__(self) -> None:
         self._written: dict[Path, bool] = {}  # path -> whether it existed before
@@ -29,6 +35,8 @@ class Files:
         self._new_folders: set[Path] = set()
         self._is_watching = False
         self._folder = Path.cwd()
+        self._copied: set[Path] = set()
+        self.backup: Path | None = None
 
     @property
     def created(self) -> list[Path]:
@@ -77,7 +85,7 @@ class Files:
         if not self._is_watching:
             return
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            self._record_write(arguments[0])
+            self._record_write(arguments[0], replaces=bool(arguments[2] & os.O_TRUNC))
         elif event == "os.mkdir":
             path = _absolute(arguments[0])
             if path is not None and not path.exists():
@@ -87,13 +95,33 @@ class Files:
         elif event == "shutil.rmtree" or (event == "os.remove" and arguments[1] == -1):
             path = _absolute(arguments[0])
             if path is not None and path.exists() and not self._is_new(path):
+                self._back_up(path)
                 self._removed.add(path)
 
-    def _record_write(self, file: Any) -> None:
-        """Record that `file` is about to be written."""
+    def _record_write(self, file: Any, replaces: bool = True) -> None:
+        """Record that `file` is about to be written. If it `replaces` its content, copy it."""
         path = _absolute(file)
-        if path is not None and path not in self._written:
-            self._written[path] = path.exists() or path in self._removed
+        if path is not None:
+            self._written.setdefault(path, path.exists() or path in self._removed)
+            if replaces and not self._is_new(path):
+                self._back_up(path)
+
+    def _back_up(self, path: Path) -> None:
+        """Copy the user's file or folder into `backup`, unless an earlier version is there."""
+        if path in self._copied or not self._is_output(path):
+            return
+        self._copied.add(path)
+        with suppress(FileNotFoundError):  # another process has removed it, and has a copy
+            if path.is_dir(follow_symlinks=False):
+                for child in path.iterdir():
+                    self._back_up(child)
+            elif path.is_file() and path.stat().st_size:  # lock files are empty
+                if self.backup is None:
+                    self.backup = Path(tempfile.mkdtemp(prefix="before-profile-", dir=self._folder))
+                root = self._folder if path.is_relative_to(self._folder) else path.anchor
+                copy = self.backup / path.relative_to(root)
+                copy.parent.mkdir(parents=True, exist_ok=True)
+                shutil.copy2(path, copy)
 
     def _is_new(self, path: Path) -> bool:
         """Return whether the script has created `path` or one of its parent folders."""
@@ -105,7 +133,9 @@ class Files:
         return sorted(p for p in paths if self._is_output(p) and (p.is_file() or p.is_dir()))
 
     def _is_output(self, path: Path) -> bool:
-        """Return whether `path` is neither in a cache nor a system file."""
+        """Return whether `path` is neither in a cache or the backup, nor a system file."""
+        if self.backup is not None and path.is_relative_to(self.backup):
+            return False
         if path.is_relative_to(self._folder):
             return CACHE_FOLDERS.isdisjoint(path.relative_to(self._folder).parts)
         is_compiler_cache = str(path).startswith(

@@ -66,7 +66,7 @@ def profile(
         _print_traceback(error)
         failure = f"the {type(error).__name__} above"
     finally:
-        if note := left_behind(files.created, files.changed, files.removed, timing.unsynced_from):
+        if note := left_behind(files, timing.unsynced_from):
             notify(note)
     if timing.measured is not None:
         return timing.measured

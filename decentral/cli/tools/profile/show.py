@@ -11,6 +11,7 @@ from decentral.cli.tools.plan.candidates import Candidate
 from decentral.cli.tools.plan.language_models import model_copies
 from decentral.cli.tools.plan.quality import cost_in_words, evidence_in_words
 from decentral.cli.tools.plan.worth import one_machine_is_as_good
+from decentral.cli.tools.profile.files import Files
 from decentral.cli.tools.profile.loops import changes, name_of_wrapped
 from decentral.cli.tools.profile.measurements import Loop, Measurements
 from decentral.cli.tools.profile.verdict import MIN_WAITING_SHARE, Option, Verdict
@@ -60,20 +61,17 @@ def as_json(measured: Measurements, verdict: Verdict) -> dict[str, Any]:
     }
 
 
-def left_behind(
-    created: Sequence[Path],
-    changed: Sequence[Path],
-    removed: Sequence[Path],
-    unsynced_from: int | None,
-) -> str:
+def left_behind(files: Files, unsynced_from: int | None) -> str:
     """Return a warning about the files that the script has touched; empty if there are none.
 
     `unsynced_from` is the step after which the workers stopped averaging, or None.
     """
-    kinds = {"created": created, "changed": changed, "removed": removed}
+    kinds = {"created": files.created, "changed": files.changed, "removed": files.removed}
     lists = [f"  {kind}: {_listed(paths)}" for kind, paths in kinds.items() if paths]
     if not lists:
         return ""
+    if files.backup is not None:
+        lists.append(f"  earlier versions: {_short(files.backup)}")
     text = "The script has touched the files below. Do not use a checkpoint or a result in them"
     if unsynced_from is not None:
         text += f": after step {unsynced_from}, the workers did not average"
