@@ -190,6 +190,24 @@ def test_a_method_with_a_state_needs_a_restart_after_weights_are_replaced():
     run_on_ranks(3, refused)
 
 
+def voting(rank):
+    options = WITH_STATE[2] | {"clip_changes": 3}
+    model, optimizer = wrapped(options)
+    train(model, optimizer, 2)
+    WAYS[2](model, network(1))
+    with pytest.raises(decentral.UserError, match="restart"):
+        train(model, optimizer, 2)
+    optimizer.restart()
+    assert train(model, optimizer, 9).dist(weights(network(1))) < 0.01
+    if rank == 0:
+        WAYS[2](model, network(2))
+    assert train(model, optimizer, 9).dist(weights(network(1))) < 0.02
+
+
+def test_clip_changes_takes_replaced_weights_for_an_outlier_only_on_a_minority():
+    run_on_ranks(3, voting)
+
+
 def constrained(rank):
     for options, edit in product(WITH_STATE, ("clamp", "sam", "decay")):
         dtype = torch.bfloat16 if edit == "sam" else torch.float32

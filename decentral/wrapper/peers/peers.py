@@ -143,6 +143,11 @@ class Peers(Strategy):
         """Whether the method has a state or a message that belongs to the current weights."""
         return bool(self.replica.state or self.algorithm.bits or self.algorithm.overlap)
 
+    @property
+    def _clips_sent_changes(self) -> bool:
+        """Whether the rule sends pseudo-gradients, and clips those that are outliers."""
+        return self.algorithm.rule.sends_changes and self.algorithm.clip_changes is not None
+
     def _notice_replaced_weights(self) -> None:
         """Mark this worker if the script has replaced its weights since the last step.
 
@@ -164,16 +169,11 @@ class Peers(Strategy):
         if not self._has_stepped:
             self._find_pruned()
         if is_replaced and not self.algorithm.rule.plain_average:
-            replaced.found.zero_()
-            # Averages leave out a worker that is not finite, and `clip_changes` limits its jump.
-            weights = map(local, self.model.named.values())
-            if self.algorithm.clip_changes or not all(map(all_finite, weights)):
-                return
-            raise UserError(
-                f"weights were replaced before step {self.steps + 1}, but the state of"
-                f" {self.algorithm.name} belongs to the old ones; call optimizer.restart() on all"
-                " workers after such a change"
-            )
+            if not all(map(all_finite, map(local, self.model.named.values()))):
+                replaced.found.zero_()  # averages leave out this worker
+            elif not self._clips_sent_changes:  # otherwise the workers vote in `run_step`
+                self._refuse_replacement()
+            return
         if is_replaced and self.algorithm.bits and not self._has_reported_replacement:
             self._has_reported_replacement = True
             say(
@@ -186,12 +186,23 @@ class Peers(Strategy):
         if self.algorithm.quantized_bits:
             self._pruned.find()
 
-    def _restart_outer_if_replaced(self) -> None:
-        """Keep the outer optimizer from taking any worker's replaced weights for an update."""
+    def _refuse_replacement(self) -> None:
+        """Raise UserError, because the method's state does not fit the replaced weights."""
+        self.method.replaced.found.zero_()
+        raise UserError(
+            f"weights were replaced before step {self.steps + 1}, but the state of"
+            f" {self.algorithm.name} belongs to the old ones; call optimizer.restart() on all"
+            " workers after such a change"
+        )
+
+    def _vote_on_replacement(self) -> None:
+        """Keep the method from taking replaced weights for an update. All workers must call it."""
         found = self.method.replaced.found
         # With clip_changes, a jump on a minority of the workers is an outlier, which gets clipped.
         if self.mean_of_all(found.float()) <= (0.5 if self.algorithm.clip_changes else 0):
             found.zero_()
+        elif not self.algorithm.rule.plain_average:
+            self._refuse_replacement()
         else:
             say("Weights were replaced, so the outer optimizer starts anew from their mean.")
             self.model.gather()
@@ -268,8 +279,9 @@ class Peers(Strategy):
         exchanges = self.exchanges(segment)
         if exchanges:
             self.skipped.announce_exchange(step)
-        if segment.global_average and self.algorithm.outer is not None:
-            self._restart_outer_if_replaced()
+        has_outer_step = segment.global_average and self.algorithm.outer is not None
+        if has_outer_step or (exchanges and self._clips_sent_changes):
+            self._vote_on_replacement()
         if skips:
             segment = replace(segment, pace=(0.0,))
         if self.gradients.is_due and not skips:
