@@ -15,6 +15,7 @@ import re
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -27,6 +28,7 @@ INNER = re.compile(r"([\w.]+:\w+)\.<locals>.*")
 MAIN = "__main__"
 DOCUMENTED = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 INSTALLED = ("site-packages", "dist-packages", Path(os.__file__).parent.name)
+MAX_PARSED_FILES = 1024  # a sweep reads the files of a package again for each module that it names
 
 # For each module: the spec of its import, and its source at that time. Later edits of the file do
 # not affect this process until it imports the module again.
@@ -85,13 +87,18 @@ def read(functions: Sequence[str], *, as_imported: bool = False) -> dict[str, st
                 continue
             texts[path] = _text_of_import(module, text) if as_imported else text
             pending.append(module.rpartition(".")[0])
-            try:
-                tree = ast.parse(texts[path])
-            except SyntaxError, ValueError:
-                continue
-            for node in ast.walk(tree):
-                pending += [name for name, _ in _imports(node, path)]
+            pending += _imported_modules(texts[path], path)
     return texts
+
+
+@lru_cache(maxsize=MAX_PARSED_FILES)
+def _imported_modules(text: str, path: str) -> tuple[str, ...]:
+    """Return the modules that the file `path` imports, or none if `text` is not valid Python."""
+    try:
+        tree = ast.parse(text)
+    except SyntaxError, ValueError:
+        return ()
+    return tuple(name for node in ast.walk(tree) for name, _ in _imports(node, path))
 
 
 def changed(
@@ -183,6 +190,7 @@ def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, 
     return sorted(dependencies)
 
 
+@lru_cache(maxsize=MAX_PARSED_FILES)
 def _statements(text: str) -> dict[str, list[ast.stmt]]:
     """Group a file's top-level statements, without docstrings, by the names that they define.
 
