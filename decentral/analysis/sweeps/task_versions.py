@@ -30,9 +30,10 @@ from decentral.records.run_directory import (
     without_secrets,
     write_atomically,
 )
-from decentral.tasks import Task
-from decentral.tasks.checks.fingerprint import differences, differing
+from decentral.tasks import Stream, Task
+from decentral.tasks.checks.fingerprint import differences, differing, stream_fingerprint
 from decentral.tasks.task import loaders_of
+from decentral.training.model import trials
 from decentral.utils.generators import forked_generators
 from decentral.utils.messages import muted
 
@@ -209,6 +210,9 @@ def _version_of(config: Config) -> Version:
         experiment = build(config, check=False)
         task = experiment.task
         fingerprint = {} if task.check_data is False else fingerprint_of(experiment)
+        if fingerprint and isinstance(task.train, Stream):
+            with trials.optional(task, experiment.unread_data):
+                fingerprint |= stream_fingerprint(task.train)
     copied = own_code.read(own_code.functions(config))
     definitions = [name for name in _own_definitions(task) if own_code.read([name]).keys() - copied]
     definitions += _named_modules(config, definitions)

@@ -5,6 +5,7 @@ rounding of another processor. Checkpoints store fingerprints, so an entry that 
 way needs a new name. Entries that only one side has, or that are None, are not compared.
 """
 
+import copy
 import math
 import time
 import zlib
@@ -93,6 +94,17 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
     return entries
 
 
+def stream_fingerprint(stream: Stream) -> Fingerprint:
+    """Summarize the first samples of a stream's first worker, if this process can read them.
+
+    Workers do not compare these, because each may find its own part under the same path.
+    """
+    stream = copy.copy(stream)
+    stream.begin(0)
+    parts = _read_samples(stream, np.arange(SAMPLES).reshape(-1, 1))
+    return {f"element {index} of the stream's samples": part for index, part in enumerate(parts, 1)}
+
+
 def differences(expected: Mapping[str, Any], found: Mapping[str, Any]) -> str | None:
     """Describe in which entries two fingerprints differ, or return None if they agree."""
     names = [
@@ -122,8 +134,9 @@ def _data_entries(data: Data, name: str, size: int) -> Iterator[tuple[str, Any]]
         if classes is not None:
             yield f"the classes of {name}", _summary(classes, MAX_DATA_VALUES)
         name += IN_BATCHES if size > 1 else ""
+        indices = _random_batches(data, SAMPLES, size)
         # An element that changes when it is read again has a random generator of its own.
-        pairs = zip(_read_samples(data, size), _read_samples(data, size), strict=False)
+        pairs = zip(_read_samples(data, indices), _read_samples(data, indices), strict=False)
         parts = [first if first == second else None for first, second in pairs]
         if not parts:
             yield f"some samples of {name} cannot be read", None
@@ -144,9 +157,7 @@ def gaps(fingerprint: Mapping[str, Any]) -> list[str]:
 def _read_tags(data: Data, size: int) -> str:
     """Return the concatenated hashes of the targets of as many samples as time allows."""
     hashes, deadline = [], time.monotonic() + MAX_TAGGED_S
-    indices = np.random.RandomState(0).randint(
-        length(data), size=(-(-MAX_TAGGED_SAMPLES // size), size)
-    )
+    indices = _random_batches(data, MAX_TAGGED_SAMPLES, size)
     with forked_generators(), suppress(Exception):  # as in `_read_samples`
         seed_generators(0)
         for index in indices:
@@ -156,9 +167,13 @@ def _read_tags(data: Data, size: int) -> str:
     return "".join(hashes)
 
 
-def _read_samples(data: Data, size: int) -> list[Any]:
-    """Summarize each element of some samples. Return nothing if this process cannot read them."""
-    indices = np.random.RandomState(0).randint(length(data), size=(-(-SAMPLES // size), size))
+def _random_batches(data: Data, samples: int, size: int) -> np.ndarray:
+    """Return the same random indices of at least `samples` samples each time, [batches, size]."""
+    return np.random.RandomState(0).randint(length(data), size=(-(-samples // size), size))
+
+
+def _read_samples(data: Data, indices: np.ndarray) -> list[Any]:
+    """Summarize each element of the batches `indices`. Return nothing if they cannot be read."""
     with forked_generators():
         seed_generators(0)
         try:

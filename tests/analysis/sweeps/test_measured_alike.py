@@ -49,6 +49,16 @@ def from_file(workers, seed):
     return classes(torch.load("rows.pt"))
 
 
+def streamed(workers, seed):
+    def read(worker, epoch):
+        x, y = from_file(workers, seed).train.tensors
+        order = torch.randperm(len(x) // workers) * workers + worker
+        return zip(x[order], y[order], strict=True)
+
+    task = fixed(workers, seed)
+    return decentral.Task(task.model, task.loss, decentral.Stream(read), task.test)
+
+
 def unseeded(workers, seed):
     return classes(torch.randn(61, 3, generator=torch.Generator().manual_seed(next(CALLS))))
 
@@ -253,17 +263,18 @@ class TestLoadedTask:
             (run,) = sweep(with_loader, compare, **{"task.batch_size": size}).runs
             assert (run.config.task.batch_size, len(runner.jobs)) == (trained, jobs)
 
-    def test_runs_start_again_only_if_their_data_have_changed(self, runner):
+    @pytest.mark.parametrize("task", [from_file, streamed])
+    def test_runs_start_again_only_if_their_data_have_changed(self, runner, task):
         write_rows(0)
-        old = sweep(from_file, rates(0.1)).table.eval_loss[0]
-        sweep(from_file, rates(0.1))
+        old = sweep(task, rates(0.1)).table.eval_loss[0]
+        sweep(task, rates(0.1))
         assert len(runner.jobs) == 1
         write_rows(1)
-        assert sweep(from_file, rates(0.1, 0.3)).table.eval_loss[0] != old
+        assert sweep(task, rates(0.1, 0.3)).table.eval_loss[0] != old
         (kept,) = Path("sweep/.outdated").glob("*/summary.json")
         assert json.loads(kept.read_text())["final"]["eval_loss"] == old
         Path("rows.pt").unlink()
-        sweep(from_file, rates(0.1, 0.3))
+        sweep(task, rates(0.1, 0.3))
         assert len(runner.jobs) == 3
 
     def test_runs_start_again_if_a_module_that_the_task_loads_has_changed(self, runner, tmp_path):
