@@ -2,8 +2,7 @@
 
 python docs/figures.py        # writes docs/figures/ and docs/report.png; requires Chromium
 
-The README links to the picture of the report. figures/deep_images.png is not drawn again, because
-its sweep takes over an hour. It comes from `decentral figure runs/paper-deep-images --x time`.
+The README links to the picture of the report.
 """
 
 import os
