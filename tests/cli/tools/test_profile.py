@@ -4,6 +4,7 @@ import itertools
 import json
 import os
 import shutil
+import tempfile
 from dataclasses import replace
 from pathlib import Path
 
@@ -256,12 +257,27 @@ def test_the_files_that_a_script_touches_are_named_and_none_is_lost(tmp_path, mo
     )
 
 
+def test_a_checkpoint_that_is_rotated_away_has_a_backup(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    torch.save("real", "last.pt")
+    files = Files()
+    with files.watching():
+        for step in range(2):
+            os.replace("last.pt", "previous.pt")
+            torch.save(step, "last.pt")
+    assert torch.load(files.backup / "last.pt") == "real"
+
+
 def test_a_script_that_only_creates_files_needs_no_backup(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    Path("data.txt").write_text("only read")
     files = Files()
     assert left_behind(files, 7) == ""
     with files.watching():
         for n in [*range(9), *range(9)]:
             os.makedirs(f"step-{n % 2}", exist_ok=True)
             Path(f"step-{n % 2}/{n}").write_text("new")
+        with tempfile.NamedTemporaryFile(dir=".", delete=False) as file:
+            file.write(b"new")
+        os.replace(file.name, "step-0/0")
     assert left_behind(files, None).endswith("created: files in step-0, files in step-1")

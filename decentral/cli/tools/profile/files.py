@@ -85,18 +85,25 @@ class Files:
         if not self._is_watching:
             return
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
-            self._record_write(arguments[0], replaces=bool(arguments[2] & os.O_TRUNC))
+            path = _absolute(arguments[0])
+            if path is not None and not path.is_dir():  # `tempfile` passes a folder to `open`
+                self._record_write(path, replaces=bool(arguments[2] & os.O_TRUNC))
         elif event == "os.mkdir":
             path = _absolute(arguments[0])
             if path is not None and not path.exists():
                 self._new_folders.add(path)
         elif event == "os.rename":
+            self._record_removal(arguments[0])
             self._record_write(arguments[1])
         elif event == "shutil.rmtree" or (event == "os.remove" and arguments[1] == -1):
-            path = _absolute(arguments[0])
-            if path is not None and path.exists() and not self._is_new(path):
-                self._back_up(path)
-                self._removed.add(path)
+            self._record_removal(arguments[0])
+
+    def _record_removal(self, file: Any) -> None:
+        """Record that the file or folder `file` is about to be removed, and copy it."""
+        path = _absolute(file)
+        if path is not None and path.exists() and not self._is_new(path):
+            self._back_up(path)
+            self._removed.add(path)
 
     def _record_write(self, file: Any, replaces: bool = True) -> None:
         """Record that `file` is about to be written. If it `replaces` its content, copy it."""
@@ -117,7 +124,8 @@ class Files:
                     self._back_up(child)
             elif path.is_file() and path.stat().st_size:  # lock files are empty
                 if self.backup is None:
-                    self.backup = Path(tempfile.mkdtemp(prefix="before-profile-", dir=self._folder))
+                    parent = self._folder if os.access(self._folder, os.W_OK) else None
+                    self.backup = Path(tempfile.mkdtemp(prefix="before-profile-", dir=parent))
                 root = self._folder if path.is_relative_to(self._folder) else path.anchor
                 copy = self.backup / path.relative_to(root)
                 copy.parent.mkdir(parents=True, exist_ok=True)
