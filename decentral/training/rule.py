@@ -154,6 +154,10 @@ class Rule(_StateFields):
         """Return whether the rule itself skips all communication at `step`. False by default."""
         return False
 
+    def clips_at(self, step: int) -> bool:
+        """Return whether the rule itself calls `replica.clip_` at `step`."""
+        return self.sends_changes and not self.is_local(step)
+
 
 class StepRule(Rule):
     """The rule of a synchronous method. `step` is written once, for tensors [..., D]."""

@@ -197,6 +197,7 @@ def voting(rank):
     WAYS[2](model, network(1))
     with pytest.raises(decentral.UserError, match="restart"):
         train(model, optimizer, 2)
+    WAYS[2](model, network(1))
     optimizer.restart()
     assert train(model, optimizer, 9).dist(weights(network(1))) < 0.01
     if rank == 0:

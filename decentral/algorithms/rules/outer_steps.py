@@ -132,6 +132,9 @@ class OuterSteps(StepRule):
     def is_local(self, step: int) -> bool:
         return not any(self._fragment(step, lag) is not None for lag, _ in self._actions)
 
+    def clips_at(self, step: int) -> bool:
+        return self.sends_changes and self._fragment(step, 0) is not None
+
     def start(self, replica: Replica) -> None:
         """Create the outer optimizer's state, and the tensors for error feedback and delays."""
         in_host_memory = torch.device(replica.outer_device).type == "cpu" and not replica.x.is_cpu

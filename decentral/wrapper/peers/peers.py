@@ -280,7 +280,8 @@ class Peers(Strategy):
         if exchanges:
             self.skipped.announce_exchange(step)
         has_outer_step = segment.global_average and self.algorithm.outer is not None
-        if has_outer_step or (exchanges and self._clips_sent_changes):
+        # Clipping waits for all workers anyway, so the vote does not shorten a `delay`.
+        if has_outer_step or (self._clips_sent_changes and rule.clips_at(step)):
             self._vote_on_replacement()
         if skips:
             segment = replace(segment, pace=(0.0,))
