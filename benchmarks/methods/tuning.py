@@ -20,7 +20,8 @@ MIN_RATE = 1e-5
 @cache
 def losses(config: str) -> tuple[float, float]:
     """Return the validation and test loss of a config in JSON. Races share one machine's runs."""
-    last = decentral.run(json.loads(config)).metrics.fillna(math.inf).iloc[-1]
+    result = decentral.run(json.loads(config), on_not_finite="continue")  # a rate may be too high
+    last = result.metrics.fillna(math.inf).iloc[-1]
     return float(last.validation_loss), float(last.eval_loss)
 
 

@@ -141,7 +141,7 @@ def held_out_loss(
     """Train in this process, and return the held-out loss."""
     config = jobs.config(job, method, recipe, steps, folder=folder, step_s=0.0) | {"seed": seed}
     if not method.powersgd:
-        config |= {"record": RECORD, "network": {"compute_ms": 1}}
+        config |= {"record": RECORD, "network": {"compute_ms": 1}, "on_not_finite": "continue"}
         return decentral.run(config).summary["final"]["eval_loss"]
     # PowerSGD is linear in the gradients, so one process with the whole batch takes the same steps.
     ddp.save_batches(config)
