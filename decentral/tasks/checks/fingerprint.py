@@ -97,7 +97,7 @@ def data_fingerprint(task: Task, batch_size: int = 1) -> Fingerprint:
 def stream_fingerprint(stream: Stream) -> Fingerprint:
     """Summarize the first samples of a stream's first worker, if this process can read them.
 
-    Workers do not compare these, because each may find its own part under the same path.
+    Only sweeps compare these. On a cluster, the same path may hold other data on each machine.
     """
     stream = copy.copy(stream)
     stream.begin(0)
@@ -168,7 +168,7 @@ def _read_tags(data: Data, size: int) -> str:
 
 
 def _random_batches(data: Data, samples: int, size: int) -> np.ndarray:
-    """Return the same random indices of at least `samples` samples each time, [batches, size]."""
+    """Draw at least `samples` indices into `data` with a fixed seed, shaped [batches, size]."""
     return np.random.RandomState(0).randint(length(data), size=(-(-samples // size), size))
 
 

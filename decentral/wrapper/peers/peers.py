@@ -169,7 +169,7 @@ class Peers(Strategy):
         if not self._has_stepped:
             self._find_pruned()
         if is_replaced and not self.algorithm.rule.plain_average:
-            if not all(map(all_finite, map(local, self.model.named.values()))):
+            if not all(all_finite(local(p)) for p in self.model.named.values()):
                 replaced.found.zero_()  # averages leave out this worker
             elif not self._clips_sent_changes:  # otherwise the workers vote in `run_step`
                 self._refuse_replacement()
@@ -196,7 +196,10 @@ class Peers(Strategy):
         )
 
     def _vote_on_replacement(self) -> None:
-        """Keep the method from taking replaced weights for an update. All workers must call it."""
+        """Decide with all workers whether the script has replaced the weights.
+
+        If it has, restart the outer optimizer, or raise UserError if the rule has its own state.
+        """
         found = self.method.replaced.found
         # With clip_changes, a jump on a minority of the workers is an outlier, which gets clipped.
         if self.mean_of_all(found.float()) <= (0.5 if self.algorithm.clip_changes else 0):
@@ -280,7 +283,7 @@ class Peers(Strategy):
         if exchanges:
             self.skipped.announce_exchange(step)
         has_outer_step = segment.global_average and self.algorithm.outer is not None
-        # Clipping waits for all workers anyway, so the vote does not shorten a `delay`.
+        # The vote waits for all workers. Steps that clip do so already, even with a `delay`.
         if has_outer_step or (self._clips_sent_changes and rule.clips_at(step)):
             self._vote_on_replacement()
         if skips:

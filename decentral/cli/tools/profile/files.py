@@ -1,4 +1,4 @@
-"""Tracks the files that a profiled script writes or removes, and copies those that it would lose.
+"""Tracks the files that a profiled script writes or removes, and backs up their old contents.
 
 An audit hook sees the files that Python opens. torch.save and safetensors open files in compiled
 code, so they are patched too. Other compiled code and other processes are not seen.
@@ -106,7 +106,7 @@ class Files:
             self._removed.add(path)
 
     def _record_write(self, file: Any, replaces: bool = True) -> None:
-        """Record that `file` is about to be written. If it `replaces` its content, copy it."""
+        """Record that `file` is about to be written. Back it up if the write `replaces` it."""
         path = _absolute(file)
         if path is not None:
             self._written.setdefault(path, path.exists() or path in self._removed)
@@ -141,7 +141,7 @@ class Files:
         return sorted(p for p in paths if self._is_output(p) and (p.is_file() or p.is_dir()))
 
     def _is_output(self, path: Path) -> bool:
-        """Return whether `path` is neither in a cache or the backup, nor a system file."""
+        """Return False for caches, system files and the backup, and True for any other `path`."""
         if self.backup is not None and path.is_relative_to(self.backup):
             return False
         if path.is_relative_to(self._folder):

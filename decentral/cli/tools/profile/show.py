@@ -72,7 +72,7 @@ def left_behind(files: Files, unsynced_from: int | None) -> str:
         return ""
     if files.backup is not None:
         lists.append(f"  earlier versions: {_short(files.backup)}")
-    text = "The script has touched the files below. Do not use a checkpoint or a result in them"
+    text = "The script has touched these files. Do not use the checkpoints or results that it wrote"
     if unsynced_from is not None:
         text += f": after step {unsynced_from}, the workers did not average"
     return "\n".join(["", _wrapped(f"{text}."), *lists])
