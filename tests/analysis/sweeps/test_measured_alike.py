@@ -53,7 +53,7 @@ def streamed(workers, seed):
     def read(worker, epoch):
         x, y = from_file(workers, seed).train.tensors
         order = torch.randperm(len(x) // workers) * workers + worker
-        return zip(x[order], y[order], strict=True)
+        yield from zip(x[order], y[order], strict=True)
 
     task = fixed(workers, seed)
     return decentral.Task(task.model, task.loss, decentral.Stream(read), task.test)
@@ -276,6 +276,9 @@ class TestLoadedTask:
         Path("rows.pt").unlink()
         sweep(task, rates(0.1, 0.3))
         assert len(runner.jobs) == 3
+        write_rows(2)
+        sweep(task, rates(0.1, 0.3))
+        assert len(runner.jobs) == 5, "the sweep still knows the data that it could not read"
 
     def test_runs_start_again_if_a_module_that_the_task_loads_has_changed(self, runner, tmp_path):
         sys.path.insert(0, str(tmp_path))
