@@ -159,7 +159,7 @@ class Snapshot:
             self._mappings.append(Content(name, obj, copied := dict(obj)))
             for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
                 self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
-        elif isinstance(obj, (Tensor, np.ndarray, *RANDOM_STATES)):
+        elif _is_readable(obj) or isinstance(obj, (np.ndarray, *RANDOM_STATES)):
             self._contents.append(Content(name, obj, _content(obj, id(obj) in self._copied)))
         elif isinstance(obj, list | deque | set | tuple):
             if not isinstance(obj, tuple):
@@ -223,10 +223,15 @@ def mark_of(tensor: Tensor) -> object:
     return version, tensor.tolist() if tensor.is_cpu and tensor.numel() <= TINY_SIZE else None
 
 
+def _is_readable(value: object) -> bool:
+    """Return whether `value` is a tensor, other than one that a stacked pass has left behind."""
+    return isinstance(value, Tensor) and torch.func.debug_unwrap(value, recurse=False) is value
+
+
 def _mark(value: Any) -> Hashable:
     if isinstance(value, PLAIN):
         return value
-    if isinstance(value, Tensor):
+    if _is_readable(value):
         return id(value), str(mark_of(value))
     if isinstance(value, np.ndarray):
         return id(value), value.flat[:TINY_SIZE].tobytes()

@@ -25,6 +25,7 @@ from decentral.engines.simulator.fast.recorded_pass import (
     global_hooks,
     runs_only_library_code,
 )
+from decentral.engines.simulator.fast.recurrent_layers import min_workers
 from decentral.engines.simulator.kept_activations import KeptActivations
 from decentral.engines.simulator.pass_sizes import (
     MAX_REPLAYED_BYTES,
@@ -202,9 +203,12 @@ class StackedGradient:
         Convolutions on a CPU gain only through `ParallelPasses`, which supports neither collated
         batches nor kept activations.
         """
-        if self._is_collated or self._model.kept_activations:
-            return chunk > 1 and not (self._convolves and self._model.device == "cpu")
-        return chunk > 1 or not self._model.recurrent
+        model = self._model
+        if model.recurrent and chunk < min_workers(model.module):
+            return False
+        if self._is_collated or model.kept_activations:
+            return chunk > 1 and not (self._convolves and model.device == "cpu")
+        return True
 
     @contextmanager
     def segment(self) -> Iterator[None]:
@@ -354,7 +358,8 @@ class StackedGradient:
         parallel = self._max_parallel_passes(threads)
         if parallel == 1 or parallel < self._max_threads_per_pass(threads):
             return threads
-        self._parallel = ParallelPasses(self._model, parallel)
+        code = code_of(self._task, self._model.module)
+        self._parallel = ParallelPasses(self._model, parallel, code)
         # The rest of a step is short, and threads slow it down if another program needs a core.
         return 1
 

@@ -392,6 +392,68 @@ def test_convolutions_with_dropout_run_in_threads_and_equal_a_plain_loop(chunk, 
     assert_plain(result, convolutional(), of_pair, PAIRS)
 
 
+KEPT = []
+
+
+def keep(layer, inputs, output):
+    KEPT.append(output)
+
+
+def with_kept(model, batch):
+    return of_pair(model, batch) + KEPT.pop().abs().mean()
+
+
+def with_global_list(model):
+    model[1].register_forward_hook(keep)
+    return model, with_kept
+
+
+FOUND = {}
+
+
+def store(layer, inputs, output):
+    FOUND["hidden"] = output
+
+
+def with_found(model, batch):
+    return of_pair(model, batch) + FOUND["hidden"].abs().mean()
+
+
+def with_global_dict(model):
+    model[1].register_forward_hook(store)
+    return model, with_found
+
+
+def test_a_hook_may_keep_an_activation_in_a_global_dict(widths):
+    for callbacks in [], [lambda progress: None]:  # the second run finds what the first has left
+        result = run(decentral.Task(*with_global_dict(network()), (X, Y)), callbacks=callbacks)
+        assert_plain(result, *with_global_dict(network()), PAIRS)
+        run(decentral.Task(*with_global_dict(network()), (X, Y)), steps=1)
+    assert widths.count(WORKERS) >= 2 * STEPS
+
+
+@pytest.mark.parametrize("with_hook", [with_global_dict, with_global_list])
+def test_passes_that_share_a_global_container_do_not_run_in_threads(with_hook, monkeypatch):
+    monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
+    threads, call = set(), StackedPass.__call__
+
+    def noting(*arguments):
+        threads.add(threading.current_thread())
+        return call(*arguments)
+
+    monkeypatch.setattr(StackedPass, "__call__", noting)
+    result = run(decentral.Task(*with_hook(convolutional()), (X, Y)), sim={"threads": 2})
+    assert threads == {threading.current_thread()}
+    assert_plain(result, *with_hook(convolutional()), PAIRS)
+
+
+@pytest.mark.parametrize(("workers", "is_stacked"), [(4, False), (8, True)])
+def test_few_workers_keep_the_fused_lstm_of_torch(workers, is_stacked, widths):
+    task = decentral.Task(Sequences(nn.LSTM).float(), cross_entropy, (X.float(), Y))
+    run(task, workers=workers)
+    assert widths.count(workers) == STEPS * is_stacked
+
+
 def test_a_recurrent_model_has_the_draws_of_a_plain_loop_if_a_hook_switches_dropout_on(widths):
     def make():
         return nn.Sequential(Sequences(nn.GRU), nn.Dropout(0.0))

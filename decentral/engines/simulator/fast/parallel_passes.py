@@ -7,13 +7,15 @@ with different numbers of cores.
 
 import logging
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 
 import torch
 from torch import Tensor
 
+from decentral.tasks.checks.outer_state import OuterState
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import drawn_since, generator_states
 
@@ -36,12 +38,13 @@ def using_threads(threads: int) -> Iterator[None]:
 class ParallelPasses:
     """Runs passes in a thread pool, with one copy of the model per thread.
 
-    Threads share the random number generators. If the first passes draw from these, rather than
-    with `OwnDraws`, all passes therefore run sequentially.
+    Threads share the random number generators, and the global and closure variables of the user's
+    `code`. All passes therefore run sequentially if the first ones change such a variable, or draw
+    random numbers other than with `OwnDraws`.
     """
 
-    def __init__(self, model: FlatModel, threads: int):
-        self._model, self._threads = model, threads
+    def __init__(self, model: FlatModel, threads: int, code: Iterable[object]):
+        self._model, self._threads, self._code = model, threads, code
         self._pool = ThreadPoolExecutor(threads, "passes", torch.set_num_threads, (1,))
         self._local = threading.local()  # holds each thread's copy of the model
         self._may_run_parallel: bool | None = None  # None before the first passes
@@ -60,11 +63,15 @@ class ParallelPasses:
 
     def _run_first(self, passes: Sequence[Pass]) -> list[Tensor]:
         """Run the first passes sequentially, and decide whether later ones may run in parallel."""
-        before = generator_states()
+        before, outer = generator_states(), OuterState(self._code)
+        marks = outer.marks()
         results = self._run_sequentially(passes)
-        self._may_run_parallel = drawn_since(before) is None
+        # A container that is empty now may have held the activations of a hook during a pass.
+        containers = [v for v in outer.variables.values() if isinstance(v, list | dict | deque)]
+        shares_variables = outer.marks() != marks or not all(containers)
+        self._may_run_parallel = drawn_since(before) is None and not shares_variables
         if not self._may_run_parallel:
-            log.info("the model draws random numbers, so its passes run in turn")
+            log.info("passes run in turn, because they share random numbers or variables")
         return results
 
     def _run_parallel(self, passes: Sequence[Pass]) -> list[Tensor]:

@@ -50,6 +50,15 @@ CELLS: dict[Callable[..., Any], Cell] = {
 MAX_HIDDEN = dict.fromkeys(CELLS, 128) | {torch.lstm: 64}
 
 
+def min_workers(model: nn.Module) -> int:
+    """Return the fewest workers in a pass for which stacking a recurrent `model` is faster.
+
+    An LSTM needs more, because torch has a fused kernel for it, except in float64.
+    """
+    lstms = [layer for layer in model.modules() if isinstance(layer, nn.LSTM)]
+    return 8 if any(p.dtype != torch.float64 for each in lstms for p in each.parameters()) else 2
+
+
 def is_stackable(func: Callable[..., Any], x: Tensor, initial: Any, *others: Any) -> bool:
     """Return whether `recurrent` supports this call of a function of `CELLS`, and is faster."""
     if not x.is_cpu or x.dim() != 3:  # a PackedSequence has two axes
