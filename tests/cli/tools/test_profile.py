@@ -250,7 +250,7 @@ def test_the_files_that_a_script_touches_are_named_and_none_is_lost(tmp_path, mo
         f"  earlier versions: {files.backup.name}",
     ]
     copies = [path for path in files.backup.rglob("*") if path.is_file()]
-    assert {str(path.relative_to(files.backup)): path.read_text() for path in copies} == (
+    assert {str(p.relative_to(files.backup).with_suffix("")): p.read_text() for p in copies} == (
         dict.fromkeys(
             ["best.pt", "last.pt", "gone.txt", "notes.txt", "old/model"], "from a real training"
         )
@@ -265,7 +265,35 @@ def test_a_checkpoint_that_is_rotated_away_has_a_backup(tmp_path, monkeypatch):
         for step in range(2):
             os.replace("last.pt", "previous.pt")
             torch.save(step, "last.pt")
-    assert torch.load(files.backup / "last.pt") == "real"
+    assert torch.load(files.backup / "last.pt.bak") == "real"
+
+
+def test_a_cleanup_of_the_script_does_not_remove_the_backup(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    Path("epoch9.ckpt").write_text("real")
+    files = Files()
+    with files.watching():
+        for epoch in range(2):
+            for path in [*Path().rglob("*.ckpt")]:
+                path.unlink()
+            Path(f"epoch{epoch}.ckpt").write_text("new")
+        (copy,) = Path().rglob("epoch9*")
+        with pytest.raises(PermissionError, match="give the script a new output folder"):
+            copy.unlink()
+    assert copy.read_text() == "real"
+
+
+def test_a_small_file_that_is_rewritten_in_place_has_a_backup(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(f"{Files.__module__}.MAX_EDITED_BYTES", 4)
+    Path("history").write_text("real")
+    Path("samples").write_text("too large")
+    files = Files()
+    with files.watching(), open("history", "r+") as history, open("samples", "r+"):
+        history.write("new!")
+    assert {path.name: path.read_text() for path in files.backup.iterdir()} == {
+        "history.bak": "real"
+    }
 
 
 def test_a_script_that_only_creates_files_needs_no_backup(tmp_path, monkeypatch):

@@ -19,6 +19,8 @@ import safetensors.torch
 import torch
 
 CACHE_FOLDERS = {"__pycache__", ".cache", ".triton"}
+# A larger file that is opened for editing gets no backup. It is probably a memory-mapped data set.
+MAX_EDITED_BYTES = 2**26
 
 
 class Files:
@@ -87,7 +89,7 @@ class Files:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = _absolute(arguments[0])
             if path is not None and not path.is_dir():  # `tempfile` passes a folder to `open`
-                self._record_write(path, replaces=bool(arguments[2] & os.O_TRUNC))
+                self._record_write(path, _may_overwrite(path, arguments[2]))
         elif event == "os.mkdir":
             path = _absolute(arguments[0])
             if path is not None and not path.exists():
@@ -101,6 +103,11 @@ class Files:
     def _record_removal(self, file: Any) -> None:
         """Record that the file or folder `file` is about to be removed, and copy it."""
         path = _absolute(file)
+        if path is not None and self._is_backup(path):
+            raise PermissionError(
+                f"the script must not remove {path}, where profile keeps an earlier version of your"
+                " files; give the script a new output folder, and let it clean up only that"
+            )
         if path is not None and path.exists() and not self._is_new(path):
             self._back_up(path)
             self._removed.add(path)
@@ -129,7 +136,10 @@ class Files:
                 root = self._folder if path.is_relative_to(self._folder) else path.anchor
                 copy = self.backup / path.relative_to(root)
                 copy.parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy2(path, copy)
+                shutil.copy2(path, f"{copy}.bak")  # the script may search for `*.pt`
+
+    def _is_backup(self, path: Path) -> bool:
+        return self.backup is not None and path.is_relative_to(self.backup)
 
     def _is_new(self, path: Path) -> bool:
         """Return whether the script has created `path` or one of its parent folders."""
@@ -142,7 +152,7 @@ class Files:
 
     def _is_output(self, path: Path) -> bool:
         """Return False for caches, system files and the backup, and True for any other `path`."""
-        if self.backup is not None and path.is_relative_to(self.backup):
+        if self._is_backup(path):
             return False
         if path.is_relative_to(self._folder):
             return CACHE_FOLDERS.isdisjoint(path.relative_to(self._folder).parts)
@@ -151,6 +161,13 @@ class Files:
         )
         is_system_file = path.parts[1] in ("dev", "proc", "sys")
         return CACHE_FOLDERS.isdisjoint(path.parts) and not is_compiler_cache and not is_system_file
+
+
+def _may_overwrite(path: Path, flags: int) -> bool:
+    """Return whether a file that is opened for writing with `flags` needs a backup."""
+    if flags & (os.O_TRUNC | os.O_APPEND):
+        return bool(flags & os.O_TRUNC)
+    return path.is_file() and path.stat().st_size <= MAX_EDITED_BYTES
 
 
 def _absolute(file: Any) -> Path | None:
