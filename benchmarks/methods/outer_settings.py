@@ -5,7 +5,6 @@
 
 sweep  tries a grid of settings on the two tasks of outer_tasks.py. The rule in
        decentral/algorithms/outer_advice.py was made from it.
-beta2  tries other values of Adam's beta2, with the rule's settings and 30 rounds.
 check  compares the rule with the paper's settings, on the model and the books of
        language_models.py, with other periods and three seeds.
 
@@ -40,16 +39,12 @@ GRID = {
     OuterSettings(0.7, 0.8): {"characters": 300, "lora": 300},
     OuterSettings(0.7, 0.7): {"characters": 300, "lora": 100},
     OuterSettings(0.7, 0.5): {"characters": 300, "lora": 300},
-    OuterSettings(1.0, 0.8): {"characters": 30, "lora": 0},
     OuterSettings(1.0, 0.7): {"characters": 100, "lora": 30},
     OuterSettings(1.0, 0.5): {"characters": 100, "lora": 30},
     OuterSettings(1.0, 0.0): {"characters": 100, "lora": 30},
-    OuterSettings(1.4, 0.5): {"characters": 30, "lora": 0},
-    OuterSettings(1.4, 0.0): {"characters": 30, "lora": 0},
-    OuterSettings(0.4, 0.9): {"characters": 30, "lora": 0},
 }
 WORKERS = (2, 8)
-BETA2, OTHER_BETA2 = 0.99, (0.95, 0.999)
+BETAS = [0.9, 0.99]
 FIRST_RATE = 0.008  # the search for a learning rate doubles or halves it
 SWEEP = ((10, 50), (30, 30), (100, 20), (300, 10))  # rounds and period
 CHECK = ((20, 32), (75, 16))
@@ -58,7 +53,6 @@ BATCH = {"characters": 32, "lora": 16, "books": language_models.BATCH}  # of all
 
 class Part(StrEnum):
     sweep = "sweep"
-    beta2 = "beta2"
     check = "check"
 
 
@@ -70,7 +64,6 @@ class Run(NamedTuple):
     period: int
     workers: int
     outer: OuterSettings | None = None
-    beta2: float = BETA2
     seed: int = 0
     lr: float | None = None
 
@@ -81,7 +74,7 @@ class Run(NamedTuple):
             method = f"diloco {self.outer.lr:g} {self.outer.momentum:g}"
         return (
             f"{self.task}, {self.rounds} x {self.period} steps, {self.workers} workers, {method},"
-            f" lr {self.lr}, beta2 {self.beta2}, seed {self.seed}"
+            f" lr {self.lr}, seed {self.seed}"
         )
 
     @property
@@ -101,11 +94,8 @@ def planned(part: Part) -> Iterator[Run]:
                 yield run._replace(seed=seed)
         return
     for cell in cells(("characters", "lora"), SWEEP):
-        if part == "sweep":
-            tried = [outer for outer, most in GRID.items() if cell.rounds <= most[cell.task]]
-            yield from (cell._replace(outer=outer) for outer in (None, *tried))
-        elif cell.rounds == 30:
-            yield from (cell.with_rule._replace(beta2=beta2) for beta2 in OTHER_BETA2)
+        tried = [outer for outer, most in GRID.items() if cell.rounds <= most[cell.task]]
+        yield from (cell._replace(outer=outer) for outer in (None, *tried))
 
 
 def train(run: Run, text: str, books: str, most_steps: int) -> float:
@@ -137,7 +127,7 @@ def train(run: Run, text: str, books: str, most_steps: int) -> float:
         "seed": run.seed,
         "algorithm": algorithm,
         "task": task | {"batch_size": BATCH[run.task] // run.workers},
-        "optimizer": {"name": "adamw", "lr": run.lr, "betas": [0.9, run.beta2]},
+        "optimizer": {"name": "adamw", "lr": run.lr, "betas": BETAS},
         "lr_schedule": {"name": "cosine", "warmup": steps // 10, "T_max": steps - steps // 10},
         "network": {"compute_ms": 1},  # measures no time
         "record": {"every": steps},
@@ -171,7 +161,7 @@ class Results(machine.FinishedRuns):
     def gap(self, run: Run) -> float | None:
         """How much higher the loss is than that of parallel_sgd, in percent."""
         run = run._replace(lr=self.search(run)[0])
-        own, base = self.loss(run), self.loss(run._replace(outer=None, beta2=BETA2))
+        own, base = self.loss(run), self.loss(run._replace(outer=None))
         return None if own is None or base is None else 100 * (own / base - 1)
 
 
@@ -195,8 +185,6 @@ def table_of(results: Results, task: str) -> Table:
         for outer in GRID
     }
     rows["the rule"] = [cell.with_rule for cell in columns]
-    for beta2 in OTHER_BETA2:
-        rows[f"the rule, beta2 {beta2}"] = [run._replace(beta2=beta2) for run in rows["the rule"]]
     for name, runs in rows.items():
         texts = []
         for run in runs:

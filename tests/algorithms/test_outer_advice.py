@@ -19,7 +19,7 @@ def measured_gaps():
     losses = {run["run"]: run["loss"] for run in results["runs"]}
     gaps = defaultdict(lambda: defaultdict(list))
     for name, loss in losses.items():
-        if found := re.match(r"(\w+), (\d+) x .*, (\d) workers, (diloco .*?), .*beta2 0.99,", name):
+        if found := re.match(r"(\w+), (\d+) x .*, (\d) workers, (diloco .*?),", name):
             task, rounds, workers, method = found.groups()
             outer = tuple(map(float, method.split()[1:]))
             base = losses[name.replace(method, "parallel_sgd")]
@@ -31,16 +31,13 @@ def measured_gaps():
     }
 
 
-def test_the_rule_beats_the_papers_settings_and_is_mostly_within_a_point_of_the_best_measurement():
+def test_the_rule_beats_the_papers_settings_and_is_within_a_point_of_the_best_measurement():
     gaps = measured_gaps()
     assert len(gaps) == 20
-    misses = {}
     for (task, rounds, workers), row in gaps.items():
         own = row[outer_settings(rounds, workers)]
         assert own < row[0.7, 0.9], (task, rounds, workers)
-        if own >= min(row.values()) + 0.01:
-            misses[task, rounds, workers] = round(own - min(row.values()), 3)
-    assert misses == {("lora", 300, 8): 0.012}  # the benchmark's page explains this one
+        assert own < min(row.values()) + 0.01, (task, rounds, workers)
 
 
 @pytest.mark.parametrize(("workers", "nearest"), [(2, 2), (4, 2), (8, 8), (64, 8)])

@@ -66,7 +66,7 @@ DELAY_COSTS = "0.2%, with 500M parameters (arXiv 2501.18512)"
 
 # By workers: the lowest and the highest increase of the loss with the settings of `outer_settings`,
 # over all tasks and lengths of benchmarks/methods/outer_settings.py.
-MEASURED = {2: (0.0, 0.043), 8: (0.008, 0.126)}
+MEASURED = {2: (-0.001, 0.043), 8: (0.005, 0.126)}
 
 
 class Reported(NamedTuple):
