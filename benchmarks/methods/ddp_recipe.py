@@ -44,23 +44,19 @@ class Row(NamedTuple):
     has_rule: bool = False
     partition: dict[str, Any] | None = None
     period: int = 8
+    seeds: int = 3
 
 
 SHORT_MEMORY = TRANSFORMER.optimizer | {"betas": [0.6, 0.95]}
 ROWS = {
-    "transformer, 4 workers": Row(TRANSFORMER, workers=4, has_rule=True),
     "transformer": Row(TRANSFORMER, has_rule=True),
+    "transformer, 4 workers": Row(TRANSFORMER, workers=4, has_rule=True, seeds=1),
+    "transformer, beta2 = 0.95": Row(TRANSFORMER._replace(optimizer=SHORT_MEMORY), seeds=1),
+    "MiniLM": Row(FINE_TUNING, has_rule=True, seeds=1),
+    "MiniLM, non-iid": Row(FINE_TUNING, partition={"kind": "dirichlet", "alpha": 0.3}, seeds=1),
     "ResNet, AdamW": Row(RESNET, has_rule=True),
-    "MiniLM": Row(FINE_TUNING, has_rule=True),
-    "transformer, beta2 = 0.95": Row(TRANSFORMER._replace(optimizer=SHORT_MEMORY)),
-    "MiniLM, non-iid": Row(FINE_TUNING, partition={"kind": "dirichlet", "alpha": 0.3}),
-    "ResNet, AdamW, 4 times the steps": Row(RESNET._replace(steps=4 * RESNET.steps)),
+    "ResNet, AdamW, 4 times the steps": Row(RESNET._replace(steps=4 * RESNET.steps), seeds=1),
     "ResNet, SGD": Row(RESNET_SGD),
-    "transformer, period 32": Row(TRANSFORMER, period=32),
-    "transformer, beta2 = 0.95, period 32": Row(
-        TRANSFORMER._replace(optimizer=SHORT_MEMORY), period=32
-    ),
-    "transformer, 32 workers": Row(TRANSFORMER, workers=32),
     "digits, period 32": Row(DIGITS, period=32),
     "digits, 32 workers": Row(DIGITS, workers=32),
     "digits, 32 workers, period 32": Row(DIGITS, workers=32, period=32),
@@ -129,7 +125,7 @@ def main(
     cifar: Annotated[Path, typer.Option(help="CIFAR-10 as an .npz file.")],
     row: Annotated[list[str] | None, typer.Option(help="Can be repeated.")] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="Replaces the jobs' steps.")] = None,
-    seeds: Annotated[int, typer.Option(min=1)] = 3,
+    seeds: Annotated[int, typer.Option(min=1, help="At most so many for each row.")] = 3,
     model: Annotated[str, typer.Option(help="The model to fine-tune.")] = recipe_jobs.MINILM,
     out: Out = None,
 ) -> None:
@@ -153,7 +149,8 @@ def main(
         for seed, name, method in product(range(1, seeds + 1), row or ROWS, METHODS):
             key, chosen = {"row": name, "method": method, "seed": seed}, ROWS[name]
             is_done = any(key.items() <= run.items() for run in done.runs)
-            if not is_done and (chosen.has_rule or method != RULE):
+            is_wanted = seed <= chosen.seeds and (chosen.has_rule or method != RULE)
+            if is_wanted and not is_done:
                 folder = data_of(chosen.job.model)
                 chosen = with_rule(chosen) if method == RULE else chosen
                 loss = final_loss(chosen, METHODS[method], seed, steps or chosen.job.steps, folder)
