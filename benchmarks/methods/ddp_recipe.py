@@ -125,7 +125,7 @@ def main(
     cifar: Annotated[Path, typer.Option(help="CIFAR-10 as an .npz file.")],
     row: Annotated[list[str] | None, typer.Option(help="Can be repeated.")] = None,
     steps: Annotated[int | None, typer.Option(min=1, help="Replaces the jobs' steps.")] = None,
-    seeds: Annotated[int, typer.Option(min=1, help="At most so many for each row.")] = 3,
+    seeds: Annotated[int, typer.Option(min=1, help="The maximum for each row.")] = 3,
     model: Annotated[str, typer.Option(help="The model to fine-tune.")] = recipe_jobs.MINILM,
     out: Out = None,
 ) -> None:

@@ -224,7 +224,7 @@ def mark_of(tensor: Tensor) -> object:
 
 
 def _is_readable(value: object) -> bool:
-    """Return whether `value` is a tensor, other than one that a stacked pass has left behind."""
+    """Return whether `value` is a tensor that has not escaped from `torch.func.vmap`."""
     return isinstance(value, Tensor) and torch.func.debug_unwrap(value, recurse=False) is value
 
 

@@ -89,7 +89,7 @@ class Files:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = _absolute(arguments[0])
             if path is not None and not path.is_dir():  # `tempfile` passes a folder to `open`
-                self._record_write(path, _may_overwrite(path, arguments[2]))
+                self._record_write(path, _needs_backup(path, arguments[2]))
         elif event == "os.mkdir":
             path = _absolute(arguments[0])
             if path is not None and not path.exists():
@@ -163,7 +163,7 @@ class Files:
         return CACHE_FOLDERS.isdisjoint(path.parts) and not is_compiler_cache and not is_system_file
 
 
-def _may_overwrite(path: Path, flags: int) -> bool:
+def _needs_backup(path: Path, flags: int) -> bool:
     """Return whether a file that is opened for writing with `flags` needs a backup."""
     if flags & (os.O_TRUNC | os.O_APPEND):
         return bool(flags & os.O_TRUNC)

@@ -40,7 +40,8 @@ class ParallelPasses:
 
     Threads share the random number generators, and the global and closure variables of the user's
     `code`. All passes therefore run sequentially if the first ones change such a variable, or draw
-    random numbers other than with `OwnDraws`.
+    random numbers other than with `OwnDraws`. They also do if such a variable is an empty
+    container, which a hook may fill during each pass.
     """
 
     def __init__(self, model: FlatModel, threads: int, code: Iterable[object]):
@@ -66,7 +67,6 @@ class ParallelPasses:
         before, outer = generator_states(), OuterState(self._code)
         marks = outer.marks()
         results = self._run_sequentially(passes)
-        # A container that is empty now may have held the activations of a hook during a pass.
         containers = [v for v in outer.variables.values() if isinstance(v, list | dict | deque)]
         shares_variables = outer.marks() != marks or not all(containers)
         self._may_run_parallel = drawn_since(before) is None and not shares_variables
