@@ -4,7 +4,10 @@ import itertools
 import random
 import threading
 from collections import UserDict
+from contextlib import suppress
 from dataclasses import dataclass
+from types import SimpleNamespace
+from typing import ClassVar
 
 import pytest
 import torch
@@ -432,19 +435,97 @@ def test_a_hook_may_keep_an_activation_in_a_global_dict(widths):
     assert widths.count(WORKERS) >= 2 * STEPS
 
 
-@pytest.mark.parametrize("with_hook", [with_global_dict, with_global_list])
-def test_passes_that_share_a_global_container_do_not_run_in_threads(with_hook, monkeypatch):
+TOTAL = 0
+
+
+def with_global_sum(model):
+    def add(layer, inputs, output):
+        global TOTAL
+        TOTAL += output.abs().mean()
+
+    def loss(model, batch):
+        global TOTAL
+        value, TOTAL = of_pair(model, batch) + TOTAL, 0
+        return value
+
+    model[1].register_forward_hook(add)
+    return model, loss
+
+
+def with_closure_sum(model):
+    total = 0
+
+    def add(layer, inputs, output):
+        nonlocal total
+        total += output.abs().mean()
+
+    def loss(model, batch):
+        nonlocal total
+        value, total = of_pair(model, batch) + total, 0
+        return value
+
+    model[1].register_forward_hook(add)
+    return model, loss
+
+
+class Penalties:
+    kept: ClassVar = []
+
+
+def with_class_attribute(model):
+    model[1].register_forward_hook(lambda layer, inputs, output: Penalties.kept.append(output))
+    return model, lambda model, batch: of_pair(model, batch) + Penalties.kept.pop().abs().mean()
+
+
+MANAGER = SimpleNamespace(kept=[])
+
+
+def with_global_object(model):
+    model[1].register_forward_hook(lambda layer, inputs, output: MANAGER.kept.append(output))
+    return model, lambda model, batch: of_pair(model, batch) + MANAGER.kept.pop().abs().mean()
+
+
+@pytest.mark.parametrize(
+    "with_hook",
+    [
+        with_global_dict,
+        with_global_list,
+        with_global_sum,
+        with_closure_sum,
+        with_class_attribute,
+        with_global_object,
+    ],
+)
+def test_a_pass_in_a_thread_gets_its_own_activation_from_an_outer_variable(with_hook, monkeypatch):
     monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
-    threads, call = set(), StackedPass.__call__
+    meeting, flatten = threading.Barrier(2), nn.Flatten.forward
 
-    def noting(*arguments):
-        threads.add(threading.current_thread())
-        return call(*arguments)
+    def after_another_thread(self, x):
+        if threading.current_thread() is not threading.main_thread():
+            with suppress(threading.BrokenBarrierError):
+                meeting.wait(0.5)  # both threads have run their hooks, if they may overlap
+        return flatten(self, x)
 
-    monkeypatch.setattr(StackedPass, "__call__", noting)
+    monkeypatch.setattr(nn.Flatten, "forward", after_another_thread)
     result = run(decentral.Task(*with_hook(convolutional()), (X, Y)), sim={"threads": 2})
-    assert threads == {threading.current_thread()}
     assert_plain(result, *with_hook(convolutional()), PAIRS)
+
+
+def test_forward_passes_that_name_only_constants_and_code_overlap(monkeypatch):
+    monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
+    meeting, flatten, arrivals = threading.Barrier(2), nn.Flatten.forward, []
+
+    def with_another_thread(self, x):
+        if threading.current_thread() is not threading.main_thread():
+            arrivals.append(meeting.wait(60))
+        return flatten(self, x)
+
+    def loss(model, batch):
+        return of_pair(model, batch) / STEPS
+
+    monkeypatch.setattr(nn.Flatten, "forward", with_another_thread)
+    run(decentral.Task(convolutional(), loss, (X, Y)), workers=4, sim={"threads": 2})
+    assert len(arrivals) == 2 * (STEPS - 1)  # the passes of the first step run in turn
 
 
 @pytest.mark.parametrize(("workers", "is_stacked"), [(4, False), (8, True)])

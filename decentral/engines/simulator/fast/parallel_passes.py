@@ -7,7 +7,6 @@ with different numbers of cores.
 
 import logging
 import threading
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -40,8 +39,7 @@ class ParallelPasses:
 
     Threads share the random number generators, and the global and closure variables of the user's
     `code`. All passes therefore run sequentially if the first ones change such a variable, or draw
-    random numbers other than with `OwnDraws`. They also do if such a variable is an empty
-    container, which a hook may fill during each pass.
+    random numbers other than with `OwnDraws`.
     """
 
     def __init__(self, model: FlatModel, threads: int, code: Iterable[object]):
@@ -67,9 +65,7 @@ class ParallelPasses:
         before, outer = generator_states(), OuterState(self._code)
         marks = outer.marks()
         results = self._run_sequentially(passes)
-        containers = [v for v in outer.variables.values() if isinstance(v, list | dict | deque)]
-        shares_variables = outer.marks() != marks or not all(containers)
-        self._may_run_parallel = drawn_since(before) is None and not shares_variables
+        self._may_run_parallel = drawn_since(before) is None and outer.marks() == marks
         if not self._may_run_parallel:
             log.info("passes run in turn, because they share random numbers or variables")
         return results
