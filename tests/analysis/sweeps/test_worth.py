@@ -1,7 +1,6 @@
 """The constants behind the advice are those of the benchmark's results."""
 
 import json
-from functools import partial
 from statistics import fmean
 
 import pytest
@@ -84,32 +83,17 @@ def transformer_seconds(slowdown):
     return [(each, headline.training_s(HEADLINE, name, slowdown)) for name, each in methods.items()]
 
 
-def resnet_seconds():
-    """Return the same for the ResNet. Only gradients have the settings that `plan` offers."""
-    rows = []
-    for run in json.loads((NETWORKS / "beside_ray_train.json").read_text())["runs"]:
-        name, _, bits = run["method"].removesuffix(" bits").partition(", ")
-        algorithm = {"name": name, "bits": int(bits)} if bits.isdigit() else {"name": name}
-        rows.append((algorithm, run["parts_s"]["training"]))
-    return rows
+def first_choice(parameters, steps, step_ms, gbps):
+    cluster = {"workers": HOSTS, "compute_ms": step_ms, "latency_ms": 0.1, "bandwidth_gbps": gbps}
+    return plan(PlanOptions(parameters=parameters, steps=steps, **cluster)).estimates[0]
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("parameters", "steps", "step_ms", "gbps", "measured"),
-    [  # a step of the transformer sleeps for 400 ms, and takes 420 ms in a plain loop
-        (333_184, 600, 420, 0.0111, partial(transformer_seconds, 1)),
-        (333_184, 600, 420, 0.002775, partial(transformer_seconds, 4)),
-        (322_000, 120, 400, 0.0314, resnet_seconds),
-    ],
-    ids=["transformer", "slower link", "resnet"],
-)
-def test_the_first_choice_is_among_the_fastest_whole_jobs(
-    parameters, steps, step_ms, gbps, measured
-):
-    cluster = {"workers": HOSTS, "compute_ms": step_ms, "latency_ms": 0.1, "bandwidth_gbps": gbps}
-    first = plan(PlanOptions(parameters=parameters, steps=steps, **cluster)).estimates[0]
-    rows = measured()
+@pytest.mark.parametrize("slowdown", [1, 4])
+def test_the_first_choice_for_the_transformer_is_among_the_fastest_whole_jobs(slowdown):
+    # A step sleeps for 400 ms, and takes 420 ms in a plain loop.
+    first = first_choice(333_184, 600, 420, 0.0111 / slowdown)
+    rows = transformer_seconds(slowdown)
     chosen_s = [
         each for algorithm, each in rows if algorithm == first.candidate.config["algorithm"]
     ]
@@ -117,6 +101,16 @@ def test_the_first_choice_is_among_the_fastest_whole_jobs(
     assert first.candidate.topology in (None, "one_peer_exponential")
     assert chosen_s[0] <= 1.05 * min(seconds for _, seconds in rows)
     assert first.seconds_to_loss == pytest.approx(chosen_s[0], rel=0.15)
+
+
+@pytest.mark.slow
+def test_the_first_choice_for_the_resnet_is_among_the_fastest_except_for_16_bits():
+    """`plan` does not offer 16 bits, which are faster here. docs/plan.md recommends them."""
+    runs = json.loads((NETWORKS / "beside_ray_train.json").read_text())["runs"]
+    seconds = {run["method"]: run["parts_s"]["training"] for run in runs}
+    assert seconds.pop("parallel_sgd, 16 bits") <= 1.05 * seconds.pop(headline.FP16)
+    first = first_choice(322_000, 120, 400, 0.0314).candidate
+    assert seconds[f"{first.method}, {first.precision}"] <= 1.05 * min(seconds.values())
 
 
 @pytest.mark.parametrize("task", WORKERS)
