@@ -296,6 +296,23 @@ def test_a_small_file_that_is_rewritten_in_place_has_a_backup(tmp_path, monkeypa
     }
 
 
+@pytest.mark.parametrize(("processes", "copies"), [(0, 2), (1, 0)])
+def test_memory_mapped_data_are_not_copied_without_limit(processes, copies, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(f"{Files.__module__}.MAX_EDITED_BYTES", 8)
+    for name in "abcde":
+        Path(name).write_text("data")
+    loader = torch.utils.data.DataLoader(
+        "abcde",
+        collate_fn=lambda names: int(np.memmap(names[0])[0]),
+        num_workers=processes,
+        multiprocessing_context="fork" if processes else None,
+    )
+    with Files().watching():
+        assert [*loader, *loader] == [ord("d")] * 10
+    assert len([*Path().rglob("*.bak")]) == copies
+
+
 def test_a_script_that_only_creates_files_needs_no_backup(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     Path("data.txt").write_text("only read")

@@ -17,9 +17,10 @@ from unittest.mock import patch
 
 import safetensors.torch
 import torch
+from torch.utils.data import get_worker_info
 
 CACHE_FOLDERS = {"__pycache__", ".cache", ".triton"}
-# A larger file that is opened for editing gets no backup. It is probably a memory-mapped data set.
+# Limits the total backups of files that are opened for editing, as `np.memmap` opens a data set.
 MAX_EDITED_BYTES = 2**26
 
 
@@ -38,6 +39,7 @@ class Files:
         self._is_watching = False
         self._folder = Path.cwd()
         self._copied: set[Path] = set()
+        self._edited_bytes = 0
         self.backup: Path | None = None
 
     @property
@@ -89,7 +91,7 @@ class Files:
         if event == "open" and arguments[2] & (os.O_WRONLY | os.O_RDWR):
             path = _absolute(arguments[0])
             if path is not None and not path.is_dir():  # `tempfile` passes a folder to `open`
-                self._record_write(path, _needs_backup(path, arguments[2]))
+                self._record_open(path, arguments[2])
         elif event == "os.mkdir":
             path = _absolute(arguments[0])
             if path is not None and not path.exists():
@@ -99,6 +101,17 @@ class Files:
             self._record_write(arguments[1])
         elif event == "shutil.rmtree" or (event == "os.remove" and arguments[1] == -1):
             self._record_removal(arguments[0])
+
+    def _record_open(self, path: Path, flags: int) -> None:
+        """Record that `path` is opened for writing with `flags`, and back it up if necessary."""
+        is_edit = not flags & (os.O_TRUNC | os.O_APPEND) and path.is_file()
+        # A DataLoader's processes would copy the data again in each epoch.
+        if is_edit and path not in self._written and get_worker_info() is None:
+            total = self._edited_bytes + path.stat().st_size
+            if total <= MAX_EDITED_BYTES:
+                self._edited_bytes = total
+                self._record_write(path)
+        self._record_write(path, replaces=bool(flags & os.O_TRUNC))
 
     def _record_removal(self, file: Any) -> None:
         """Record that the file or folder `file` is about to be removed, and copy it."""
@@ -161,13 +174,6 @@ class Files:
         )
         is_system_file = path.parts[1] in ("dev", "proc", "sys")
         return CACHE_FOLDERS.isdisjoint(path.parts) and not is_compiler_cache and not is_system_file
-
-
-def _needs_backup(path: Path, flags: int) -> bool:
-    """Return whether a file that is opened for writing with `flags` needs a backup."""
-    if flags & (os.O_TRUNC | os.O_APPEND):
-        return bool(flags & os.O_TRUNC)
-    return path.is_file() and path.stat().st_size <= MAX_EDITED_BYTES
 
 
 def _absolute(file: Any) -> Path | None:
