@@ -47,7 +47,6 @@ from decentral.engines.simulator.stacking_check import (
 )
 from decentral.engines.simulator.worker_modules import Job, WorkerModules
 from decentral.tasks import Sampler, Stream, Task
-from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.weights import nonzero
@@ -359,10 +358,7 @@ class StackedGradient:
         parallel = self._max_parallel_passes(threads)
         if parallel == 1 or parallel < self._max_threads_per_pass(threads):
             return threads
-        code = code_of(self._task, self._model.module)
-        self._parallel = ParallelPasses(self._model, parallel, code)
-        if OuterState(code).may_change():  # a hook may hand an activation to the loss there
-            self._stacked.forward_lock = threading.Lock()
+        self._parallel = ParallelPasses(self._model, parallel, self._stacked)
         # The rest of a step is short, and threads slow it down if another program needs a core.
         return 1
 

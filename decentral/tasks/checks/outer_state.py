@@ -1,15 +1,13 @@
 """Saves the closure and global variables of a user's functions, which no copy of a model has."""
 
-import dis
-import inspect
 from collections.abc import Collection, Container, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
-from types import CellType, FunctionType, MethodType, ModuleType
+from types import CellType, FunctionType, MethodType
 from typing import Any
 
-from decentral.tasks.snapshot import Snapshot, is_library_class, is_library_module
-from decentral.utils.object_walk import PLAIN, global_names, is_users
+from decentral.tasks.snapshot import Snapshot, is_library_class
+from decentral.utils.object_walk import global_names, is_users
 
 Place = CellType | tuple[dict[str, Any], str]  # a cell, or global variables and a name
 
@@ -24,7 +22,7 @@ class OuterState(Snapshot):
     """
 
     def __init__(self, functions: Iterable[Any], ignored: Iterable[object] = ()):
-        self._places, self._functions = _places_of(functions)
+        self._places = _places_of(functions)
         self.variables: dict[str, Any] = {}
         self._read()
         super().__init__(ignored, outer=self.variables)
@@ -33,12 +31,6 @@ class OuterState(Snapshot):
         """Return the `Snapshot.marks` of the current values."""
         self._read()
         return super().marks()
-
-    def may_change(self) -> bool:
-        """Return whether the functions could assign a variable, or change its value in place."""
-        if any(map(_assigns_outer_variable, self._functions)):
-            return True
-        return not all(map(_is_immutable, self.variables.values()))
 
     def restore(self, only: Collection[str] | None = None, taken: Container[int] = ()) -> None:
         """Undo all changes, or those named in `only`."""
@@ -72,38 +64,13 @@ def restoring_outer(functions: Iterable[Any], ignored: Iterable[object] = ()) ->
         state.restore()
 
 
-def _assigns_outer_variable(function: FunctionType) -> bool:
-    code = function.__code__
-    cells = {each.argval for each in dis.get_instructions(code) if each.opname == "STORE_DEREF"}
-    return bool(global_names(code)[1] or cells & {*code.co_freevars})
-
-
-def _is_immutable(value: object) -> bool:
-    """Return whether `value` is a constant, a function, a library, or a class without data."""
-    if isinstance(value, ModuleType):
-        return is_library_module(value.__name__)
-    if isinstance(value, type):
-        members = [each for name, each in vars(value).items() if not name.startswith("__")]
-        return is_library_class(value) or all(map(_is_method, members))
-    return isinstance(value, PLAIN) or inspect.isroutine(value)
-
-
-def _is_method(member: object) -> bool:
-    return inspect.isroutine(member) or isinstance(member, property)
-
-
 def _value_at(place: Place) -> Any:
     return place.cell_contents if isinstance(place, CellType) else place[0][place[1]]
 
 
-def _places_of(functions: Iterable[Any]) -> tuple[dict[str, Place], list[FunctionType]]:
-    """Search the user's code in `functions`, and the code that it calls.
-
-    Returns:
-        The variables that the code names, each under a unique name, and the user's functions.
-    """
+def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
+    """Return the variables that the user's code in `functions` names, each under a unique name."""
     places: dict[str, Place] = {}
-    users = []
     pending, seen = [*functions], {}
     while pending:
         if id(value := pending.pop()) in seen:
@@ -117,7 +84,6 @@ def _places_of(functions: Iterable[Any]) -> tuple[dict[str, Place], list[Functio
             kinds = [kind for kind in type(value).__mro__ if not is_library_class(kind)]
             pending += [f for k in kinds for f in vars(k).values() if isinstance(f, FunctionType)]
         elif is_users(value):
-            users.append(value)
             found = dict[str, Place](
                 zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
             )
@@ -127,4 +93,4 @@ def _places_of(functions: Iterable[Any]) -> tuple[dict[str, Place], list[Functio
                 places[f"{name}{len(places)}" if name in places else name] = place
                 with suppress(ValueError, KeyError):
                     pending.append(_value_at(place))
-    return places, users
+    return places

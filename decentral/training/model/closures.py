@@ -42,8 +42,8 @@ class Rebinder:
         }
         self._new = {id(value) for value in self._copies.values()}
         self._replaced: list[Any] = []  # keeps the ids of replaced objects from being reused
-        # deepcopy also copies the object of a method, such as one whose hook stores features.
-        self._hook_owners = {id(new.__self__) for new in memo.values() if type(new) is MethodType}
+        # deepcopy also copies the objects that are bound to a hook, in which it may store features.
+        self._hook_owners = {id(part) for new in memo.values() for part in _bound_objects(new)}
 
     def rebind_all(self) -> None:
         """Replace the functions in all attributes, dictionaries and lists of the copy."""
@@ -220,6 +220,19 @@ class _Globals(dict[str, Any]):
 
     def __getitem__(self, name: str) -> Any:
         return super().__getitem__(name) if name in self._own else self._original[name]
+
+
+def _bound_objects(function: object) -> list[Any]:
+    """Return the object of a method, or the containers of features that a `partial` binds."""
+    if type(function) is partial:
+        return [*filter(_holds_only_tensors, (*function.args, *function.keywords.values()))]
+    return [function.__self__] if type(function) is MethodType else []
+
+
+def _holds_only_tensors(value: object) -> bool:
+    """Return whether `value` is a list or a dict without settings, which a data set might read."""
+    items = [*value.values()] if isinstance(value, dict) else value
+    return isinstance(items, list) and all(isinstance(item, Tensor) for item in items)
 
 
 def _refuse_trained(function: FunctionType, parts: Iterable[Any]) -> None:

@@ -6,6 +6,7 @@ import threading
 from collections import UserDict
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from types import SimpleNamespace
 from typing import ClassVar
 
@@ -485,6 +486,40 @@ def with_global_object(model):
     return model, lambda model, batch: of_pair(model, batch) + MANAGER.kept.pop().abs().mean()
 
 
+class Sharing(nn.Module):
+    found: ClassVar = {}
+
+    def forward(self, x):
+        self.found["hidden"] = x
+        return x
+
+
+def with_shared_attribute(model):
+    def loss(model, batch):
+        return of_pair(model, batch) + model[2].found["hidden"].abs().mean()
+
+    return model.insert(2, Sharing()), loss
+
+
+def store_in(found, layer, inputs, output):
+    found["hidden"] = output
+
+
+def with_partial_and_closure(model):
+    found = {}
+    model[1].register_forward_hook(partial(store_in, found))
+    return model, lambda model, batch: of_pair(model, batch) + found["hidden"].abs().mean()
+
+
+BOUND = {}
+
+
+def with_partial_and_global(model):
+    BOUND.clear()
+    model[1].register_forward_hook(partial(store_in, BOUND))
+    return model, lambda model, batch: of_pair(model, batch) + BOUND["hidden"].abs().mean()
+
+
 @pytest.mark.parametrize(
     "with_hook",
     [
@@ -494,6 +529,9 @@ def with_global_object(model):
         with_closure_sum,
         with_class_attribute,
         with_global_object,
+        with_shared_attribute,
+        with_partial_and_closure,
+        with_partial_and_global,
     ],
 )
 def test_a_pass_in_a_thread_gets_its_own_activation_from_an_outer_variable(with_hook, monkeypatch):
@@ -511,21 +549,39 @@ def test_a_pass_in_a_thread_gets_its_own_activation_from_an_outer_variable(with_
     assert_plain(result, *with_hook(convolutional()), PAIRS)
 
 
-def test_forward_passes_that_name_only_constants_and_code_overlap(monkeypatch):
+SETTINGS = {"scale": 1.0, "slope": 0.1}
+
+
+def test_before_step_changes_global_settings_that_a_partial_of_the_model_binds(monkeypatch):
+    def activate(settings, layer, inputs, output):
+        return nn.functional.leaky_relu(output, settings["slope"])
+
+    def before_step(model, now):
+        SETTINGS["scale"] = now.step  # for a data set, say
+
+    monkeypatch.setitem(SETTINGS, "scale", 1.0)
+    model = network()
+    model[0].register_forward_hook(partial(activate, SETTINGS))
+    run(decentral.Task(model, cross_entropy, (X, Y), before_step=before_step))
+    assert SETTINGS["scale"] == STEPS - 1
+
+
+def test_forward_passes_overlap_if_they_only_read_outer_variables(monkeypatch):
     monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
-    meeting, flatten, arrivals = threading.Barrier(2), nn.Flatten.forward, []
+    meeting, flatten = threading.Barrier(2), nn.Flatten.forward
+    arrivals, settings = set(), {"scale": 0.5}
 
     def with_another_thread(self, x):
         if threading.current_thread() is not threading.main_thread():
-            arrivals.append(meeting.wait(60))
+            arrivals.add(meeting.wait(60))
         return flatten(self, x)
 
     def loss(model, batch):
-        return of_pair(model, batch) / STEPS
+        return of_pair(model, batch) * settings["scale"]
 
     monkeypatch.setattr(nn.Flatten, "forward", with_another_thread)
     run(decentral.Task(convolutional(), loss, (X, Y)), workers=4, sim={"threads": 2})
-    assert len(arrivals) == 2 * (STEPS - 1)  # the passes of the first step run in turn
+    assert arrivals == {0, 1}
 
 
 @pytest.mark.parametrize(("workers", "is_stacked"), [(4, False), (8, True)])

@@ -7,14 +7,16 @@ with different numbers of cores.
 
 import logging
 import threading
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from queue import SimpleQueue
 
 import torch
 from torch import Tensor
 
-from decentral.tasks.checks.outer_state import OuterState
+from decentral.engines.simulator.fast.outer_writes import call_and_check_writes
+from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import drawn_since, generator_states
 
@@ -37,15 +39,15 @@ def using_threads(threads: int) -> Iterator[None]:
 class ParallelPasses:
     """Runs passes in a thread pool, with one copy of the model per thread.
 
-    Threads share the random number generators, and the global and closure variables of the user's
-    `code`. All passes therefore run sequentially if the first ones change such a variable, or draw
-    random numbers other than with `OwnDraws`.
+    Threads share the random number generators. If the first passes draw from these, rather than
+    with `OwnDraws`, all passes therefore run sequentially. Threads also share global variables. If
+    the user's code could write to these, `stacked` runs only one forward pass at a time.
     """
 
-    def __init__(self, model: FlatModel, threads: int, code: Iterable[object]):
-        self._model, self._threads, self._code = model, threads, code
+    def __init__(self, model: FlatModel, threads: int, stacked: StackedPass):
+        self._model, self._threads, self._stacked = model, threads, stacked
         self._pool = ThreadPoolExecutor(threads, "passes", torch.set_num_threads, (1,))
-        self._local = threading.local()  # holds each thread's copy of the model
+        self._copies = SimpleQueue[FlatModel]()  # of the model, one for each thread
         self._may_run_parallel: bool | None = None  # None before the first passes
 
     def __call__(self, passes: Sequence[Pass]) -> list[Tensor]:
@@ -62,12 +64,18 @@ class ParallelPasses:
 
     def _run_first(self, passes: Sequence[Pass]) -> list[Tensor]:
         """Run the first passes sequentially, and decide whether later ones may run in parallel."""
-        before, outer = generator_states(), OuterState(self._code)
-        marks = outer.marks()
-        results = self._run_sequentially(passes)
-        self._may_run_parallel = drawn_since(before) is None and outer.marks() == marks
-        if not self._may_run_parallel:
-            log.info("passes run in turn, because they share random numbers or variables")
+        # Copy first: a pass may leave tensors of vmap in the model, which cannot be copied.
+        copies = [self._model.copy() for _ in range(self._threads)]
+        before = generator_states()
+        results, may_write = call_and_check_writes(lambda: self._run_sequentially(passes))
+        if may_write:
+            self._stacked.forward_lock = threading.Lock()
+        self._may_run_parallel = drawn_since(before) is None
+        if self._may_run_parallel:
+            for model in copies:
+                self._copies.put(model)
+        else:
+            log.info("the model draws random numbers, so its passes run in turn")
         return results
 
     def _run_parallel(self, passes: Sequence[Pass]) -> list[Tensor]:
@@ -82,8 +90,10 @@ class ParallelPasses:
         return results
 
     def _run(self, run_pass: Pass) -> Tensor:
-        """Call `run_pass` with this thread's own copy of the model, created on first use."""
-        if not hasattr(self._local, "model"):
-            self._local.model = self._model.copy()
-        with torch.no_grad():
-            return run_pass(self._local.model)
+        """Call `run_pass` with a copy of the model that no other thread is using."""
+        model = self._copies.get()
+        try:
+            with torch.no_grad():
+                return run_pass(model)
+        finally:
+            self._copies.put(model)
