@@ -285,12 +285,15 @@ def test_a_cleanup_of_the_script_does_not_remove_the_backup(tmp_path, monkeypatc
 
 def test_a_small_file_that_is_rewritten_in_place_has_a_backup(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(f"{Files.__module__}.MAX_EDITED_BYTES", 4)
+    monkeypatch.setattr(f"{Files.__module__}.MAX_EDITED_BYTES", 0)
+    monkeypatch.setattr(f"{Files.__module__}.SMALL_BYTES", 5)
     Path("history").write_text("real")
     Path("samples").write_text("too large")
     files = Files()
-    with files.watching(), open("history", "r+") as history, open("samples", "r+"):
-        history.write("new!")
+    with files.watching(), open("samples", "r+"):
+        open("history", "a").close()
+        with open("history", "r+") as history:
+            history.write("new!")
     assert {path.name: path.read_text() for path in files.backup.iterdir()} == {
         "history.bak": "real"
     }
@@ -300,6 +303,7 @@ def test_a_small_file_that_is_rewritten_in_place_has_a_backup(tmp_path, monkeypa
 def test_memory_mapped_data_are_not_copied_without_limit(processes, copies, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(f"{Files.__module__}.MAX_EDITED_BYTES", 8)
+    monkeypatch.setattr(f"{Files.__module__}.SMALL_BYTES", 1)
     for name in "abcde":
         Path(name).write_text("data")
     loader = torch.utils.data.DataLoader(

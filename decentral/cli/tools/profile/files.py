@@ -22,6 +22,7 @@ from torch.utils.data import get_worker_info
 CACHE_FOLDERS = {"__pycache__", ".cache", ".triton"}
 # Limits the total backups of files that are opened for editing, as `np.memmap` opens a data set.
 MAX_EDITED_BYTES = 2**26
+SMALL_BYTES = 2**20  # a smaller file is copied in any case
 
 
 class Files:
@@ -104,14 +105,16 @@ class Files:
 
     def _record_open(self, path: Path, flags: int) -> None:
         """Record that `path` is opened for writing with `flags`, and back it up if necessary."""
+        self._record_write(path, replaces=bool(flags & os.O_TRUNC))
         is_edit = not flags & (os.O_TRUNC | os.O_APPEND) and path.is_file()
         # A DataLoader's processes would copy the data again in each epoch.
-        if is_edit and path not in self._written and get_worker_info() is None:
-            total = self._edited_bytes + path.stat().st_size
-            if total <= MAX_EDITED_BYTES:
-                self._edited_bytes = total
-                self._record_write(path)
-        self._record_write(path, replaces=bool(flags & os.O_TRUNC))
+        if not is_edit or self._is_new(path) or get_worker_info() is not None:
+            return
+        size = path.stat().st_size
+        fits = size < SMALL_BYTES or self._edited_bytes + size <= MAX_EDITED_BYTES
+        if fits and path not in self._copied and self._is_output(path):
+            self._edited_bytes += size
+            self._back_up(path)
 
     def _record_removal(self, file: Any) -> None:
         """Record that the file or folder `file` is about to be removed, and copy it."""
