@@ -358,7 +358,8 @@ class StackedGradient:
         parallel = self._max_parallel_passes(threads)
         if parallel == 1 or parallel < self._max_threads_per_pass(threads):
             return threads
-        self._parallel = ParallelPasses(self._model, parallel, self._stacked)
+        code = code_of(self._task, self._model.module)
+        self._parallel = ParallelPasses(self._model, parallel, code)
         # The rest of a step is short, and threads slow it down if another program needs a core.
         return 1
 

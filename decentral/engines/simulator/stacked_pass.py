@@ -4,9 +4,9 @@ import math
 import warnings
 import weakref
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field
-from typing import Any, Literal
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import dataclass
+from typing import Literal
 
 import torch
 from torch import Tensor
@@ -57,7 +57,6 @@ class StackedPass:
         least_target: A lower bound of the targets; see `StackedLayers`.
         randomness: Whether vmap draws "different" or the "same" random numbers for the workers.
         counts_targets: Whether a loss is the pair (loss, number of targets), float64 [2].
-        forward_lock: Held during each forward pass and its loss, but not during the backward pass.
     """
 
     task: Task
@@ -66,7 +65,6 @@ class StackedPass:
     least_target: float = -math.inf
     randomness: Literal["different", "same", "error"] = "different"
     counts_targets: bool = False
-    forward_lock: AbstractContextManager[Any] = field(default_factory=nullcontext)
 
     def __call__(
         self,
@@ -84,7 +82,7 @@ class StackedPass:
         """
         parameters, buffers = self._split_by_name(model, models, differentiates)
         draws = OwnDraws(seeds, vmaps) if seeds else nullcontext()
-        with self.forward_lock, torch.set_grad_enabled(differentiates), draws:
+        with torch.set_grad_enabled(differentiates), draws:
             losses = self.vmapped if vmaps else self._single
             loss, parts, assigned = losses(model, parameters, buffers, batch)
             total = (loss[:, 0] if self.counts_targets else loss).sum()

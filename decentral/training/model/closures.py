@@ -230,7 +230,7 @@ def _bound_objects(function: object) -> list[Any]:
 
 
 def _holds_only_tensors(value: object) -> bool:
-    """Return whether `value` is a list or a dict without settings, which a data set might read."""
+    """Return whether `value` is a list or a dict of tensors, rather than of shared settings."""
     items = [*value.values()] if isinstance(value, dict) else value
     return isinstance(items, list) and all(isinstance(item, Tensor) for item in items)
 

@@ -3,7 +3,7 @@
 import itertools
 import random
 import threading
-from collections import UserDict
+from collections import UserDict, deque
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -501,6 +501,12 @@ def with_shared_attribute(model):
     return model.insert(2, Sharing()), loss
 
 
+def with_deque(model):
+    kept = deque()
+    model[1].register_forward_hook(lambda layer, inputs, output: kept.appendleft(output))
+    return model, lambda model, batch: of_pair(model, batch) + kept.pop().abs().mean()
+
+
 def store_in(found, layer, inputs, output):
     found["hidden"] = output
 
@@ -530,6 +536,7 @@ def with_partial_and_global(model):
         with_class_attribute,
         with_global_object,
         with_shared_attribute,
+        with_deque,
         with_partial_and_closure,
         with_partial_and_global,
     ],
@@ -577,7 +584,9 @@ def test_forward_passes_overlap_if_they_only_read_outer_variables(monkeypatch):
         return flatten(self, x)
 
     def loss(model, batch):
-        return of_pair(model, batch) * settings["scale"]
+        parts = []
+        parts.append(of_pair(model, batch) * settings["scale"])
+        return sum(parts)
 
     monkeypatch.setattr(nn.Flatten, "forward", with_another_thread)
     run(decentral.Task(convolutional(), loss, (X, Y)), workers=4, sim={"threads": 2})

@@ -1,42 +1,74 @@
-"""Finds out whether the user's code in a pass could write to objects that threads share.
+"""Finds out whether the user's code changes global, closure or class variables during a pass.
 
-A hook may hand an activation to the loss in a global dict, a class attribute or a closure. Such
-objects are too many to search, so this module examines the code that runs instead.
+A hook may hand an activation to the loss in such a variable, and the loss may remove it again. So
+the variables are compared when each of the user's functions returns for the first time.
 """
 
-import dis
 import sys
-from collections.abc import Callable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from types import CodeType, FrameType
+from typing import Any
 
-from decentral.utils.object_walk import is_users_code
+from torch import nn
 
-STORES = {"STORE_GLOBAL", "STORE_ATTR", "STORE_SUBSCR", "STORE_SLICE"}
-MUTATORS = {"append", "copy_", "extend", "insert", "put", "setattr", "setdefault", "update"}
-
-
-def call_and_check_writes[T](function: Callable[[], T]) -> tuple[T, bool]:
-    """Return `function()`, and whether any of the user's functions that it calls `_may_write`."""
-    if sys.getprofile() is not None:  # a running profiler could not be restored
-        return function(), True
-    called: dict[CodeType, str] = {}  # with the name of the module
-
-    def observe(frame: FrameType, *_: object) -> None:
-        called[frame.f_code] = frame.f_globals.get("__name__", "")
-
-    sys.setprofile(observe)
-    try:
-        result = function()
-    finally:
-        sys.setprofile(None)
-    users = [code for code, module in called.items() if is_users_code(code, module)]
-    return result, any(map(_may_write, users))
+from decentral.tasks.checks.outer_state import OuterState
+from decentral.tasks.snapshot import Content, Snapshot, is_library_class
+from decentral.utils.object_walk import global_names, is_users_code
 
 
-def _may_write(code: CodeType) -> bool:
-    """Return whether `code` could assign more than local variables, or fill a container."""
-    for instruction in dis.get_instructions(code):
-        is_nonlocal = instruction.opname == "STORE_DEREF" and instruction.argval in code.co_freevars
-        if is_nonlocal or instruction.opname in STORES:
-            return True
-    return not MUTATORS.isdisjoint(code.co_names)
+class OuterWrites:
+    """Watches the variables that `code` can reach, other than the parts of `model`.
+
+    Attributes:
+        has_changed: Whether a variable has changed, even if only for a while.
+    """
+
+    def __init__(self, code: Iterable[Any], model: nn.Module):
+        self._ignored = [*model.modules(), *model.parameters(), *model.buffers()]
+        self._outer = OuterState(code, self._ignored)
+        self._of_calls: dict[CodeType, Snapshot] = {}
+        self._returned: set[CodeType] = set()
+        self.has_changed = False
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Watch the calls of this thread. Under a profiler, compare the variables only on exit."""
+        may_observe = sys.getprofile() is None  # a running profiler could not be restored
+        if may_observe:
+            sys.setprofile(self._observe)
+        try:
+            yield
+        finally:
+            if may_observe:
+                sys.setprofile(None)
+        self._compare()
+
+    def _observe(self, frame: FrameType, event: str, _: Any) -> None:
+        code = frame.f_code
+        if self.has_changed or not is_users_code(code, str(frame.f_globals.get("__name__"))):
+            return
+        if event == "return" and code not in self._returned:
+            self._returned.add(code)
+            self._compare()
+        elif event == "call" and code not in self._of_calls:
+            named = [frame.f_globals.get(name) for name in global_names(code)[0]]
+            classes = [kind for value in frame.f_locals.values() for kind in type(value).__mro__]
+            self._of_calls[code] = _SnapshotWithClasses(self._ignored, named=(*named, *classes))
+
+    def _compare(self) -> None:
+        snapshots = self._outer, *self._of_calls.values()
+        self.has_changed = self.has_changed or any(each.changes() for each in snapshots)
+
+
+class _SnapshotWithClasses(Snapshot):
+    """A `Snapshot` that also saves the attributes of the user's classes."""
+
+    def _visit(self, obj: Any, name: str) -> None:
+        if not isinstance(obj, type):
+            super()._visit(obj, name)
+        elif not is_library_class(obj) and id(obj) not in self._seen:
+            self._seen.add(id(obj))
+            self._mappings.append(Content(name, vars(obj), dict(vars(obj))))
+            for key, value in vars(obj).items():
+                self._visit(value, f"{name}.{key}")

@@ -6,8 +6,7 @@ with different numbers of cores.
 """
 
 import logging
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
@@ -15,8 +14,7 @@ from queue import SimpleQueue
 import torch
 from torch import Tensor
 
-from decentral.engines.simulator.fast.outer_writes import call_and_check_writes
-from decentral.engines.simulator.stacked_pass import StackedPass
+from decentral.engines.simulator.fast.outer_writes import OuterWrites
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import drawn_since, generator_states
 
@@ -39,13 +37,13 @@ def using_threads(threads: int) -> Iterator[None]:
 class ParallelPasses:
     """Runs passes in a thread pool, with one copy of the model per thread.
 
-    Threads share the random number generators. If the first passes draw from these, rather than
-    with `OwnDraws`, all passes therefore run sequentially. Threads also share global variables. If
-    the user's code could write to these, `stacked` runs only one forward pass at a time.
+    Threads share the random number generators, and the global, closure and class variables of the
+    user's `code`. All passes therefore run sequentially if the first one changes such a variable,
+    or if the first ones draw random numbers other than with `OwnDraws`.
     """
 
-    def __init__(self, model: FlatModel, threads: int, stacked: StackedPass):
-        self._model, self._threads, self._stacked = model, threads, stacked
+    def __init__(self, model: FlatModel, threads: int, code: Iterable[object]):
+        self._model, self._threads, self._code = model, threads, code
         self._pool = ThreadPoolExecutor(threads, "passes", torch.set_num_threads, (1,))
         self._copies = SimpleQueue[FlatModel]()  # of the model, one for each thread
         self._may_run_parallel: bool | None = None  # None before the first passes
@@ -67,15 +65,16 @@ class ParallelPasses:
         # Copy first: a pass may leave tensors of vmap in the model, which cannot be copied.
         copies = [self._model.copy() for _ in range(self._threads)]
         before = generator_states()
-        results, may_write = call_and_check_writes(lambda: self._run_sequentially(passes))
-        if may_write:
-            self._stacked.forward_lock = threading.Lock()
-        self._may_run_parallel = drawn_since(before) is None
+        writes = OuterWrites(self._code, self._model.module)
+        with writes.watching():
+            results = self._run_sequentially(passes[:1])
+        results += self._run_sequentially(passes[1:])
+        self._may_run_parallel = drawn_since(before) is None and not writes.has_changed
         if self._may_run_parallel:
             for model in copies:
                 self._copies.put(model)
         else:
-            log.info("the model draws random numbers, so its passes run in turn")
+            log.info("passes run in turn, because they share random numbers or variables")
         return results
 
     def _run_parallel(self, passes: Sequence[Pass]) -> list[Tensor]:
