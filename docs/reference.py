@@ -19,6 +19,8 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from typer.main import get_command
 
+# Import these now: once Ray has started, their default `print` would be its replacement.
+from decentral import figure, write_report  # noqa: F401
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, SCHEDULES
 from decentral.analysis.results.sweep_config import CompareConfig
