@@ -19,7 +19,7 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from typer.main import get_command
 
-# Import these now: once Ray has started, their default `print` would be its replacement.
+# Import these before Ray replaces `print`, which is the default of their argument `say`.
 from decentral import figure, write_report  # noqa: F401
 from decentral import topology as topologies
 from decentral.algorithms import OUTER, SCHEDULES

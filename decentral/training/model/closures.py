@@ -42,7 +42,7 @@ class Rebinder:
         }
         self._new = {id(value) for value in self._copies.values()}
         self._replaced: list[Any] = []  # keeps the ids of replaced objects from being reused
-        # deepcopy also copies the objects that are bound to a hook, in which it may store features.
+        # deepcopy also copies a hook's bound objects, in which the hook may store features.
         self._hook_owners = {id(part) for new in memo.values() for part in _bound_objects(new)}
 
     def rebind_all(self) -> None:

@@ -2,6 +2,7 @@
 
 import itertools
 import random
+import sys
 import threading
 from collections import UserDict, deque
 from contextlib import suppress
@@ -20,6 +21,7 @@ from torch.utils.data import default_collate
 import decentral
 from decentral.engines.experiment import build
 from decentral.engines.simulator import pass_sizes
+from decentral.engines.simulator.fast.outer_writes import OuterWrites
 from decentral.engines.simulator.stacked_pass import StackedPass
 
 pytestmark = pytest.mark.slow
@@ -554,6 +556,15 @@ def test_a_pass_in_a_thread_gets_its_own_activation_from_an_outer_variable(with_
     monkeypatch.setattr(nn.Flatten, "forward", after_another_thread)
     result = run(decentral.Task(*with_hook(convolutional()), (X, Y)), sim={"threads": 2})
     assert_plain(result, *with_hook(convolutional()), PAIRS)
+
+
+def test_a_running_profiler_does_not_hide_a_temporary_write(monkeypatch):
+    monkeypatch.setattr(sys, "getprofile", lambda: print)
+    model, loss = with_global_list(network())
+    writes = OuterWrites([keep, loss], model)
+    with writes.watching():
+        loss(model, (X, Y))
+    assert writes.has_changed
 
 
 SETTINGS = {"scale": 1.0, "slope": 0.1}

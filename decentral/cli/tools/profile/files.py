@@ -20,7 +20,7 @@ import torch
 from torch.utils.data import get_worker_info
 
 CACHE_FOLDERS = {"__pycache__", ".cache", ".triton"}
-# Limits the total backups of files that are opened for editing, as `np.memmap` opens a data set.
+# Maximum total size of the backups of edited files. By default, `np.memmap` opens data for editing.
 MAX_EDITED_BYTES = 2**26
 SMALL_BYTES = 2**20  # a smaller file is copied in any case
 

@@ -21,7 +21,7 @@ class OuterWrites:
     """Watches the variables that `code` can reach, other than the parts of `model`.
 
     Attributes:
-        has_changed: Whether a variable has changed, even if only for a while.
+        has_changed: Whether a variable has changed, even temporarily.
     """
 
     def __init__(self, code: Iterable[Any], model: nn.Module):
@@ -33,15 +33,16 @@ class OuterWrites:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch the calls of this thread. Under a profiler, compare the variables only on exit."""
-        may_observe = sys.getprofile() is None  # a running profiler could not be restored
-        if may_observe:
-            sys.setprofile(self._observe)
+        """Watch the calls of this thread. Under a profiler, assume that a variable changes."""
+        if sys.getprofile() is not None:  # a running profiler could not be restored
+            self.has_changed = True
+            yield
+            return
+        sys.setprofile(self._observe)
         try:
             yield
         finally:
-            if may_observe:
-                sys.setprofile(None)
+            sys.setprofile(None)
         self._compare()
 
     def _observe(self, frame: FrameType, event: str, _: Any) -> None:

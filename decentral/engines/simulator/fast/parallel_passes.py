@@ -38,8 +38,8 @@ class ParallelPasses:
     """Runs passes in a thread pool, with one copy of the model per thread.
 
     Threads share the random number generators, and the global, closure and class variables of the
-    user's `code`. All passes therefore run sequentially if the first one changes such a variable,
-    or if the first ones draw random numbers other than with `OwnDraws`.
+    user's `code`. All passes therefore run sequentially if the first pass changes such a variable,
+    or if a pass of the first call draws random numbers other than with `OwnDraws`.
     """
 
     def __init__(self, model: FlatModel, threads: int, code: Iterable[object]):
