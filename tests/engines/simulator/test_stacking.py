@@ -528,6 +528,21 @@ def with_partial_and_global(model):
     return model, lambda model, batch: of_pair(model, batch) + BOUND["hidden"].abs().mean()
 
 
+@pytest.fixture
+def overlapping_passes(monkeypatch):
+    """Let two threads meet between their hooks and their losses, if passes run in threads."""
+    monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
+    meeting, flatten = threading.Barrier(2), nn.Flatten.forward
+
+    def after_another_thread(self, x):
+        if threading.current_thread() is not threading.main_thread():
+            with suppress(threading.BrokenBarrierError):
+                meeting.wait(0.5)
+        return flatten(self, x)
+
+    monkeypatch.setattr(nn.Flatten, "forward", after_another_thread)
+
+
 @pytest.mark.parametrize(
     "with_hook",
     [
@@ -543,19 +558,44 @@ def with_partial_and_global(model):
         with_partial_and_global,
     ],
 )
-def test_a_pass_in_a_thread_gets_its_own_activation_from_an_outer_variable(with_hook, monkeypatch):
-    monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
-    meeting, flatten = threading.Barrier(2), nn.Flatten.forward
-
-    def after_another_thread(self, x):
-        if threading.current_thread() is not threading.main_thread():
-            with suppress(threading.BrokenBarrierError):
-                meeting.wait(0.5)  # both threads have run their hooks, if they may overlap
-        return flatten(self, x)
-
-    monkeypatch.setattr(nn.Flatten, "forward", after_another_thread)
+@pytest.mark.usefixtures("overlapping_passes")
+def test_a_pass_in_a_thread_gets_its_own_activation_from_an_outer_variable(with_hook):
     result = run(decentral.Task(*with_hook(convolutional()), (X, Y)), sim={"threads": 2})
     assert_plain(result, *with_hook(convolutional()), PAIRS)
+
+
+def with_warm_up(model, settings):
+    found = {}
+
+    def store_if_on(layer, inputs, output):
+        if settings.is_on:
+            found["hidden"] = output
+
+    def loss(model, batch):
+        value = of_pair(model, batch)
+        return value + found["hidden"].abs().mean() if settings.is_on else value
+
+    model[1].register_forward_hook(store_if_on)
+    return model, loss
+
+
+@pytest.mark.usefixtures("overlapping_passes")
+def test_a_pass_gets_its_own_activation_if_before_step_switches_a_hook_on():
+    settings = SimpleNamespace(is_on=False)
+
+    def switch_on(model, now):
+        settings.is_on = now.step >= 2
+
+    task = decentral.Task(*with_warm_up(convolutional(), settings), (X, Y), before_step=switch_on)
+    result = run(task, sim={"threads": 2})
+    model, loss = with_warm_up(convolutional(), settings)
+    passes = itertools.count()
+
+    def plain_loss(model, batch):
+        settings.is_on = next(passes) >= 2 * WORKERS
+        return loss(model, batch)
+
+    assert_plain(result, model, plain_loss, PAIRS)
 
 
 def test_a_running_profiler_does_not_hide_a_temporary_write(monkeypatch):
