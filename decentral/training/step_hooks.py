@@ -10,6 +10,7 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
+from types import MethodType
 from typing import Any
 
 import torch
@@ -199,7 +200,7 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
     for now, name in itertools.product(moments, task.hooks):
         changes: list[str] = []
         with trials.optional(given):
-            originals = Snapshot(model=given.model, loss=given.loss)
+            originals = _SnapshotWithBoundObjects(model=given.model, loss=given.loss)
             # The results of `after_step` differ between workers, so they cannot share a variable.
             of_passes = OuterState(in_passes if name == AFTER_STEP else [])
             call_hook(name, module, now)
@@ -217,3 +218,16 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
             )
         unfrozen |= {key for key, p in _parameters_of(task, module).items() if p.requires_grad}
     return unfrozen
+
+
+class _SnapshotWithBoundObjects(Snapshot):
+    """A `Snapshot` that also saves what a `partial` or a method binds, as a copy duplicates it."""
+
+    def _visit(self, obj: Any, name: str) -> None:
+        if isinstance(obj, partial):
+            for value in (obj.func, *obj.args, *obj.keywords.values()):
+                self._visit(value, name)
+        elif isinstance(obj, MethodType):
+            self._visit(obj.__self__, name)
+        else:
+            super()._visit(obj, name)

@@ -1,5 +1,8 @@
 """A task's `before_step` and `after_step` give the weights of a plain loop, on both engines."""
 
+from functools import partial
+from types import SimpleNamespace
+
 import pytest
 import torch
 import torch.nn.functional as F
@@ -194,10 +197,24 @@ def annealing_the_loss():
     return {"model": mlp(), "loss": loss, "before_step": before_step}
 
 
+def scaled_loss(model, batch, settings):
+    return settings.scale * classify(model, batch)
+
+
+def annealing_bound_settings():
+    def before_step(model, now):
+        settings.scale = 1 - now.step / 32
+
+    settings = SimpleNamespace(scale=1.0)
+    loss = partial(scaled_loss, settings=settings)
+    return {"model": mlp(), "loss": loss, "before_step": before_step}
+
+
 OTHERS = (
     *(unfreezing_in_evaluation_mode, keeping_activations_later, latching_an_outer_variable),
     *(annealing, accumulating, steered, gan, switching_once, reading_weights),
     *(scaling_statistics, assigning_a_buffer, leaving_vmap, with_a_trainer, annealing_the_loss),
+    annealing_bound_settings,
 )
 
 
@@ -440,6 +457,38 @@ def test_after_step_may_not_change_an_outer_variable_that_a_layer_reads():
     state = {"centre": 0.0}
     with pytest.raises(decentral.UserError, match=r"changes state\.centre through an outer"):
         run(task_with(nn.Sequential(Shifted(), *mlp()), after_step=after_step))
+
+
+SETTINGS = SimpleNamespace(scale=1.0)
+
+
+def scale_output(settings, layer, inputs, output):
+    return settings.scale * output
+
+
+class Scaler:
+    def __init__(self, settings):
+        self.settings = settings
+
+    def hook(self, layer, inputs, output):
+        return self.settings.scale * output
+
+
+@pytest.mark.parametrize("bound_by", ["the loss", "a partial hook", "a method"])
+def test_a_hook_may_not_change_global_settings_of_which_workers_have_copies(bound_by):
+    def before_step(model, now):
+        SETTINGS.scale = now.step / now.steps
+
+    model, loss = mlp(), classify
+    if bound_by == "the loss":
+        loss = partial(scaled_loss, settings=SETTINGS)
+    elif bound_by == "a partial hook":
+        model[1].register_forward_hook(partial(scale_output, SETTINGS))
+    else:
+        model[1].register_forward_hook(Scaler(SETTINGS).hook)
+    with pytest.raises(decentral.UserError, match=r"\.scale through an outer variable"):
+        run(task_with(model, loss, before_step=before_step))
+    assert SETTINGS.scale == 1.0
 
 
 log = []

@@ -607,23 +607,6 @@ def test_a_running_profiler_does_not_hide_a_temporary_write(monkeypatch):
     assert writes.has_changed
 
 
-SETTINGS = {"scale": 1.0, "slope": 0.1}
-
-
-def test_before_step_changes_global_settings_that_a_partial_of_the_model_binds(monkeypatch):
-    def activate(settings, layer, inputs, output):
-        return nn.functional.leaky_relu(output, settings["slope"])
-
-    def before_step(model, now):
-        SETTINGS["scale"] = now.step  # for a data set, say
-
-    monkeypatch.setitem(SETTINGS, "scale", 1.0)
-    model = network()
-    model[0].register_forward_hook(partial(activate, SETTINGS))
-    run(decentral.Task(model, cross_entropy, (X, Y), before_step=before_step))
-    assert SETTINGS["scale"] == STEPS - 1
-
-
 def test_forward_passes_overlap_if_they_only_read_outer_variables(monkeypatch):
     monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
     meeting, flatten = threading.Barrier(2), nn.Flatten.forward
