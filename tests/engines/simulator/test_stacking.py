@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 from typing import ClassVar
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -23,6 +24,7 @@ from decentral.engines.experiment import build
 from decentral.engines.simulator import pass_sizes
 from decentral.engines.simulator.fast.outer_writes import OuterWrites
 from decentral.engines.simulator.stacked_pass import StackedPass
+from decentral.tasks import snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -509,6 +511,43 @@ def with_deque(model):
     return model, lambda model, batch: of_pair(model, batch) + kept.pop().abs().mean()
 
 
+def with_hook_on_all_layers(model):
+    """The hook stores nothing in its first call, and the loss leaves nothing behind."""
+    kept = []
+
+    def keep_if_convolution(layer, inputs, output):
+        if isinstance(layer, nn.Conv2d):
+            kept.append(output)
+
+    def loss(model, batch):
+        scores = model(batch[0])
+        penalty = kept.pop().abs().mean()
+        return cross_entropy(scores, batch[1]) + penalty
+
+    for layer in model:
+        layer.register_forward_hook(keep_if_convolution)
+    return model, loss
+
+
+def with_sum_over_some_layers(model):
+    total = 0
+
+    def add_if_convolution(layer, inputs, output):
+        nonlocal total
+        if isinstance(layer, nn.Conv2d):
+            total += output.abs().mean()
+
+    def loss(model, batch):
+        nonlocal total
+        scores = model(batch[0])
+        penalty, total = total, 0
+        return cross_entropy(scores, batch[1]) + penalty
+
+    for layer in model:
+        layer.register_forward_hook(add_if_convolution)
+    return model, loss
+
+
 def store_in(found, layer, inputs, output):
     found["hidden"] = output
 
@@ -596,6 +635,29 @@ def test_a_pass_gets_its_own_activation_if_before_step_switches_a_hook_on():
         return loss(model, batch)
 
     assert_plain(result, model, plain_loss, PAIRS)
+
+
+@pytest.mark.parametrize("with_hook", [with_hook_on_all_layers, with_sum_over_some_layers])
+def test_a_temporary_write_is_found_if_only_a_later_call_of_a_hook_makes_it(with_hook):
+    model, loss = with_hook(convolutional())
+    writes = OuterWrites([loss], model)
+    with writes.watching():
+        loss(model, (X, Y))
+    assert writes.has_changed
+
+
+LABELS = [*range(2000)]
+
+
+def test_a_large_global_variable_is_compared_once_however_many_functions_read_it(monkeypatch):
+    monkeypatch.setattr(snapshot, "is_same", Mock(wraps=snapshot.is_same))
+    functions = [lambda: len(LABELS), lambda: LABELS[0], lambda: LABELS[-1]]
+    writes = OuterWrites(functions, network())
+    with writes.watching():
+        for function in functions * 3:
+            function()
+    assert not writes.has_changed
+    assert snapshot.is_same.call_count < 2 * len(LABELS)
 
 
 def test_a_running_profiler_does_not_hide_a_temporary_write(monkeypatch):

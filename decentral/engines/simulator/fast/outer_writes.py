@@ -1,7 +1,7 @@
 """Finds out whether the user's code changes global, closure or class variables during a pass.
 
 A hook may hand an activation to the loss in such a variable, and the loss may remove it again. So
-the variables are compared when each of the user's functions returns for the first time.
+the variables are also checked whenever one of the user's functions returns.
 """
 
 import sys
@@ -13,8 +13,8 @@ from typing import Any
 from torch import nn
 
 from decentral.tasks.checks.outer_state import OuterState
-from decentral.tasks.snapshot import Content, Snapshot, is_library_class
-from decentral.utils.object_walk import global_names, is_users_code
+from decentral.tasks.snapshot import Content, is_library_class
+from decentral.utils.object_walk import MAX_ITEMS, global_names, is_users_code
 
 
 class OuterWrites:
@@ -25,10 +25,9 @@ class OuterWrites:
     """
 
     def __init__(self, code: Iterable[Any], model: nn.Module):
-        self._ignored = [*model.modules(), *model.parameters(), *model.buffers()]
-        self._outer = OuterState(code, self._ignored)
-        self._of_calls: dict[CodeType, Snapshot] = {}
-        self._returned: set[CodeType] = set()
+        ignored = [*model.modules(), *model.parameters(), *model.buffers()]
+        self._variables = _Variables(code, ignored)
+        self._called: set[CodeType] = set()
         self.has_changed = False
 
     @contextmanager
@@ -43,27 +42,37 @@ class OuterWrites:
             yield
         finally:
             sys.setprofile(None)
-        self._compare()
+        self.has_changed = self.has_changed or bool(self._variables.changes())
 
     def _observe(self, frame: FrameType, event: str, _: Any) -> None:
         code = frame.f_code
         if self.has_changed or not is_users_code(code, str(frame.f_globals.get("__name__"))):
             return
-        if event == "return" and code not in self._returned:
-            self._returned.add(code)
-            self._compare()
-        elif event == "call" and code not in self._of_calls:
-            named = [frame.f_globals.get(name) for name in global_names(code)[0]]
-            classes = [kind for value in frame.f_locals.values() for kind in type(value).__mro__]
-            self._of_calls[code] = _SnapshotWithClasses(self._ignored, named=(*named, *classes))
-
-    def _compare(self) -> None:
-        snapshots = self._outer, *self._of_calls.values()
-        self.has_changed = self.has_changed or any(each.changes() for each in snapshots)
+        if event == "return":
+            self.has_changed = self._variables.has_new_entry()
+        elif event == "call" and code not in self._called:
+            self._called.add(code)
+            self._variables.add_variables_of(frame)
 
 
-class _SnapshotWithClasses(Snapshot):
-    """A `Snapshot` that also saves the attributes of the user's classes."""
+class _Variables(OuterState):
+    """An `OuterState` that also saves the attributes of the user's classes."""
+
+    def add_variables_of(self, frame: FrameType) -> None:
+        """Also save the global variables that a call names, and the classes of its arguments."""
+        read, assigned = global_names(frame.f_code)
+        if assigned:
+            self._mappings.append(Content("globals", frame.f_globals, dict(frame.f_globals)))
+        for name in read:
+            self._visit(frame.f_globals.get(name), name)
+        for argument in frame.f_locals.values():
+            for kind in type(argument).__mro__:
+                self._visit(kind, kind.__name__)
+
+    def has_new_entry(self) -> bool:
+        """Return whether a container has grown or a value was assigned, without reading data."""
+        large = {id(each.obj) for each in self._mappings if len(each.saved) > MAX_ITEMS}
+        return bool(self.grown()) or any(self._assigned(large))
 
     def _visit(self, obj: Any, name: str) -> None:
         if not isinstance(obj, type):
