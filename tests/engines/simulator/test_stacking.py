@@ -548,6 +548,21 @@ def with_sum_over_some_layers(model):
     return model, loss
 
 
+def with_list_slot(model):
+    slots = [None]
+
+    def keep_in_slot(layer, inputs, output):
+        slots[0] = output
+
+    def loss(model, batch):
+        scores = model(batch[0])
+        penalty, slots[0] = slots[0].abs().mean(), None
+        return cross_entropy(scores, batch[1]) + penalty
+
+    model[1].register_forward_hook(keep_in_slot)
+    return model, loss
+
+
 def store_in(found, layer, inputs, output):
     found["hidden"] = output
 
@@ -637,8 +652,10 @@ def test_a_pass_gets_its_own_activation_if_before_step_switches_a_hook_on():
     assert_plain(result, model, plain_loss, PAIRS)
 
 
-@pytest.mark.parametrize("with_hook", [with_hook_on_all_layers, with_sum_over_some_layers])
-def test_a_temporary_write_is_found_if_only_a_later_call_of_a_hook_makes_it(with_hook):
+@pytest.mark.parametrize(
+    "with_hook", [with_hook_on_all_layers, with_sum_over_some_layers, with_list_slot]
+)
+def test_a_write_is_found_although_the_loss_undoes_it(with_hook):
     model, loss = with_hook(convolutional())
     writes = OuterWrites([loss], model)
     with writes.watching():

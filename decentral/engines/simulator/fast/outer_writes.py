@@ -4,9 +4,11 @@ A hook may hand an activation to the loss in such a variable, and the loss may r
 the variables are also checked whenever one of the user's functions returns.
 """
 
+import operator
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import accumulate, chain
 from types import CodeType, FrameType
 from typing import Any
 
@@ -15,6 +17,8 @@ from torch import nn
 from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import Content, is_library_class
 from decentral.utils.object_walk import MAX_ITEMS, global_names, is_users_code
+
+MAX_ENTRIES = 2**12  # that are checked at each return; all others are checked after the pass
 
 
 class OuterWrites:
@@ -49,7 +53,7 @@ class OuterWrites:
         if self.has_changed or not is_users_code(code, str(frame.f_globals.get("__name__"))):
             return
         if event == "return":
-            self.has_changed = self._variables.has_new_entry()
+            self.has_changed = self._variables.has_changed_entry()
         elif event == "call" and code not in self._called:
             self._called.add(code)
             self._variables.add_variables_of(frame)
@@ -57,6 +61,10 @@ class OuterWrites:
 
 class _Variables(OuterState):
     """An `OuterState` that also saves the attributes of the user's classes."""
+
+    def __init__(self, functions: Iterable[Any], ignored: Iterable[object]):
+        super().__init__(functions, ignored)
+        self._select_entries()
 
     def add_variables_of(self, frame: FrameType) -> None:
         """Also save the global variables that a call names, and the classes of its arguments."""
@@ -68,11 +76,26 @@ class _Variables(OuterState):
         for argument in frame.f_locals.values():
             for kind in type(argument).__mro__:
                 self._visit(kind, kind.__name__)
+        self._select_entries()
 
-    def has_new_entry(self) -> bool:
-        """Return whether a container has grown or a value was assigned, without reading data."""
-        large = {id(each.obj) for each in self._mappings if len(each.saved) > MAX_ITEMS}
-        return bool(self.grown()) or any(self._assigned(large))
+    def has_changed_entry(self) -> bool:
+        """Return whether a selected container holds other objects than when it was saved."""
+        self._read()
+        entries = [*chain.from_iterable(self._selected)]
+        return len(entries) != len(self._saved) or any(map(operator.is_not, entries, self._saved))
+
+    def _select_entries(self) -> None:
+        """Select the least nested containers. Large or deeply nested ones probably hold data."""
+        containers = [
+            each
+            for each in (*self._mappings, *self._contents)
+            if isinstance(each.saved, dict | list) and len(each.saved) <= MAX_ITEMS
+        ]
+        containers.sort(key=lambda each: (each.name.count("."), len(each.saved)))
+        totals = accumulate(len(each.saved) + 1 for each in containers)
+        selected = containers[: sum(total <= MAX_ENTRIES for total in totals)]
+        self._selected = [_entries_of(each.obj) for each in selected]
+        self._saved = [entry for each in selected for entry in _entries_of(each.saved)]
 
     def _visit(self, obj: Any, name: str) -> None:
         if not isinstance(obj, type):
@@ -82,3 +105,8 @@ class _Variables(OuterState):
             self._mappings.append(Content(name, vars(obj), dict(vars(obj))))
             for key, value in vars(obj).items():
                 self._visit(value, f"{name}.{key}")
+
+
+def _entries_of(container: Iterable[Any]) -> Iterable[Any]:
+    """Return a view of the values of `container`, which reflects later changes."""
+    return container.values() if isinstance(container, Mapping) else container
