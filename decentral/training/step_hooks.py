@@ -27,6 +27,7 @@ from decentral.training.model.flat_model import FlatModel, dense_buffers
 from decentral.training.model.modes import mark_frozen_parts
 from decentral.training.model.module_copies import cast_module, copy_module
 from decentral.training.model.own_functions import STEP
+from decentral.training.model.user_objects import functions_of
 from decentral.training.segment import Segment
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import seed_generators
@@ -196,11 +197,13 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
             parameter.detach().add_(STEP)
     flags = {key: (p, p.requires_grad) for key, p in _parameters_of(given, given.model).items()}
     in_passes = [given.loss, *given.model.modules()]
+    functions = functions_of(task.model)
+    shared = functions.originals.shared if functions else ()  # such as the data set
     unfrozen: set[str] = set()
     for now, name in itertools.product(moments, task.hooks):
         changes: list[str] = []
         with trials.optional(given):
-            originals = _SnapshotWithBoundObjects(model=given.model, loss=given.loss)
+            originals = _SnapshotWithBoundObjects(shared, model=given.model, loss=given.loss)
             # The results of `after_step` differ between workers, so they cannot share a variable.
             of_passes = OuterState(in_passes if name == AFTER_STEP else [])
             call_hook(name, module, now)
@@ -225,8 +228,9 @@ class _SnapshotWithBoundObjects(Snapshot):
 
     def _visit(self, obj: Any, name: str) -> None:
         if isinstance(obj, partial):
-            for value in (obj.func, *obj.args, *obj.keywords.values()):
-                self._visit(value, name)
+            self._visit(obj.func, name)
+            self._visit(obj.args, f"{name}.args")
+            self._visit(obj.keywords, name)
         elif isinstance(obj, MethodType):
             self._visit(obj.__self__, name)
         else:

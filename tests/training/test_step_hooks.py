@@ -462,7 +462,7 @@ def test_after_step_may_not_change_an_outer_variable_that_a_layer_reads():
 SETTINGS = SimpleNamespace(scale=1.0)
 
 
-def scale_output(settings, layer, inputs, output):
+def scale_output(layer, inputs, output, settings):
     return settings.scale * output
 
 
@@ -483,12 +483,25 @@ def test_a_hook_may_not_change_global_settings_of_which_workers_have_copies(boun
     if bound_by == "the loss":
         loss = partial(scaled_loss, settings=SETTINGS)
     elif bound_by == "a partial hook":
-        model[1].register_forward_hook(partial(scale_output, SETTINGS))
+        model[1].register_forward_hook(partial(scale_output, settings=SETTINGS))
     else:
         model[1].register_forward_hook(Scaler(SETTINGS).hook)
-    with pytest.raises(decentral.UserError, match=r"\.scale through an outer variable"):
+    with pytest.raises(decentral.UserError, match=r"\.settings\.scale through an outer variable"):
         run(task_with(model, loss, before_step=before_step))
     assert SETTINGS.scale == 1.0
+
+
+def test_a_hook_may_change_a_data_set_that_the_loss_binds():
+    class Samples(torch.utils.data.TensorDataset):
+        scale, step = 0.5, None
+
+    def before_step(model, now):
+        data.step = now.step
+
+    data = Samples(X, Y)
+    loss = partial(scaled_loss, settings=data)
+    result = run(decentral.Task(mlp(), loss, data, before_step=before_step))
+    assert data.step == result.config.steps - 1
 
 
 log = []
