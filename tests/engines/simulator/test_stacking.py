@@ -563,6 +563,19 @@ def with_list_slot(model):
     return model, loss
 
 
+def with_list_beside_a_table(model):
+    table = [dict.fromkeys("abcdef", 0.5) for _ in range(1000)]
+    found = {"student": {"features": []}}
+
+    def loss(model, batch):
+        scores = model(batch[0])
+        penalty = found["student"]["features"].pop().abs().mean()
+        return cross_entropy(scores, batch[1]) + table[0]["a"] * penalty
+
+    model[1].register_forward_hook(lambda _, x, y: found["student"]["features"].append(y))
+    return model, loss
+
+
 def store_in(found, layer, inputs, output):
     found["hidden"] = output
 
@@ -653,7 +666,8 @@ def test_a_pass_gets_its_own_activation_if_before_step_switches_a_hook_on():
 
 
 @pytest.mark.parametrize(
-    "with_hook", [with_hook_on_all_layers, with_sum_over_some_layers, with_list_slot]
+    "with_hook",
+    [with_hook_on_all_layers, with_sum_over_some_layers, with_list_slot, with_list_beside_a_table],
 )
 def test_a_write_is_found_although_the_loss_undoes_it(with_hook):
     model, loss = with_hook(convolutional())

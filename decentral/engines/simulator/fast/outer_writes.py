@@ -8,7 +8,7 @@ import operator
 import sys
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from itertools import accumulate, chain
+from itertools import chain, islice
 from types import CodeType, FrameType
 from typing import Any
 
@@ -18,7 +18,7 @@ from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import Content, is_library_class
 from decentral.utils.object_walk import MAX_ITEMS, global_names, is_users_code
 
-MAX_ENTRIES = 2**12  # that are checked at each return; all others are checked after the pass
+MAX_ENTRIES = 2**12  # that are checked when a function returns again; the first time, all are
 
 
 class OuterWrites:
@@ -32,6 +32,7 @@ class OuterWrites:
         ignored = [*model.modules(), *model.parameters(), *model.buffers()]
         self._variables = _Variables(code, ignored)
         self._called: set[CodeType] = set()
+        self._returned: set[CodeType] = set()
         self.has_changed = False
 
     @contextmanager
@@ -53,7 +54,9 @@ class OuterWrites:
         if self.has_changed or not is_users_code(code, str(frame.f_globals.get("__name__"))):
             return
         if event == "return":
-            self.has_changed = self._variables.has_changed_entry()
+            limit = MAX_ENTRIES if code in self._returned else None
+            self._returned.add(code)
+            self.has_changed = self._variables.has_changed_entry(limit)
         elif event == "call" and code not in self._called:
             self._called.add(code)
             self._variables.add_variables_of(frame)
@@ -78,24 +81,23 @@ class _Variables(OuterState):
                 self._visit(kind, kind.__name__)
         self._select_entries()
 
-    def has_changed_entry(self) -> bool:
-        """Return whether a selected container holds other objects than when it was saved."""
+    def has_changed_entry(self, limit: int | None) -> bool:
+        """Return whether the first `limit` entries of the containers are now other objects."""
         self._read()
-        entries = [*chain.from_iterable(self._selected)]
-        return len(entries) != len(self._saved) or any(map(operator.is_not, entries, self._saved))
+        entries = [*islice(chain.from_iterable(self._selected), limit)]
+        saved = self._saved[:limit]
+        return len(entries) != len(saved) or any(map(operator.is_not, entries, saved))
 
     def _select_entries(self) -> None:
-        """Select the least nested containers. Large or deeply nested ones probably hold data."""
+        """Select the small containers, the least nested first. The others probably hold data."""
         containers = [
             each
             for each in (*self._mappings, *self._contents)
             if isinstance(each.saved, dict | list) and len(each.saved) <= MAX_ITEMS
         ]
         containers.sort(key=lambda each: (each.name.count("."), len(each.saved)))
-        totals = accumulate(len(each.saved) + 1 for each in containers)
-        selected = containers[: sum(total <= MAX_ENTRIES for total in totals)]
-        self._selected = [_entries_of(each.obj) for each in selected]
-        self._saved = [entry for each in selected for entry in _entries_of(each.saved)]
+        self._selected = [_entries_of(each.obj) for each in containers]
+        self._saved = [entry for each in containers for entry in _entries_of(each.saved)]
 
     def _visit(self, obj: Any, name: str) -> None:
         if not isinstance(obj, type):
