@@ -224,7 +224,10 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
 
 
 class _SnapshotWithBoundObjects(Snapshot):
-    """A `Snapshot` that also saves what a `partial` or a method binds, as a copy duplicates it."""
+    """A `Snapshot` that also saves the arguments of a `partial`, and the object of a method.
+
+    `copy.deepcopy` copies these too, so a change to the originals does not reach the workers.
+    """
 
     def _visit(self, obj: Any, name: str) -> None:
         if isinstance(obj, partial):

@@ -18,7 +18,8 @@ from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import Content, is_library_class
 from decentral.utils.object_walk import MAX_ITEMS, global_names, is_users_code
 
-MAX_ENTRIES = 2**12  # that are checked when a function returns again; the first time, all are
+# Maximum number of entries to check at each return of a function, except for its first return.
+MAX_ENTRIES = 2**12
 
 
 class OuterWrites:
@@ -82,14 +83,14 @@ class _Variables(OuterState):
         self._select_entries()
 
     def has_changed_entry(self, limit: int | None) -> bool:
-        """Return whether the first `limit` entries of the containers are now other objects."""
+        """Return whether the first `limit` entries of the containers have been changed."""
         self._read()
         entries = [*islice(chain.from_iterable(self._selected), limit)]
         saved = self._saved[:limit]
         return len(entries) != len(saved) or any(map(operator.is_not, entries, saved))
 
     def _select_entries(self) -> None:
-        """Select the small containers, the least nested first. The others probably hold data."""
+        """Select the small containers, least nested first. Large ones probably hold data."""
         containers = [
             each
             for each in (*self._mappings, *self._contents)
