@@ -21,6 +21,17 @@ The last element of a sample is the target, and the elements before it are the m
 loss that takes the model itself may interpret the elements differently."""
 
 
+class BatchedDataset(Dataset[Batch]):
+    """A data set that computes a whole batch at once, which is faster than sample by sample."""
+
+    def batch(self, indices: Tensor) -> Batch:
+        """Return one tensor [k, ...] for each element of the samples at `indices`, [k]."""
+        raise NotImplementedError
+
+    def __getitem__(self, index: int) -> Batch:
+        return tuple(part[0] for part in self.batch(torch.tensor([index])))
+
+
 def fetch(data: Data, indices: Tensor) -> Batch:
     """Read the samples at `indices`, which may have any shape S.
 
@@ -33,6 +44,8 @@ def fetch(data: Data, indices: Tensor) -> Batch:
     tensors = tensors_of(data)
     if tensors is not None:
         parts = [t.index_select(0, flat.to(t.device)) for t in tensors]
+    elif isinstance(data, BatchedDataset):
+        parts = data.batch(flat)
     elif (collator := collator_of(data)) is None:
         samples = map(_validated_sample, samples_at(data, flat.tolist()))
         parts = [stack(part) for part in zip(*samples, strict=True)]

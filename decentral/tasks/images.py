@@ -5,15 +5,17 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import Annotated, Any
 
+import numpy as np
 import torch
+from numpy.lib.stride_tricks import sliding_window_view
 from pydantic import Field
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import Dataset
 
 from decentral.config.options import call_chosen
 from decentral.errors import UserError
-from decentral.tasks.data import Data
+from decentral.tasks.batches.collation import Batch
+from decentral.tasks.data import BatchedDataset, Data
 from decentral.tasks.image_data import IMAGES, Channels, Images, read_file
 from decentral.tasks.models import build_model
 from decentral.tasks.task import Task
@@ -85,7 +87,7 @@ class Scaled(nn.Module):
         return self.model((x.to(dtype) - self.mean) / self.deviation)
 
 
-class Augmented(Dataset[tuple[Tensor, Tensor]]):
+class Augmented(BatchedDataset):
     """Images [N, channels, height, width] that are randomly shifted and mirrored when read."""
 
     def __init__(self, x: Tensor, y: Tensor, pad: int):
@@ -97,14 +99,16 @@ class Augmented(Dataset[tuple[Tensor, Tensor]]):
     def __len__(self) -> int:
         return len(self._x)
 
-    def __getitem__(self, index: int) -> tuple[Tensor, Tensor]:
-        image = self._x[index]
+    def batch(self, indices: Tensor) -> Batch:
+        # NumPy is faster here: it copies whole rows of bytes, and waits for no other thread.
         pad = self._pad
-        down, right, mirror = torch.randint(0, 2**31, (3,)).tolist()
-        height, width = image.shape[1:]
-        top, left = down % (2 * pad + 1), right % (2 * pad + 1)
-        moved = functional.pad(image, (pad,) * 4)[:, top : top + height, left : left + width]
-        return moved.flip(-1) if mirror % 2 else moved, self.targets[index]
+        down, right, mirror = torch.randint(0, 2**31, (len(indices), 3)).numpy().T
+        padded = np.pad(self._x.numpy()[indices.numpy()], [(0, 0), (0, 0), (pad, pad), (pad, pad)])
+        crops = sliding_window_view(padded, self._x.shape[2:], axis=(2, 3))
+        moved = crops[range(len(indices)), :, down % (2 * pad + 1), right % (2 * pad + 1)]
+        is_mirrored = mirror % 2 == 1
+        moved[is_mirrored] = moved[is_mirrored, ..., ::-1]
+        return torch.from_numpy(moved), self.targets[indices]
 
 
 def _downscaled(x: Tensor, factor: int) -> Tensor:

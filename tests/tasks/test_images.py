@@ -9,6 +9,7 @@ import torch
 import decentral
 from decentral.errors import UserError
 from decentral.tasks import fetch, images, labels, length
+from decentral.tasks.images import Augmented
 from decentral.tasks.models import MODELS, EvoNorm
 from tests.helpers.pictures import GENERATOR, pictures, write_cifar
 
@@ -85,6 +86,27 @@ def test_an_augmented_image_is_moved_over_black_and_sometimes_mirrored(tmp_path)
     }
     # Rows 1 to 3, columns 0 to 2, and mirrored 2 to 4.
     assert seen == {(row, column) for row in (1, 2, 3) for column in range(5)}
+
+
+@pytest.mark.parametrize("pad", [0, 2])
+def test_a_batch_is_augmented_with_three_draws_for_each_image(pad):
+    """Stored runs continue with the same images only while these draws stay as they are."""
+    x = torch.randint(256, (9, 3, 5, 7), dtype=torch.uint8, generator=torch.Generator())
+    indices = torch.tensor([4, 0, 8, 4, 1, 7, 2])
+    torch.manual_seed(0)
+    expected = []
+    for image in x[indices]:
+        down, right, mirror = torch.randint(0, 2**31, (3,)).tolist()
+        top, left = down % (2 * pad + 1), right % (2 * pad + 1)
+        moved = torch.nn.functional.pad(image, (pad,) * 4)[:, top : top + 5, left : left + 7]
+        expected.append(moved.flip(-1) if mirror % 2 else moved)
+    data = Augmented(x, torch.arange(9), pad)
+    torch.manual_seed(0)
+    found, targets = fetch(data, indices)
+    assert found.equal(torch.stack(expected))
+    assert targets.equal(indices)
+    torch.manual_seed(0)
+    assert data[4][0].equal(expected[0])
 
 
 @pytest.mark.slow
@@ -186,7 +208,8 @@ def test_evonorm_divides_by_the_deviation_of_eight_groups():
     deviation = np.sqrt(x.reshape(2, 8, -1).var(axis=2) + 1e-5).repeat(2, axis=1)
     weight, bias = (p.detach().numpy().reshape(-1, 1, 1) for p in (norm.weight, norm.bias))
     expected = weight * x * sigmoid / deviation[..., None, None] + bias
-    np.testing.assert_allclose(norm(torch.from_numpy(x)).detach(), expected, rtol=1e-12)
+    # The tolerance is absolute, because the bias may nearly cancel the other term.
+    np.testing.assert_allclose(norm(torch.from_numpy(x)).detach(), expected, rtol=0, atol=1e-12)
 
 
 @pytest.mark.parametrize(
