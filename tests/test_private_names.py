@@ -63,7 +63,6 @@ ALLOWED = {
     "wrapper/peers/mean_gradient.py": "the version of a gradient",
     "wrapper/core/collectives.py": "counts the collectives of each group",
     "wrapper/core/ddp.py": "turns DDP off",
-    "wrapper/core/replica_groups.py": "the names of process groups",
     "training/model/buffer_caches.py": "the version of a buffer",
     "wrapper/core/model.py": "shards, and buffers that are not persistent",
     "wrapper/optimizer.py": "tells Lightning from a GradScaler by the caller's frame",

@@ -239,6 +239,27 @@ def test_unequal_workers_must_share_their_models_by_rows():
         assert "2.weight is sharded as [Shard(dim=1)] over the ranks [1, 2]" in told
 
 
+def beside_a_group_of_some_ranks(rank, is_local):
+    """Return the steps of a worker of one process, and of a worker that FSDP shards over two."""
+    if rank or not is_local:
+        pair = dist.new_group([1, 2], use_local_synchronization=is_local)
+    model = nn.Linear(4, 4)
+    if rank:
+        fully_shard(model, mesh=DeviceMesh.from_group(pair, "cpu"))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    optimizer = decentral.wrap(model, optimizer, "local_sgd", period=2)
+    torch.manual_seed(rank)
+    for _ in range(2):
+        model(torch.randn(3, 4)).sum().backward()
+        optimizer.step()
+    return optimizer.steps
+
+
+@pytest.mark.parametrize("is_local", [False, True], ids=["all ranks call", "only members call"])
+def test_wrap_works_after_the_script_has_made_a_group_of_some_ranks(is_local):
+    assert run_on_ranks(3, beside_a_group_of_some_ranks, is_local) == [2] * 3
+
+
 def change(rank, how):
     """The ends of loops that clip gradients, and freeze a layer for some steps."""
     ends = []

@@ -176,7 +176,7 @@ def _groups_from_sharding(model: nn.Module, timeout_s: float) -> ReplicaGroups:
         return ReplicaGroups(world, [rank], rank, None, None)
     # torch names a new group after the number of groups that a process has created. That number
     # may differ between workers, so equalize it first.
-    opened = len(dist.distributed_c10d._world.pg_names)
+    opened = dist.get_pg_count()
     for _ in range(opened, max(gather(opened, timeout_s))):
         open_group([rank])
     local_ranks = mesh_ranks[rank]
