@@ -2,7 +2,6 @@
 
 import gc
 import threading
-import time
 import weakref
 from contextlib import contextmanager
 from datetime import timedelta
@@ -756,10 +755,7 @@ def started_late(rank):
             pytest.raises(TransportError, match="NCCL did not start within 1 s"),
         ):
             transport.start_nccl(group)
-        while not nccl.is_starting:
-            time.sleep(0.01)
         abort_groups([group])
-        assert not nccl.aborted.is_set()
         store.set("given up", "")  # the abandoned start must not block this connection
         assert nccl.aborted.wait(60)
     dist.barrier()

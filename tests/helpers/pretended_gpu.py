@@ -332,10 +332,15 @@ class Nccl(dist.ProcessGroupGloo):
         self.store = store
         _KEPT[:] = [*_KEPT[-7:], self]
         if os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1":
-            assert options.lazy_init, "the start would block this thread"
             assert device == torch.device("cuda", 0), "torch would derive the GPU from the rank"
             assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0", "errors would be fatal"
             BLOCKING.append(self)
+
+    def get_reconfigure_handle(self) -> str:
+        return str(self.rank())
+
+    def reconfigure(self, options: Any) -> None:
+        self.start()
 
     def start(self) -> None:
         """Wait for all ranks as ncclCommInitRank does, unless that has been done."""

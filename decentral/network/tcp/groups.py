@@ -11,6 +11,7 @@ from weakref import WeakSet
 import numpy as np
 import torch
 import torch.distributed as dist
+from torch.distributed.distributed_c10d import ReconfigureOptions
 
 from decentral.network.tcp import pipelined
 from decentral.network.tcp.distance import connections_for, needs_pipeline, needs_ring, send_buffer
@@ -48,7 +49,8 @@ def open_group(
 ) -> dist.ProcessGroup:
     """Open a process group that is independent of the default group, and unknown to torch.
 
-    gloo's connections close when no reference to the group remains. NCCL's need `abort_groups`.
+    gloo's connections close when no reference to the group remains. An NCCL group requires
+    `start_communicator` before its first operation on a GPU, and `abort_groups` after its last.
 
     Args:
         store: The store in which the processes meet.
@@ -71,10 +73,12 @@ def open_group(
     group._set_default_backend(kinds.GLOO)
     group._register_backend(torch.device("cpu"), kinds.GLOO, gloo)
     if backend == "nccl":  # gloo sends the headers
-        options = lazy_nccl_options()
+        options = dist.ProcessGroupNCCL.Options()  # pyright: ignore
+        # An abort then only revokes the communicator, which another thread may still be using.
+        options.enable_reconfigure = True
         options._timeout = timeout
         options.global_ranks_in_group = [*range(n)]
-        # NCCL's start may block on the store for ever, and with it all users of that connection.
+        # NCCL's start may block on the store, and with it all other users of that connection.
         nccl_store = dist.PrefixStore("cuda", store.clone())  # pyright: ignore
         # Without a device, torch would derive one from the rank.
         device = group.bound_device_id = torch.device("cuda", torch.cuda.current_device())
@@ -95,13 +99,20 @@ def lazy_nccl_options() -> Any:
 
 
 def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: timedelta) -> None:
-    """Create the NCCL communicator of `group` by running its first collective.
+    """Create the NCCL communicator of `group`, and run its first collective.
 
-    This blocks until all processes of `group` have called it. Neither `timeout` nor an abort ends
-    that wait, so call this in a thread that can be abandoned. A nonblocking communicator is no
-    alternative, because torch polls it while holding the lock that an abort requires.
+    This blocks until all processes of `group` have called it, or until `timeout`. An abort does not
+    end that wait, so call this in a thread that can be abandoned.
     """
     group.set_timeout(timeout)
+    nccl: Any = group._get_backend(device)
+    store = group.get_group_store().clone()  # pyright: ignore
+    store.set(f"nccl/{group.rank()}", nccl.get_reconfigure_handle())
+    keys = [f"nccl/{rank}" for rank in range(group.size())]
+    store.wait(keys, timeout)
+    options: Any = ReconfigureOptions()
+    options.handles = [handle.decode() for handle in store.multi_get(keys)]
+    nccl.reconfigure(options)
     try:
         work = group.allreduce([torch.zeros(1, device=device)])
     finally:
@@ -114,9 +125,9 @@ def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: 
 def abort_groups(groups: list[dist.ProcessGroup]) -> None:
     """Abort the NCCL `groups`, and remove them from the list. Two threads may do so at once.
 
-    An abort waits for all kernels on the GPU, including those that only the abort of another group
-    ends. So the aborts run concurrently. NCCL's group calls cannot combine them, because those
-    calls apply to one thread, and torch runs each abort in a new thread.
+    An abort revokes the communicator: pending operations fail, and new operations are refused. It
+    may wait for all kernels on the GPU, including those that only the abort of another group ends.
+    So the aborts run concurrently.
     """
     _aborted.update([*groups])  # first, because an abort ends the waits of other threads
     threads = []
