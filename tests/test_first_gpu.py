@@ -186,6 +186,7 @@ def with_little_memory(free, fitting):
     with (
         mock.patch.object(StackedPass, "vmapped", limited),
         mock.patch("torch.cuda.mem_get_info", return_value=(free, 2**34)),
+        mock.patch("torch.cuda.memory_reserved", torch.cuda.memory_allocated),  # an empty cache
     ):
         return weights(run(classifier(), watcher=diary)), sizes[-1], diary.said
 

@@ -1,5 +1,6 @@
 """The code for GPUs, on a GPU and with an NCCL that are pretended: see pretended_gpu.py."""
 
+import ctypes
 import gc
 import threading
 import weakref
@@ -48,14 +49,13 @@ from decentral.training.segment import Averaging, Segment
 from decentral.wrapper.comm_hook.exchanges import MachineExchanges
 from tests.helpers.bucketed_task import CONFIG
 from tests.helpers.pretended_gpu import (
-    LAUNCHES,
-    Event,
     end_processes,
     held_bytes,
     needs_compiler,
     peak_bytes,
     run_on_gpus,
     waits,
+    watch_nccl,
 )
 from tests.helpers.processes import run_on_ranks
 from tests.helpers.random_configs import draw
@@ -63,6 +63,8 @@ from tests.helpers.rendezvous import OneProcess, hosting, joined_worker
 
 pytestmark = [pytest.mark.system, needs_compiler]
 
+GPU = torch.device("cuda", 0)
+HOUR = timedelta(hours=1)
 SIZE = 2**20  # numbers
 METHODS = {
     "gossip_pga": {"topology": "ring", "period": 3},
@@ -198,6 +200,7 @@ def with_nccl(rank, timeout_s, group_timeout_s=20):
     group = open_group(
         dist.PrefixStore("own", store), rank, n, timedelta(seconds=group_timeout_s), "nccl"
     )
+    start_communicator(group, GPU, timedelta(seconds=group_timeout_s))
     timeout = FixedTimeout(timeout_s)
     transport = Transport(group, "cuda", timeout, "nccl", owns_group=True)
     return PeerComm(Mixing(topologies.build(n, "ring")), transport)
@@ -279,7 +282,7 @@ def streams(rank, port, config):
         call = getattr(worker._replica, name)
 
         def noting(*arguments, call=call, streams=streams):
-            streams.add(id(torch.cuda.current_stream()))
+            streams.add(torch.cuda.current_stream().stream_id)
             return call(*arguments)
 
         setattr(worker._replica, name, noting)
@@ -539,9 +542,10 @@ def test_a_random_config_runs_on_gpus_as_in_the_simulator(workers, seed):
 
 def launched_in_buckets(rank, config, port):
     worker = joined_worker(config, port, rank, "cuda")
-    LAUNCHES.clear()
+    calls = []
+    watch_nccl(calls.append)
     worker.run([Segment(0, 4, Averaging.NEIGHBOURS, True, record=False)])
-    return [*LAUNCHES], worker._replica.x.cpu().numpy()
+    return [(call.name, call.elements) for call in calls], worker._replica.x.cpu().numpy()
 
 
 def test_buckets_go_through_nccl_in_one_order_although_workers_use_other_parameters():
@@ -617,11 +621,11 @@ def with_a_busy_gpu(rank):
             copy(buffer, source())
 
     default = torch.cuda.current_stream()
-    is_side_stream = lambda: torch.cuda.current_stream() is not default  # noqa: E731
+    is_side_stream = lambda: torch.cuda.current_stream() != default  # noqa: E731
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(torch.Tensor, "copy_", start_copy)
-        patch.setattr(Event, "record", record)
-        patch.setattr(Event, "synchronize", synchronize)
+        patch.setattr(torch.cuda.Event, "record", record)
+        patch.setattr(torch.cuda.Event, "synchronize", synchronize)
         yield transport, finished
 
 
@@ -738,28 +742,85 @@ def test_an_error_leaves_no_batch_of_nccl_open():
     assert run_on_gpus(2, refused_batch) == [[2.0] * 4] * 2
 
 
-def started_late(rank):
-    """Worker 1 starts NCCL only after worker 0 has given up and aborted the group."""
-    store = dist.distributed_c10d._get_default_store()
-    group = open_group(dist.PrefixStore("own", store), rank, 2, timedelta(hours=1), "nccl")
-    nccl = group._get_backend(torch.device("cuda"))
-    if rank == 1:
-        store.wait(["given up"])
-        start_communicator(group, torch.device("cuda"), timedelta(hours=1))
-    else:
+def open_nccl_group(name, rank, n=2):
+    store = dist.PrefixStore(name, dist.distributed_c10d._get_default_store())
+    return open_group(store, rank, n, HOUR, "nccl")
+
+
+def started_alone(rank):
+    group = open_nccl_group("own", rank)
+    if rank == 0:
         transport = Transport(
             group, "cuda", FixedTimeout(1.0), "nccl", disconnected=threading.Event()
         )
         with (
             mock.patch("decentral.network.transport.MIN_NCCL_START_S", 0.0),
-            pytest.raises(TransportError, match="NCCL did not start within 1 s"),
+            pytest.raises(TransportError, match=r"NCCL did not start within 1 s|wait timeout"),
         ):
             transport.start_nccl(group)
-        abort_groups([group])
-        store.set("given up", "")  # the abandoned start must not block this connection
-        assert nccl.aborted.wait(60)
     dist.barrier()
 
 
-def test_a_start_of_nccl_times_out_and_its_late_communicator_is_aborted():
-    run_on_gpus(2, started_late, backend="gloo")
+def test_a_start_of_nccl_times_out():
+    run_on_gpus(2, started_alone, backend="gloo")
+
+
+def on_the_wrong_device(rank):
+    on_gpu, on_cpu = torch.ones(2, device="cuda"), torch.ones(2)
+    for mistake in (
+        lambda: on_gpu + on_cpu,
+        lambda: on_cpu.add_(on_gpu),
+        lambda: on_cpu[on_gpu.long()],
+        lambda: torch.cat([on_gpu, on_cpu]),
+        lambda: nn.Linear(2, 2)(on_gpu),
+    ):
+        with pytest.raises(RuntimeError, match="same device"):
+            mistake()
+    with pytest.raises(RuntimeError, match="device type cpu"):
+        dist.all_reduce(on_cpu)
+    return (on_gpu * torch.tensor(2.0)).tolist()  # a scalar may be on the host
+
+
+def test_the_emulator_finds_tensors_on_the_wrong_device():
+    assert run_on_gpus(2, on_the_wrong_device) == [[2.0, 2.0]] * 2
+
+
+def waits_by_call(rank):
+    x, own_group = torch.ones(2, device="cuda"), with_nccl(rank, 60.0).transport.group
+    calls = {
+        "kernel": lambda: x + 1,
+        "non-blocking copy": lambda: x.to("cpu", non_blocking=True),
+        "all-reduce": lambda: dist.all_reduce(x),
+        "item": lambda: x[0].item(),
+        "copy to the host": x.cpu,
+        "copy to the GPU": torch.ones(2).cuda,
+        "nonzero": x.nonzero,
+        "synchronize": torch.cuda.synchronize,
+        "wait with a timeout": lambda: dist.all_reduce(x, async_op=True).wait(HOUR),
+        "blocking group": lambda: own_group.allreduce([x]).wait(),
+    }
+    counts = {}
+    for name, call in calls.items():
+        waits()
+        call()
+        counts[name] = waits()
+    return counts
+
+
+def test_the_emulator_counts_the_waits_of_the_host():
+    for counts in run_on_gpus(2, waits_by_call):
+        assert [*counts.values()] == [0] * 3 + [1] * 7, counts
+
+
+def with_a_freed_communicator(rank):
+    nccl = ctypes.CDLL(None)
+    dist.all_reduce(torch.ones(1, device="cuda"))
+    communicator = ctypes.c_void_p(dist.group.WORLD._get_backend(GPU).comm_ptr)
+    nccl.ncclCommAbort(communicator)
+    nccl.ncclCommAbort(communicator)
+
+
+@pytest.mark.nightly
+def test_the_emulator_ends_a_process_that_uses_a_freed_communicator():
+    with pytest.raises(AssertionError, match="its process died"):
+        run_on_gpus(1, with_a_freed_communicator)

@@ -634,7 +634,8 @@ class Exchange:
         try:
             self.works[number].append((peer, start(*args, **kwargs)))
         except RuntimeError as error:
-            raise self._failed(peer, str(error)) from error
+            reason = "the group was aborted" if is_aborted(self.transport.group) else str(error)
+            raise self._failed(peer, reason) from error
         finally:
             if is_profiled:
                 torch.autograd._enable_record_function(True)

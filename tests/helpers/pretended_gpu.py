@@ -1,82 +1,116 @@
-"""Runs a function on processes whose GPU is pretended, on machines without one.
+"""An emulator of GPUs and NCCL, for machines without a GPU.
 
-Torch takes host memory for that of a GPU: see pretended_gpu.cpp. As on a GPU, tensors on different
-devices cannot be combined. `waits` counts how often the host waits for the GPU, as it does
-for a blocking copy in either direction. The simulator runs without CUDA graphs, and mixes as on a
-CPU instead of with a sparse product. The GPU has no sparse tensors.
+It replaces the CUDA runtime, libnccl and the kernels, whose sources are in gpu_emulator/. Torch's
+own CUDA allocator, streams and NCCL backend run on top, so it requires torch's build for CUDA.
 
-NCCL is pretended over gloo. Like NCCL it refuses tensors in host memory, takes the timeout of the
-group instead of an operation's, and lets the host wait only if there is a timeout. The rest follows
-torch's earlier NCCL backend. In torch 2.16, an aborted wait raises, and a batch belongs to a group.
-
-- It does not report a dead peer. A wait lasts until its timeout, or until the group is aborted, and
-  then returns normally. Memory that never arrived holds zeros.
-- The first operation of a group from `open_group` blocks until all ranks have begun theirs. It also
-  blocks the connection to the store. No timeout ends this wait, and an abort meanwhile is lost.
-- An aborted group refuses new operations.
-- A batch that is left open belongs to the thread, and makes its later operations fail.
+- Each process has one GPU. Tensors on different devices cannot be combined.
+- `waits` counts how often the host would wait for a real GPU.
+- Kernels are those of the CPU, and run at once. They draw from the CPU's default generator.
+- NCCL's operations run in the background, in the order of their streams. They hang if a peer has
+  died. A call with a freed communicator ends the process. Neighbours connect when NCCL starts, and
+  not at their first message.
+- There are no CUDA graphs, cuDNN, fused attention, Triton or sparse tensors. So the simulator
+  mixes as on a CPU.
 """
 
 import ctypes
+import enum
 import functools
+import hashlib
 import os
 import shutil
 import subprocess
-import threading
-import warnings
+import weakref
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 from unittest import mock
 
 import pytest
 import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
-from torch.distributed.fsdp._fully_shard import _fsdp_param
 
 from decentral.engines.simulator import stacked_gradient
 from decentral.network import copy_queue, stacked
 from decentral.network.tcp import waiter
 from tests.helpers import processes
 
-SOURCE = Path(__file__).with_suffix(".cpp")
-PRELOADED = {"TORCH_CPP_LOG_LEVEL": "ERROR"}  # torch would warn of each operation that is replaced
-needs_compiler = pytest.mark.skipif(
-    shutil.which("g++") is None or torch.cuda.is_available(),
-    reason="needs a machine without a GPU" if torch.cuda.is_available() else "needs g++",
+SOURCES = Path(__file__).parent / "gpu_emulator"
+LIBRARY_NAME = "libcuda.so.1"  # torch opens the driver by this name, and so finds the emulator
+
+
+def _why_unavailable() -> str:
+    if hasattr(ctypes.CDLL(None), "watch_nccl"):  # asking torch would forbid CUDA after a fork
+        return "needs a machine without a GPU, but this process has the emulator's"
+    if torch.cuda.is_available():
+        return "needs a machine without a GPU"
+    if torch.version.cuda is None:
+        return "needs torch's build for CUDA"
+    return "" if shutil.which("g++") else "needs g++"
+
+
+needs_compiler = pytest.mark.skipif(bool(_why_unavailable()), reason=_why_unavailable())
+
+
+class NcclCall(NamedTuple):
+    """A call of NCCL by `rank`, in a communicator of `size` ranks.
+
+    `name` is "init", "send", "recv", "allreduce" or another collective, for `elements` numbers.
+    """
+
+    name: str
+    elements: int
+    rank: int
+    size: int
+
+
+class Fault(enum.IntEnum):
+    """What happens in an `NcclCall`. nccl.cpp has the same numbers."""
+
+    ERROR = 1  # ncclSystemError, with the text "no space in /dev/shm"
+    DEATH = 2  # the process is killed halfway through the operation
+
+
+_Watcher = ctypes.CFUNCTYPE(
+    ctypes.c_int, ctypes.c_char_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int
 )
-
-MEMORY_BYTES = 2**34  # what the GPU reports; it never refuses an allocation
-
+_WATCHERS: list[Any] = []  # a callback must outlive all calls of it
 _PROCESSES: list[processes._Process] = []
-_deepcopy = torch.Tensor.__deepcopy__
-_own = threading.local()  # the stream of each thread
-_on_host = 0  # waits for streams and exchanges
+_reset_peak = torch.cuda.reset_peak_memory_stats
+_earlier_peak = 0  # from before the code under test has reset torch's statistics
 
 
 @functools.cache
 def compiled() -> Path:
-    """The compiled SOURCE. That takes 15 seconds, so the file stays for the next run."""
-    torch_at = Path(torch.__file__).parent
-    version = f"{torch.__version__}-{SOURCE.stat().st_mtime_ns}"
-    file = SOURCE.parent / "__pycache__" / f"pretended_gpu-{version}.so"
-    if not file.exists():
-        file.parent.mkdir(exist_ok=True)
-        made = file.with_suffix(f".{os.getpid()}")
-        subprocess.run(
-            [
-                *("g++", "-std=c++20", "-shared", "-fPIC", "-o", made, SOURCE),
-                *(f"-I{torch_at}/include", f"-I{torch_at}/include/torch/csrc/api/include"),
-                *(f"-L{torch_at}/lib", f"-Wl,-rpath,{torch_at}/lib", "-lc10", "-ltorch_cpu"),
-            ],
-            check=True,
-        )
-        made.rename(file)
-    return file
+    """Return the emulator's library. It is compiled once for each version of torch and SOURCES."""
+    if reason := _why_unavailable():
+        raise RuntimeError(f"the emulator of GPUs {reason}")
+    sources = b"".join(file.read_bytes() for file in sorted(SOURCES.iterdir()))
+    version = f"{torch.__version__}-{hashlib.sha256(sources).hexdigest()[:12]}"
+    library = SOURCES.parent / "__pycache__" / f"gpu_emulator-{version}.so"
+    if not library.exists():
+        library.parent.mkdir(exist_ok=True)
+        unfinished = library.with_suffix(f".{os.getpid()}")
+        subprocess.run([*_compiler_command(), "-o", unfinished], check=True)
+        unfinished.rename(library)
+    return library
+
+
+def _compiler_command() -> list[str | Path]:
+    packages = Path(torch.__file__).parents[1]
+    cuda = f"nvidia/cu{str(torch.version.cuda).partition('.')[0]}"
+    # NVIDIA's runtime package lacks the folder crt/ of its headers, which Triton has.
+    with_headers = "torch", cuda, "triton/backends/nvidia", "nvidia/nccl"
+    return [
+        *("g++", "-std=c++20", "-shared", "-fPIC", "-pthread", f"-Wl,-soname,{LIBRARY_NAME}"),
+        *SOURCES.glob("*.cpp"),
+        *(f"-I{packages}/{package}/include" for package in with_headers),
+        *(f"-L{packages}/torch/lib", f"-Wl,-rpath,{packages}/torch/lib"),
+        *("-lc10", "-lc10_cuda", "-ltorch_cpu"),
+    ]
 
 
 def run_on_gpus(
@@ -84,10 +118,10 @@ def run_on_gpus(
 ) -> list[Any]:
     """As `run_on_ranks`, in a group of `backend`. Each process has one GPU."""
     with pytest.MonkeyPatch.context() as patch:
-        for name, value in (PRELOADED | {"LD_PRELOAD": str(compiled())}).items():
-            patch.setenv(name, value)
+        patch.setenv("LD_PRELOAD", str(compiled()))
+        patch.setenv("CUDA_VISIBLE_DEVICES", "0")
         patch.setattr(processes, "_PROCESSES", _PROCESSES)
-        spawn = processes.multiprocessing.get_context("spawn")  # so that they load SOURCE first
+        spawn = processes.multiprocessing.get_context("spawn")  # so that they preload the library
         patch.setattr(processes, "new_context", lambda: spawn)
         return processes.run_on_ranks(n, _run, backend, function, arguments)
 
@@ -114,8 +148,8 @@ def gpu_cluster(gpus: int = 4, module: str = "tests.helpers.with_gpu") -> Iterat
 
     from decentral.engines.cluster.processes import fork_server, local_head
 
-    path = os.pathsep.join(filter(None, [str(SOURCE.parents[2]), os.environ.get("PYTHONPATH")]))
-    variables = PRELOADED | {"LD_PRELOAD": str(compiled()), "PYTHONPATH": path}
+    path = os.pathsep.join(filter(None, [str(SOURCES.parents[2]), os.environ.get("PYTHONPATH")]))
+    variables = {"LD_PRELOAD": str(compiled()), "PYTHONPATH": path}
     variables["JE_ARROW_MALLOC_CONF"] = "background_thread:false"  # a thread would prevent forking
     with mock.patch.dict(os.environ, variables):
         fork_server.start_early(module)
@@ -128,32 +162,55 @@ def gpu_cluster(gpus: int = 4, module: str = "tests.helpers.with_gpu") -> Iterat
 
 
 def waits() -> int:
-    """How often the host has waited for the GPU since the last call."""
-    global _on_host
-    count, _on_host = _on_host, 0
-    return count + _library().gpu_waits()
+    """Return how often the host has waited for the GPU since the last call."""
+    return _library().take_waits()
 
 
 def peak_bytes() -> int:
-    """The most memory that tensors on the GPU took since the last call."""
-    return _library().gpu_peak()
+    """Return the most memory that tensors on the GPU took since the last call."""
+    global _earlier_peak
+    peak = max(_earlier_peak, _requested_bytes("peak"))
+    _earlier_peak = 0
+    _reset_peak()
+    return peak
 
 
 def held_bytes() -> int:
-    """The memory of all tensors on the GPU."""
-    return _library().gpu_bytes()
+    """Return the memory of all tensors on the GPU."""
+    return _requested_bytes("current")
+
+
+def live_communicators() -> int:
+    """Return the number of NCCL communicators that this process has started and not freed."""
+    return _library().count_communicators()
+
+
+def watch_nccl(watcher: Callable[[NcclCall], Fault | None] | None) -> None:
+    """Pass each call of NCCL in this process to `watcher`, which may return a fault to inject."""
+
+    def callback(name: bytes, elements: int, rank: int, size: int) -> int:
+        assert watcher is not None
+        return watcher(NcclCall(name.decode(), elements, rank, size)) or 0
+
+    _WATCHERS.append(None if watcher is None else _Watcher(callback))
+    _library().watch_nccl(_WATCHERS[-1])
+
+
+def _requested_bytes(statistic: str) -> int:
+    torch.cuda.init()
+    return torch.cuda.memory_stats()[f"requested_bytes.all.{statistic}"]
 
 
 @functools.cache
-def _library() -> Any:
-    opened = ctypes.CDLL(None)  # the library is preloaded, and Ray's workers lose LD_PRELOAD
-    for function in (opened.gpu_waits, opened.gpu_peak, opened.gpu_bytes):
-        function.restype = ctypes.c_long
-    return opened
+def _library() -> ctypes.CDLL:
+    library = ctypes.CDLL(None)  # it is preloaded, and Ray's workers lose LD_PRELOAD
+    library.take_waits.restype = ctypes.c_long
+    return library
 
 
 def _run(rank: int, backend: str, function: Callable[..., Any], arguments: Any) -> Any:
     pretend()
+    watch_nccl(None)
     if backend == "nccl":
         store, n = distributed_c10d._get_default_store(), dist.get_world_size()
         processes.wait_for_all(dist.PrefixStore("gloo", store), rank, n)  # some may still connect
@@ -173,251 +230,46 @@ def _run_alone(rank: int, function: Callable[..., Any], arguments: Any) -> Any:
 
 @functools.cache
 def pretend() -> None:
-    """Let `torch.cuda` and `torch.distributed` find a GPU and NCCL in this process."""
-    _library().become_gpu()
-    for name, pretended in {
-        "_lazy_init": lambda: None,
-        "is_available": lambda: True,
-        "device_count": lambda: 1,
-        "current_device": lambda: 0,
-        "set_device": lambda device: None,
-        "get_device_capability": lambda device=None: (9, 0),
-        "get_device_properties": lambda device=None: SimpleNamespace(
-            uuid=os.getpid(), total_memory=MEMORY_BYTES, major=9, minor=0
-        ),
-        "is_bf16_supported": lambda including_emulation=True: True,
-        "is_current_stream_capturing": lambda: False,
-        "get_rng_state": lambda device=None: torch.get_rng_state(),
-        "set_rng_state": lambda state, device=None: None,
-        "mem_get_info": lambda device=None: (MEMORY_BYTES - held_bytes(), MEMORY_BYTES),
-        "memory_allocated": lambda device=None: held_bytes(),
-        "memory_reserved": lambda device=None: held_bytes(),
-        "max_memory_allocated": lambda device=None: held_bytes(),
-        "reset_peak_memory_stats": lambda device=None: None,
-        "synchronize": _wait,
-        "current_stream": _current_stream,
-        "stream": lambda stream: stream,
-        "Stream": Stream,
-        "Event": Event,
-    }.items():
-        setattr(torch.cuda, name, pretended)
+    """Prepare a process that has preloaded the emulator. This does not start CUDA."""
     os.environ["LOCAL_RANK"] = "0"  # its GPU
-    for name in ("alloc_storage", "free_storage"):  # FSDP resizes memory that torch knows as CUDA's
-        setattr(_fsdp_param, name, lambda tensor: None)
-    torch.UntypedStorage.cpu = _storage_on_host  # for `torch.save`
-    torch.Tensor.__deepcopy__ = _copy_on_gpu  # pyright: ignore
+    _library().disable_fused_attention()
     stacked_gradient.CudaGraphs = lambda module, loss: None
     stacked._sparse = lambda ends, columns, weights: None
-    torch.cuda.nccl.version = lambda: (2, 27, 3)
-    warnings.filterwarnings("ignore", "Attempted to get default timeout for nccl")
-    torch.backends.cudnn.is_acceptable = lambda tensor: False
-    distributed_c10d._NCCL_AVAILABLE = True
-    dist.ProcessGroupNCCL = distributed_c10d.ProcessGroupNCCL = Nccl  # pyright: ignore
-    distributed_c10d.ProcessGroupNCCL2 = Nccl  # pyright: ignore
-    group = dist.ProcessGroup
-    for name in ("allreduce", "broadcast", "send", "recv"):
-        setattr(group, name, _as_nccl(name, getattr(group, name)))
-    group._start_coalescing = _start_coalescing
-    group.abort = _abort
-    group._end_coalescing = _end_coalescing
+    torch.cuda.reset_peak_memory_stats = _reset_and_remember_peak
+    for name in copy_queue.THREAD_NAME, waiter.THREAD_NAME:  # these threads launch no kernels
+        _library().ignore_waits_of_thread(name.encode())
+    _count_waits_for_nccl()
 
 
-def _storage_on_host(storage: torch.UntypedStorage) -> torch.UntypedStorage:
-    if storage.device.type == "cpu":
-        return storage
-    copy = torch.UntypedStorage(storage.nbytes())
-    ctypes.memmove(copy.data_ptr(), storage.data_ptr(), storage.nbytes())
-    return copy
+def _reset_and_remember_peak(device: Any = None) -> None:
+    global _earlier_peak
+    _earlier_peak = peak_bytes()
 
 
-def _copy_on_gpu(tensor: torch.Tensor, memo: dict[int, Any]) -> torch.Tensor:
-    """Replace `Tensor.__deepcopy__`, because a build for CPUs cannot create a storage on a GPU."""
-    if not tensor.is_cuda or not tensor.is_leaf:
-        return _deepcopy(tensor, memo)
-    return memo.setdefault(id(tensor), tensor.detach().clone().requires_grad_(tensor.requires_grad))
+def _count_waits_for_nccl() -> None:
+    """Count the calls of `Work.wait` that block the host.
 
+    Torch polls an event in such a wait, which the runtime cannot tell from a single query. A wait
+    blocks if it has a timeout, or in a group from `open_group`, which torch's registry lacks.
+    """
+    always_blocks: weakref.WeakKeyDictionary[dist.Work, bool] = weakref.WeakKeyDictionary()
+    wait = dist.Work.wait
 
-def _aborted(group: dist.ProcessGroup) -> threading.Event:
-    return getattr(group._get_backend(torch.device("cuda")), "aborted", threading.Event())
+    def counted_wait(work: dist.Work, timeout: timedelta = timedelta(0)) -> bool:
+        if work in always_blocks and (timeout or always_blocks[work]):
+            _library().count_wait()
+        return wait(work, timeout)
 
+    def noting_work(start: Callable[..., Any]) -> Callable[..., Any]:
+        def started(group: dist.ProcessGroup, first: Any, *arguments: Any, **named: Any) -> Any:
+            work = start(group, first, *arguments, **named)
+            example = first[0] if isinstance(first, list) else first  # a tensor or a device
+            if work is not None and getattr(example, "device", example).type == "cuda":
+                always_blocks[work] = group not in distributed_c10d._world.pg_map
+            return work
 
-def _abort(group: dist.ProcessGroup) -> None:
-    if not getattr(group._get_backend(torch.device("cuda")), "is_starting", False):
-        _aborted(group).set()
+        return started
 
-
-def _start_coalescing(group: dist.ProcessGroup, device: torch.device) -> None:
-    assert not hasattr(_own, "works"), "an open batch swallows this one"
-    _own.works = []
-
-
-def _end_coalescing(group: dist.ProcessGroup, device: torch.device) -> Work | None:
-    """As ProcessGroupNCCL::endCoalescing, which returns nullptr for an empty batch."""
-    works = _own.__dict__.pop("works")
-    return Work(works, group) if works else None
-
-
-def _wait(*_: object) -> None:
-    global _on_host
-    without_kernels = copy_queue.THREAD_NAME, waiter.THREAD_NAME
-    _on_host += threading.current_thread().name not in without_kernels
-
-
-class Stream:
-    """A stream whose work is done at once."""
-
-    def __init__(self, *_: object, **options: object):
-        self._outer: Stream | None = None
-
-    synchronize = _wait
-
-    def wait_event(self, event: Event) -> None:
-        pass
-
-    wait_stream = wait_event
-
-    def record_event(self, event: Event | None = None) -> Event:
-        return event or Event()
-
-    def __enter__(self) -> None:
-        self._outer, _own.stream = _current_stream(), self
-
-    def __exit__(self, *_: object) -> None:
-        _own.stream = self._outer
-
-
-class Event:
-    def __init__(self, **options: object):
-        pass
-
-    synchronize = _wait
-
-    def record(self, stream: Stream | None = None) -> None:
-        pass
-
-    def elapsed_time(self, other: Event) -> float:
-        return 1.0
-
-
-DEFAULT = Stream()
-
-
-def _current_stream(device: Any = None) -> Stream:
-    torch.cuda._utils._get_device_index(device, optional=True)  # refuses other devices
-    return getattr(_own, "stream", DEFAULT)
-
-
-class Options:
-    """Those of a group of NCCL."""
-
-    _timeout = timedelta(minutes=10)
-    lazy_init = False
-
-
-class Nccl(dist.ProcessGroupGloo):
-    """A backend of gloo that torch takes for NCCL."""
-
-    Options = Options
-    error: str | None = None  # with which each operation fails
-
-    def __init__(self, store: dist.Store, rank: int, size: int, options: Options, device=None):
-        own = dist.ProcessGroupGloo._Options()
-        own._devices = [dist.ProcessGroupGloo.create_default_device()]
-        own._timeout = options._timeout
-        super().__init__(store, rank, size, own)
-        self.aborted = threading.Event()
-        self.dumps_on_timeout = os.environ.get("TORCH_NCCL_DUMP_ON_TIMEOUT") != "0"
-        self.is_starting = False
-        self.has_started = False
-        self.store = store
-        _KEPT[:] = [*_KEPT[-7:], self]
-        if os.environ.get("TORCH_NCCL_BLOCKING_WAIT") == "1":
-            assert device == torch.device("cuda", 0), "torch would derive the GPU from the rank"
-            assert os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] == "0", "errors would be fatal"
-            BLOCKING.append(self)
-
-    def get_reconfigure_handle(self) -> str:
-        return str(self.rank())
-
-    def reconfigure(self, options: Any) -> None:
-        self.start()
-
-    def start(self) -> None:
-        """Wait for all ranks as ncclCommInitRank does, unless that has been done."""
-        if self.has_started:
-            return
-        self.is_starting = True
-        self.store.set(f"started/{self.rank()}", "")
-        self.store.wait([f"started/{rank}" for rank in range(self.size())], timedelta(days=1))
-        self.is_starting = False
-        self.has_started = True
-
-
-BLOCKING: list[Nccl] = []  # those in which the host always waits
-_KEPT: list[Nccl] = []  # the latest ones; torch keeps only their base class alive
-LAUNCHES: list[tuple[str, int]] = []  # the name and the size of each operation on the GPU
-
-
-class Work:
-    """Exchanges that `group` has begun together."""
-
-    def __init__(self, works: list[dist.Work], group: dist.ProcessGroup):
-        self._works = works
-        self._blocks = group._get_backend(torch.device("cuda")) in BLOCKING
-        self._aborted = _aborted(group)
-        self._error: str | None = None
-
-    def block_current_stream(self) -> None:
-        """Finish now, as a stream's work does. Only `wait` reports an error."""
-        try:
-            while self._works:
-                self._works.pop(0).wait()
-        except RuntimeError as error:
-            self._error = str(error)
-
-    def wait(self, timeout: timedelta | None = None) -> bool:
-        if self._blocks or timeout is not None:
-            _wait()
-        try:
-            if self._error is not None:
-                raise RuntimeError(self._error)
-            return all(work.wait(*([] if timeout is None else [timeout])) for work in self._works)
-        except RuntimeError as error:
-            is_quiet = self._blocks and "Timed out" not in str(error)
-            if is_quiet and self._aborted.wait(timeout.total_seconds() if timeout else 10):
-                return True
-            raise
-
-    def get_future(self) -> torch.futures.Future:
-        """Return the future of a single exchange, which torch's communication hooks use."""
-        (work,) = self._works
-        return work.get_future()
-
-
-def _as_nccl(name: str, start: Callable[..., dist.Work]) -> Callable[..., Any]:
-    """`start` begins an exchange. For tensors on the GPU it is NCCL's."""
-
-    def started(group: dist.ProcessGroup, tensors: Any, *arguments: Any, **named: Any) -> Any:
-        if not (tensor := tensors[0] if isinstance(tensors, list) else tensors).is_cuda:
-            return start(group, tensors, *arguments, **named)
-        if Nccl.error and isinstance(group._get_backend(tensor.device), Nccl):
-            raise dist.DistBackendError(Nccl.error)
-        if _aborted(group).is_set():
-            raise dist.DistBackendError("NCCL communicator was aborted")
-        if (backend := group._get_backend(tensor.device)) in BLOCKING:
-            backend.start()
-        assert name in ("send", "recv") or not hasattr(_own, "works"), "an open batch swallows it"
-        LAUNCHES.append((name, tensor.numel()))
-        if name == "recv":
-            tensor.zero_()
-        options = [*arguments, *named.values()]
-        if options and isinstance(options[0], dist.AllreduceOptions):
-            without_timeout = dist.AllreduceOptions()
-            without_timeout.reduceOp = options[0].reduceOp
-            arguments, named = (without_timeout,), {}
-        work = start(group, tensors, *arguments, **named)
-        if hasattr(_own, "works"):
-            _own.works.append(work)
-        return Work([work], group)
-
-    return started
+    dist.Work.wait = counted_wait
+    for name in "allreduce", "broadcast", "send", "recv", "_end_coalescing":
+        setattr(dist.ProcessGroup, name, noting_work(getattr(dist.ProcessGroup, name)))

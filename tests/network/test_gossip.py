@@ -16,7 +16,7 @@ from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.neighbours import connect_neighbours
 from decentral.network.stream_gossip import StreamGossip
-from decentral.network.tcp.groups import open_group
+from decentral.network.tcp.groups import open_group, start_communicator
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from tests.helpers import pretended_gpu
@@ -94,6 +94,7 @@ def test_a_cpu_and_a_gpu_cut_a_large_message_alike():
 def through_nccl(rank, name, timeout_s=60):
     store = dist.PrefixStore(name, dist.distributed_c10d._get_default_store())
     group = open_group(store, rank, 4, timedelta(seconds=60), "nccl")
+    start_communicator(group, torch.device("cuda", 0), timedelta(seconds=60))
     options = {"owns_group": True, "disconnected": threading.Event()}
     transport = Transport(group, "cuda", FixedTimeout(timeout_s), "nccl", **options)
     return PeerComm(Mixing(topologies.build(4, name)), transport, survives_failure=True)

@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 import ray
 import torch
-import torch.distributed as dist
 from torch import nn
 
 import decentral
@@ -20,6 +19,7 @@ from decentral.errors import UserError, WorkerError
 from decentral.network import transport
 from tests.helpers import bucketed_task, pretended_gpu
 from tests.helpers.bucketed_task import CONFIG, assert_same_weights
+from tests.helpers.pretended_gpu import Fault, watch_nccl
 from tests.helpers.program_checks import assert_right_after_a_resume, config_of
 from tests.helpers.programs import ON_GPU, ON_RAY
 
@@ -56,21 +56,24 @@ def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path,
     assert_same_weights(result, decentral.run(config, engine="sim", **{"task.at": 0}))
 
 
+def stop_when_replaced(progress):
+    if progress.metrics.get("workers_lost") and not progress.metrics["workers_waiting"]:
+        progress.stop()
+
+
 def dying_while_nccl_starts(workers, seed, folder: str, size: int):
     """Worker 1 dies in a step. Then worker 0 dies in the start of its group of `size` workers."""
     first, second = Path(folder, "first"), Path(folder, "second")
-    start = pretended_gpu.Nccl.start
 
-    def start_or_die(nccl):
-        is_due = first.exists() and not second.exists() and not nccl.has_started
-        if is_due and (nccl.rank(), nccl.size()) == (0, size):
-            nccl.store.wait([f"started/{rank}" for rank in range(1, size)])
+    def die_in_the_start(call):
+        is_due = first.exists() and not second.exists()
+        if is_due and (call.name, call.rank, call.size) == ("init", 0, size):
             second.touch()
-            os._exit(1)
-        start(nccl)
+            return Fault.DEATH
+        return None
 
     if torch.cuda.is_available():  # only on workers
-        pretended_gpu.Nccl.start = start_or_die
+        watch_nccl(die_in_the_start)
     return bucketed_task.task(workers, seed, at=3, flag=str(first))
 
 
@@ -199,10 +202,6 @@ def test_a_launched_process_sees_only_its_own_gpu():
 @pytest.mark.parametrize("changes", [{}, OVER_NCCL], ids=["workers", "machines"])
 @pytest.mark.nightly_except("workers")
 def test_a_replacement_joins_over_nccl_and_sees_all_gpus(tmp_path, changes):
-    def stop_when_replaced(progress):
-        if progress.metrics.get("workers_lost") and not progress.metrics["workers_waiting"]:
-            progress.stop()
-
     keys = {"task.at": 3, "on_worker_failure": "replace", "steps": 20_000, "optimizer.lr": 0}
     config = load(ON_GPUS, changes | keys | noting(tmp_path))
     result = decentral.run(config, callbacks=[stop_when_replaced])
@@ -212,26 +211,10 @@ def test_a_replacement_joins_over_nccl_and_sees_all_gpus(tmp_path, changes):
 
 
 def one_kernel_at_a_time(workers, seed, flag: str):
-    """Finish each NCCL operation before the next starts, so that differing orders deadlock."""
-
-    def serial(start):
-        def finished(*arguments, **options):
-            if (work := start(*arguments, **options)) is not None:
-                work.wait()
-            if isinstance(work, pretended_gpu.Work):  # gloo's messages can be awaited only once
-                work._works.clear()
-            if "send" in dict(pretended_gpu.LAUNCHES):
-                Path(flag).touch()
-            return work
-
-        return finished
-
+    """The emulator runs a process's NCCL operations in turn, so that differing orders deadlock."""
     if torch.cuda.is_available():  # only on workers
         assert os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] == "1"
-        assert not dist.group.WORLD._get_backend(torch.device("cuda")).dumps_on_timeout
-        dist.all_to_all_single = serial(dist.all_to_all_single)
-        for name in "allreduce", "_end_coalescing":
-            setattr(dist.ProcessGroup, name, serial(getattr(dist.ProcessGroup, name)))
+        watch_nccl(lambda call: Path(flag).touch() if call.name == "send" else None)
     return bucketed_task.task(workers, seed)
 
 
@@ -251,7 +234,8 @@ def test_machines_over_nccl_launch_in_one_order_and_equal_the_simulator(tmp_path
 
 
 def without_nccl(workers, seed):
-    pretended_gpu.Nccl.error = "ncclSystemError: no space in /dev/shm"
+    if torch.cuda.is_available():  # only on workers
+        watch_nccl(lambda call: Fault.ERROR)
     return bucketed_task.task(workers, seed)
 
 
@@ -267,24 +251,21 @@ def test_if_nccl_cannot_start_the_run_shows_why_and_gloo_is_a_way_out(changes):
 
 def without_links(workers, seed, after_death: bool, flag: str):
     """Collectives work, but NCCL cannot allocate the buffers between neighbours."""
-    end = dist.ProcessGroup._end_coalescing
 
-    def launch(group, device):
-        work = end(group, device)
-        if not after_death or group.size() < workers:
-            raise dist.DistBackendError("NCCL Error 1: unhandled cuda error")
-        return work
+    def fail_to_send(call):
+        is_broken = not after_death or call.size < workers
+        return Fault.ERROR if is_broken and call.name in ("send", "recv") else None
 
     if torch.cuda.is_available():  # only on workers
-        dist.ProcessGroup._end_coalescing = launch
+        watch_nccl(fail_to_send)
     return bucketed_task.task(workers, seed, at=3 if after_death else 0, flag=flag)
 
 
 @pytest.mark.parametrize(
     ("after_death", "told"),
     [
-        (False, "could not connect.*unhandled cuda"),
-        (True, "no exchange.*unhandled cuda.*checkpoint in"),
+        (False, "could not connect.*/dev/shm"),
+        (True, "no exchange.*/dev/shm.*checkpoint in"),
     ],
     ids=["start", "regrouping"],
 )
@@ -367,6 +348,8 @@ def test_the_doctor_names_the_models_that_the_simulator_gets_wrong_on_a_gpu(monk
 
 def trusting_aborted_groups(workers, seed, kill_at: int):
     if torch.cuda.is_available():  # only on workers
+        wait_for = transport._wait_for
+        transport._wait_for = lambda works, timeout: wait_for(works, timeout) and None
         transport.is_aborted = lambda group: False
         transport.Transport.confirm = lambda self, peers: None
     return gpu_task.task(workers, seed, kill_at=kill_at)
