@@ -3,6 +3,7 @@
 import ctypes
 import gc
 import threading
+import time
 import weakref
 from contextlib import contextmanager
 from datetime import timedelta
@@ -51,6 +52,7 @@ from tests.helpers.bucketed_task import CONFIG
 from tests.helpers.pretended_gpu import (
     end_processes,
     held_bytes,
+    live_communicators,
     needs_compiler,
     peak_bytes,
     run_on_gpus,
@@ -745,6 +747,41 @@ def test_an_error_leaves_no_batch_of_nccl_open():
 def open_nccl_group(name, rank, n=2):
     store = dist.PrefixStore(name, dist.distributed_c10d._get_default_store())
     return open_group(store, rank, n, HOUR, "nccl")
+
+
+def started_late(rank):
+    """Worker 1 continues NCCL's start only after worker 0 has given up and aborted the group."""
+    store = dist.distributed_c10d._get_default_store()
+    group = open_nccl_group("own", rank)
+    gc.collect()
+    before = live_communicators()
+    disconnected = threading.Event()
+
+    def give_up_too(call):
+        if call.name == "init" and call.size == 2:
+            store.wait(["given up"])
+            abort_groups([group])
+
+    if rank == 1:
+        watch_nccl(give_up_too)
+        with pytest.raises(RuntimeError, match="NCCL"):
+            start_communicator(group, GPU, HOUR)
+    else:
+        watch_nccl(lambda call: disconnected.set())
+        transport = Transport(group, "cuda", FixedTimeout(3600), "nccl", disconnected=disconnected)
+        with pytest.raises(TransportError, match="aborted while NCCL was starting"):
+            transport.start_nccl(group)
+        abort_groups([group])  # must not wait for the start
+        store.set("given up", "")  # the abandoned start must not block this connection
+        transport.close()
+    group = None
+    while live_communicators() > before:
+        gc.collect()
+        time.sleep(0.01)
+
+
+def test_an_abort_does_not_wait_for_a_start_of_nccl_and_the_late_communicator_is_freed():
+    run_on_gpus(2, started_late, backend="gloo")
 
 
 def started_alone(rank):

@@ -123,8 +123,8 @@ class RendezvousClient:
     def close(self) -> None:
         """Close the connections of the last rendezvous. The peers notice immediately."""
         self._connections.close()
-        abort_groups(self._nccl_groups)
         self.disconnected.set()
+        abort_groups(self._nccl_groups)
 
     def end(self) -> None:
         """Close all connections and the listening socket. No further rendezvous is possible."""
@@ -297,8 +297,8 @@ class RendezvousClient:
         self._members = assignment.members
 
         def end_waits() -> None:
+            disconnected.set()  # first, because an abort may block
             abort_groups(nccl_groups)  # NCCL has its own sockets
-            disconnected.set()
 
         connections.close_when_cut(end_waits)
 

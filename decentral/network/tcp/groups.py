@@ -23,6 +23,7 @@ _Gloo: Any = dist.ProcessGroupGloo  # torch's type stubs are incomplete
 # Waits have deadlines, as with gloo, and an error raises instead of ending the process.
 NCCL_VARIABLES = {"TORCH_NCCL_BLOCKING_WAIT": "1", "TORCH_NCCL_ASYNC_ERROR_HANDLING": "0"}
 _aborted: WeakSet[dist.ProcessGroup] = WeakSet()
+_started: WeakSet[dist.ProcessGroup] = WeakSet()  # those that have a communicator
 
 
 def connections_of(group: dist.ProcessGroup) -> int:
@@ -110,16 +111,19 @@ def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: 
     store.set(f"nccl/{group.rank()}", nccl.get_reconfigure_handle())
     keys = [f"nccl/{rank}" for rank in range(group.size())]
     store.wait(keys, timeout)
+    _reconfigure(nccl, 0, [handle.decode() for handle in store.multi_get(keys)])
+    _started.add(group)
+    if is_aborted(group):
+        group.abort()  # `abort_groups` has skipped it
+    group.allreduce([torch.zeros(1, device=device)]).wait()
+
+
+def _reconfigure(nccl: Any, uuid: int, handles: list[str]) -> None:
+    """Replace the communicator of the backend `nccl` by one of the processes with `handles`."""
     options: Any = ReconfigureOptions()
-    options.handles = [handle.decode() for handle in store.multi_get(keys)]
+    options.uuid = uuid
+    options.handles = handles
     nccl.reconfigure(options)
-    try:
-        work = group.allreduce([torch.zeros(1, device=device)])
-    finally:
-        if is_aborted(group):
-            group.abort()  # the first abort missed the communicator if it did not exist yet
-    if not is_aborted(group):
-        work.wait()
 
 
 def abort_groups(groups: list[dist.ProcessGroup]) -> None:
@@ -133,11 +137,11 @@ def abort_groups(groups: list[dist.ProcessGroup]) -> None:
     threads = []
     with suppress(IndexError):
         while True:
-            thread = threading.Thread(
-                target=groups.pop().abort, name="decentral-abort", daemon=True
-            )
-            thread.start()
-            threads.append(thread)
+            group = groups.pop()
+            if group in _started:  # during the start, torch holds the lock that an abort requires
+                thread = threading.Thread(target=group.abort, name="decentral-abort", daemon=True)
+                thread.start()
+                threads.append(thread)
     for thread in threads:
         thread.join()
 

@@ -2,7 +2,7 @@
 
 import threading
 
-from decentral.network.tcp.groups import abort_groups, is_aborted
+from decentral.network.tcp.groups import _started, abort_groups, is_aborted
 
 
 class BusyGroup:
@@ -20,6 +20,7 @@ class BusyGroup:
 def test_groups_whose_aborts_wait_for_each_other_are_all_aborted():
     kernels = threading.Barrier(2)
     groups = [BusyGroup(kernels), BusyGroup(kernels)]
+    _started.update(groups)
     remaining = groups.copy()
     abort_groups(remaining)
     assert remaining == []
