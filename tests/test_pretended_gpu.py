@@ -2,6 +2,7 @@
 
 import ctypes
 import gc
+import os
 import threading
 import time
 import weakref
@@ -800,6 +801,44 @@ def started_alone(rank):
 
 def test_a_start_of_nccl_times_out():
     run_on_gpus(2, started_alone, backend="gloo")
+
+
+def aborted_during_a_wait(rank, folder):
+    """Return the communicators after the abort and without the group, and what torch printed."""
+    gc.collect()
+    before = live_communicators()
+    comm = with_nccl(rank, 3600.0)
+    with printing_to(log := folder / str(rank)):
+        if rank == 0:  # worker 1 never sends
+            exchange = comm.transport.start_exchange(torch.ones(4, device="cuda"), [], [1])
+            abort = threading.Timer(0.1, abort_groups, [[comm.transport.group]])
+            abort.start()
+            with pytest.raises(TransportError, match="aborted"):
+                exchange.wait()
+            abort.join()
+        dist.barrier()
+        abort_groups([comm.transport.group])
+        counts = [live_communicators() - before]
+        comm.close()
+        counts.append(live_communicators() - before)
+    return counts, log.read_text()
+
+
+@contextmanager
+def printing_to(path):
+    """Redirect the standard error of this process, to which torch's C++ code writes."""
+    original = os.dup(2)
+    with path.open("w") as file:
+        os.dup2(file.fileno(), 2)
+    try:
+        yield
+    finally:
+        os.dup2(original, 2)
+        os.close(original)
+
+
+def test_an_aborted_communicator_is_freed_with_its_group_and_without_a_warning(tmp_path):
+    assert run_on_gpus(2, aborted_during_a_wait, tmp_path, backend="gloo") == [([1, 0], "")] * 2
 
 
 def on_the_wrong_device(rank):

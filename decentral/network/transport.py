@@ -654,7 +654,9 @@ class Exchange:
         # at which torch aborts the communicator.
         if (waiter := self.transport.waiter) is not None:
             timeout = self.transport.timeout.duration
-            self._deadline = waiter.submit(partial(_wait_for, self.works[0], timeout))
+            works = self.works[0]
+            # An operation does not keep its group alive, although the wait requires the group.
+            self._deadline = waiter.submit(lambda _=self.transport.group: _wait_for(works, timeout))
             self.transport.timeout.watch(self._deadline)
 
     def wait(self) -> list[Tensor]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, NamedTuple
-from weakref import WeakSet
+from weakref import WeakSet, finalize
 
 import numpy as np
 import torch
@@ -113,6 +113,7 @@ def start_communicator(group: dist.ProcessGroup, device: torch.device, timeout: 
     store.wait(keys, timeout)
     _reconfigure(nccl, 0, [handle.decode() for handle in store.multi_get(keys)])
     _started.add(group)
+    finalize(group, _free_communicator, nccl).atexit = False
     if is_aborted(group):
         group.abort()  # `abort_groups` has skipped it
     group.allreduce([torch.zeros(1, device=device)]).wait()
@@ -124,6 +125,17 @@ def _reconfigure(nccl: Any, uuid: int, handles: list[str]) -> None:
     options.uuid = uuid
     options.handles = handles
     nccl.reconfigure(options)
+
+
+def _free_communicator(nccl: Any) -> None:
+    """Free the communicator of the backend `nccl`, once no thread refers to its group.
+
+    A shutdown alone would report the failed operations, or wait for a dead peer. A reconfiguration
+    to only this process discards both.
+    """
+    with suppress(RuntimeError):  # torch's destructor frees what remains, with a warning
+        _reconfigure(nccl, 1 + nccl.rank(), [nccl.get_reconfigure_handle()])
+        nccl.shutdown()
 
 
 def abort_groups(groups: list[dist.ProcessGroup]) -> None:
