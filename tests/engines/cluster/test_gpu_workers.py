@@ -1,7 +1,9 @@
 """Runs on a Ray cluster whose workers have the pretended GPU, and whose driver has none."""
 
 import os
+import random
 import re
+import signal
 from pathlib import Path
 
 import pytest
@@ -19,7 +21,7 @@ from decentral.errors import UserError, WorkerError
 from decentral.network import transport
 from tests.helpers import bucketed_task, pretended_gpu
 from tests.helpers.bucketed_task import CONFIG, assert_same_weights
-from tests.helpers.pretended_gpu import Fault, watch_nccl
+from tests.helpers.pretended_gpu import Fault, live_communicators, watch_nccl
 from tests.helpers.program_checks import assert_right_after_a_resume, config_of
 from tests.helpers.programs import ON_GPU, ON_RAY
 
@@ -59,6 +61,92 @@ def test_no_weight_moves_at_the_rate_0_if_a_worker_dies_in_an_exchange(tmp_path,
 def stop_when_replaced(progress):
     if progress.metrics.get("workers_lost") and not progress.metrics["workers_waiting"]:
         progress.stop()
+
+
+# Whether a call of NCCL belongs to a phase. Only the model's messages have many elements.
+PHASES = {
+    "computes": lambda call: False,
+    "sends": lambda call: call.name == "send" and call.elements > 100,
+    "receives": lambda call: call.name == "recv" and call.elements > 100,
+    "averages": lambda call: call.name == "allreduce" and call.elements > 100,
+    "connects": lambda call: call.name == "init",
+    "connects neighbours": lambda call: call.name == "send" and call.elements == 1,
+}
+
+
+class Killer:
+    """Kills the first process of the worker `victim`, at its event number `at` of `phase`."""
+
+    def __init__(self, phase, victim, at, folder):
+        self.phase = phase
+        self.victim = victim
+        self.remaining = at
+        self.folder = Path(folder)
+        self.rank = None  # known once NCCL starts
+
+    def is_due(self):
+        if self.rank != self.victim or (self.folder / "killed").exists():
+            return False
+        self.remaining -= 1
+        if self.remaining == 0:
+            (self.folder / "killed").touch()
+        return self.remaining == 0
+
+    def in_nccl(self, call):
+        if call.name == "init" and call.size > 1:
+            self.rank = call.rank
+            (self.folder / f"earlier communicators {live_communicators()}").touch()
+        return Fault.DEATH if PHASES[self.phase](call) and self.is_due() else None
+
+    def in_forward_pass(self, module, inputs):
+        if self.phase == "computes" and module.training and self.is_due():
+            os.kill(os.getpid(), signal.SIGKILL)
+
+
+def with_a_killer(workers, seed, phase: str, victim: int, at: int, folder: str):
+    task = bucketed_task.task(workers, seed)
+    if torch.cuda.is_available():  # only on workers
+        killer = Killer(phase, victim, at, folder)
+        watch_nccl(killer.in_nccl)
+        # A function, because a copy of the model would also copy the object of a method.
+        task.model.register_forward_pre_hook(lambda *both: killer.in_forward_pass(*both))
+    return task
+
+
+@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("policy", ["shrink", "replace"])
+@pytest.mark.parametrize("phase", PHASES)
+@pytest.mark.nightly_except("receives-shrink-0")
+def test_the_others_survive_a_death_in_any_phase_and_no_weight_moves(tmp_path, phase, policy, seed):
+    """The emulator ends a survivor that uses a freed communicator, so it would be lost too."""
+    draw = random.Random(f"{phase} {policy} {seed}")
+    workers = draw.choice([3, 4])
+    victim = draw.randrange(workers)
+    changes = {
+        "workers": workers,
+        "steps": 16 if policy == "shrink" else 20_000,
+        "optimizer.lr": 0,
+        "on_worker_failure": policy,
+        "ray.send_early": draw.choice([True, False]),
+        "ray.timeout_s": 3600,  # the driver's alert must end each wait
+        "task.name": f"{__name__}:with_a_killer",
+        "task.phase": phase,
+        "task.victim": victim,
+        "task.at": 1 if "connects" in phase else draw.randint(1, 3 if phase == "averages" else 10),
+        "task.folder": str(tmp_path),
+    }
+    print(changes)
+    callbacks = [stop_when_replaced] if policy == "replace" else []
+    result = decentral.run(load(ON_GPUS, changes), callbacks=callbacks)
+    assert [each["lost"] for each in result.summary["failures"]] == [[victim]]
+    if policy == "replace":
+        assert result.summary["final"]["workers_waiting"] == 0
+    else:
+        assert result.summary["status"] == "done"
+    unmoved = decentral.run(ON_GPUS, engine="sim", workers=workers, **{"optimizer.lr": 0})
+    assert_same_weights(result, unmoved)
+    if phase != "connects":  # an abandoned start keeps its communicator until the timeout
+        assert [file.name for file in tmp_path.glob("earlier*")] == ["earlier communicators 0"]
 
 
 def dying_while_nccl_starts(workers, seed, folder: str, size: int):
