@@ -1,4 +1,4 @@
-"""With `ray.readers`, a task trains on the same batches as in the simulator, which has none."""
+"""With `ray.readers`, a task trains on the same batches as in the simulator without readers."""
 
 import pytest
 import torch

@@ -553,7 +553,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             yield f"buffers: {in_order}; use average"
         if config.diagnostics is not None and config.diagnostics.of_the_model:
             yield f"diagnostics: {in_order}; use drift only"
-        if config.ray.readers > 1:
+        if config.ray.readers not in ("auto", 0, 1):
             yield f"ray.readers: {in_order}; use 1"
     if order_of(task) is not None:
         if config.task.sampling != "shuffle":

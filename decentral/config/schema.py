@@ -516,8 +516,9 @@ class RayConfig(Keys):
     through host memory."""
     compile: bool = False
     """Whether `torch.compile` compiles the model."""
-    readers: Annotated[int, Field(ge=0, le=MAX_READERS)] = 0
-    """The number of processes that each worker forks to prefetch its batches. Requires Linux."""
+    readers: Annotated[int, Field(ge=0, le=MAX_READERS)] | Literal["auto"] = "auto"
+    """The number of processes that prefetch each worker's batches, on Linux. `auto` is the loader's
+    `num_workers`."""
     placement: Literal["neighbours", "rank"] = "neighbours"
     """`neighbours` puts neighbours on one machine where it can; `rank` keeps Ray's order."""
     timeout_s: Positive = 600.0

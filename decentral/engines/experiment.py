@@ -51,12 +51,16 @@ from decentral.network.matchings import Matchings
 from decentral.network.mixing import Mixing
 from decentral.records.run_directory import EMA
 from decentral.tasks import (
+    Reader,
+    Sampler,
     Task,
     narrowed,
 )
 from decentral.tasks.build import build_task, split_data
+from decentral.tasks.checks.data_edits import DataEdits
 from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_
+from decentral.tasks.data import in_memory
 from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.task import OWN_FUNCTIONS, loaders_of, model_and_loss, order_of
 from decentral.topology import Topology
@@ -93,6 +97,7 @@ from decentral.training.weighting import Participation, Weighting
 DTYPES = {"float32": torch.float32, "float64": torch.float64, "bfloat16": torch.bfloat16}
 MIN_LARGE_PARAMETERS = 10**7
 MIN_SKETCHED_PARAMETERS = 2**16
+MAX_READER_WAIT_S = 20.0  # in the simulator, for a reader that makes no progress
 
 
 @dataclass(frozen=True)
@@ -145,6 +150,39 @@ class Experiment:
         """How the task is evaluated."""
         assert self.trial is not None, "the task must be tried first; see engines/preflight.py"
         return self.trial.evaluation
+
+    @property
+    def readers(self) -> int:
+        """The number of processes that prefetch batches: of a worker on Ray, or of the simulator.
+
+        Simulated workers of an asynchronous method are at different steps, so they have none.
+        """
+        config, loader = self.config, loaders_of(self.task).get("train")
+        if config.engine == "ray" and config.ray.readers != "auto":
+            return config.ray.readers
+        if config.engine == "sim" and self.algorithm.rule.asynchronous:
+            return 0
+        # Indexing tensors is faster than receiving them from another process.
+        return 0 if loader is None or in_memory(self.task.train) else loader.num_workers
+
+    @cached_property
+    def data_edits(self) -> DataEdits:
+        """Notices changes of the training data that the readers of this process would miss."""
+        return DataEdits(self.task.train, self.readers > 0)
+
+    def reader(self, sampler: Sampler, device: str) -> Reader:
+        """Build the reader of the batches that `sampler` draws for a model on `device`."""
+        # A worker on Ray needs time to read in place of its readers, before its peers time out.
+        is_ray = self.config.engine == "ray"
+        return Reader(
+            self.task.train,
+            sampler,
+            self.readers,
+            pin=device != "cpu",
+            before_fork=self.unread_data.restore,
+            max_wait_s=self.config.ray.timeout_s / 5 if is_ray else MAX_READER_WAIT_S,
+            is_edited=lambda: self.data_edits.found,
+        )
 
     @property
     def metric_names(self) -> list[str]:
@@ -309,6 +347,7 @@ class Experiment:
                 self.epoch_steps,
                 config.seed,
                 self.paused,
+                self.data_edits,
             )
         return SynchronousReplica(
             algorithm.rule,

@@ -162,7 +162,7 @@ class Report:
     sketch: np.ndarray | None = None  # [n, K]: projections of x_i, to estimate `deviation`
     compute_s: np.ndarray | None = None  # seconds in gradients; only on a cluster
     step_compute_s: np.ndarray | None = None  # [n, steps]: `compute_s` by step, if synchronous
-    data_s: np.ndarray | None = None  # the part of `compute_s` in which the device waits for data
+    data_s: np.ndarray | None = None  # seconds in gradients in which the device waits for data
     wait_s: np.ndarray | None = None  # seconds in exchanges; only on a cluster
     busy_s: np.ndarray | None = None  # seconds outside exchanges; only on a cluster
     ended: float | None = None  # end of the segment, by the driver's clock; only on a cluster

@@ -18,6 +18,7 @@ from torch import nn
 
 from decentral.config.user_code import error_with_frames
 from decentral.errors import RunError, UserError
+from decentral.tasks.checks.data_edits import DataEdits
 from decentral.tasks.checks.outer_state import OuterState, restoring_outer
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Now
 from decentral.tasks.snapshot import Snapshot
@@ -49,6 +50,7 @@ class StepHooks:
         epoch_steps: The number of steps of an epoch, or None if it is unknown.
         seed: The seed of the run.
         paused: The names of the trained parameters that are frozen now.
+        data_edits: Notices if a hook changes the training data.
     """
 
     names: Collection[str]
@@ -58,6 +60,7 @@ class StepHooks:
     epoch_steps: int | None
     seed: int
     paused: frozenset[str]
+    data_edits: DataEdits
 
     def call(self, name: str, segment: Segment, step: int) -> None:
         """Call the hook `name` for `step`, if the task has it."""
@@ -70,7 +73,7 @@ class StepHooks:
         now = Now(step, steps, _epoch_at(position, self.epoch_steps), segment.values)
         # Equal random numbers keep equal models equal, also among the processes of a worker.
         seed = int(hash64(_STREAM, self.seed, step, name == AFTER_STEP)) % 2**63
-        with self.watching():
+        with self.watching(), self.data_edits.in_hook():
             self.edit(partial(self._call, name, now, seed, self.paused))
 
     def _call(

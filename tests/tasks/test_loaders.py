@@ -193,11 +193,6 @@ def test_the_items_of_a_loader_without_a_batch_size_are_batches():
     assert result.metrics.eval_loss.iloc[-1] == pytest.approx(expected.metrics.eval_loss.iloc[-1])
 
 
-def test_num_workers_names_the_readers():
-    run(task_of(DataLoader(DATA, 4, num_workers=1)), watcher=(diary := Diary()))
-    assert sum("ray.readers" in str(entry) for entry in diary.entries) == 1
-
-
 # The order.
 
 

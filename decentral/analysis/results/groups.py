@@ -24,7 +24,7 @@ from decentral.utils.units import in_words
 
 # Keys that may differ within a group.
 IGNORED = ("seed", "name", "checkpoint", "loggers", "steps_per_epoch", "ray.timeout_s")
-IGNORED += ("on_not_finite",)
+IGNORED += ("on_not_finite", "ray.readers")
 OBSERVERS = ("record.", "diagnostics.")  # the sections that measure a run without changing it
 MAX_VALUE_CHARS = 48  # maximum length of a value in a label
 MAX_PICKED = 4  # values of one key in a legend entry

@@ -106,8 +106,8 @@ class WorkerParts:
         """Build this process's sampler. See `TrainingData.sampler`."""
         return self.experiment.data.sampler([self.number], members, self.local_rank, order)
 
-    def gradient(self, sampler: Sampler, readers: int | None = None) -> ModuleGradient:
-        """Build the gradient function; `readers` overrides the number of prefetch processes."""
+    def gradient(self, sampler: Sampler, prefetches: bool = True) -> ModuleGradient:
+        """Build the gradient function. Unless it `prefetches`, it starts no readers."""
         config = self.experiment.config
         if config.ray.compile and self.model.x.is_cpu and not has_compiler():
             raise UserError(
@@ -128,9 +128,7 @@ class WorkerParts:
             # If x travels during the passes, neighbours must not see what a pass does to weights.
             shares=not self.experiment.algorithm.rule.overlaps,
             compiled=config.ray.compile,
-            readers=config.ray.readers if readers is None else readers,
-            before_fork=self.experiment.unread_data.restore,
-            max_wait_s=config.ray.timeout_s / 5,  # the worker needs time to read in their place
+            make_reader=self.experiment.reader if prefetches else None,
             releases_early=bool(config.ray.send_early),
             # Small buckets pay only on the network. Within a machine, they only add messages.
             bucket_bytes=None if self.sending_plan().may_send_early else MAX_BUCKET_BYTES,
@@ -175,7 +173,7 @@ class WorkerParts:
         """Measure the median duration of a local step in seconds, without changing any state."""
         with self.restoring_state():
             return step_seconds(
-                self.experiment, self.model, self.gradient(self.sampler(), readers=0)
+                self.experiment, self.model, self.gradient(self.sampler(), prefetches=False)
             )
 
     def dry_run(self) -> None:

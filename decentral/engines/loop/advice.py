@@ -99,11 +99,8 @@ def _about_loader(experiment: Experiment) -> None:
     config, loader = experiment.config, loaders_of(experiment.task).get("train")
     if loader is None:
         return
-    if loader.num_workers and not (config.engine == "ray" and config.ray.readers):
-        say(
-            "the loader's num_workers has no effect; on Ray, ray.readers sets the number of"
-            " processes that read ahead for each worker"
-        )
+    if loader.num_workers and config.engine == "sim" and experiment.algorithm.rule.asynchronous:
+        say("with an asynchronous method, num_workers loads batches in the background only on Ray")
     if loader.batch_size is None and config.diagnostics and config.diagnostics.of_the_model:
         say("diagnostics draw random batches of the sampler's samples, and not its own batches")
 

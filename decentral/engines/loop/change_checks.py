@@ -1,6 +1,7 @@
 """Decides at which records a run looks for changes that do not reach its workers."""
 
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 
 from decentral.engines.checks.lost_changes import LostChanges, has_stream_beside_copies
 from decentral.engines.coordinator.coordinator import Coordinator
@@ -27,6 +28,7 @@ class ChangeChecks:
         # A stream may change a loss that is not copied.
         has_stream = isinstance(task.train, Stream) and not watches_stream
         self._steps_may_change = is_simulated and has_stream
+        self._data_edits = experiment.data_edits if is_simulated else None
         self._changes = None
         if self.is_needed:
             with exclusive_generators():
@@ -44,9 +46,14 @@ class ChangeChecks:
             with exclusive_generators():
                 self._changes.accept()
 
-    def in_callbacks(self) -> AbstractContextManager[None]:
-        """Return the context in which the callbacks of a record run."""
-        return nullcontext() if self._changes is None else self._changes.in_callbacks()
+    @contextmanager
+    def in_callbacks(self) -> Iterator[None]:
+        """Enclose the callbacks of a record."""
+        with (
+            nullcontext() if self._changes is None else self._changes.in_callbacks(),
+            nullcontext() if self._data_edits is None else self._data_edits.in_callbacks(),
+        ):
+            yield
 
     def after_callbacks(self, stops: bool) -> None:
         """End a record, at which a callback has asked to stop if `stops`."""

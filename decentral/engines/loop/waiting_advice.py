@@ -130,7 +130,7 @@ class LoadingAdvice:
             return
         self._is_done = True
         message = f"loading data takes {self._data_s / self._total_s:.0%} of the training time"
-        readers = self._experiment.config.ray.readers
+        readers = self._experiment.readers
         for more in max(4, 2 * readers), 1:  # a stream has at most one reader
             if more > readers and _accepts(self._experiment, {"ray.readers": more}):
                 message += f". To load batches ahead on spare cores, set ray.readers={more}"

@@ -7,6 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, nullcontext
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -46,6 +47,7 @@ from decentral.errors import EvaluationInterrupted
 from decentral.network.events import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
+from decentral.tasks import Reader, Sampler
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
@@ -76,6 +78,7 @@ class Simulator(Engine):
         self._members = tuple(range(experiment.config.workers))
         self._shared = self._model.module, experiment.task.loss_for(self._model.module)
         self._shared_changes = ChangedTensors(*self._shared) if experiment.task.hooks else None
+        self._reader: Reader | None = None
         self.replica = self._replicas(None)
         if experiment.algorithm.compiles_codec(self.replica.x.numel(), experiment.config.steps):
             with self._using_threads(self._step_threads):
@@ -124,6 +127,7 @@ class Simulator(Engine):
             modules=modules,
             has_own_step=any(user_function(config, key) for key in ("algorithm", "lr_schedule")),
         )
+        self._use_sampler(sampler)
         self._threads = config.sim.threads or gradient.useful_threads(torch.get_num_threads())
         self._step_threads = gradient.use_threads(self._threads)
         log.info("threads: %d", self._threads)
@@ -153,6 +157,14 @@ class Simulator(Engine):
             gradient, comm, workers, self.members, scaling=gradient.scaling, tensors=tensors
         )
 
+    def _use_sampler(self, sampler: Sampler) -> None:
+        """Read the batches of `sampler` from now on. Its readers start with the next step."""
+        if self._reader is not None:
+            self._reader.close()
+        loader = self._gradient.loader
+        loader.sampler = sampler
+        loader.reader = self._reader = self.experiment.reader(sampler, self._model.device)
+
     def _using_threads(self, threads: int | None = None) -> AbstractContextManager[None]:
         return using_threads(threads or self._threads)
 
@@ -171,7 +183,7 @@ class Simulator(Engine):
     def run(self, segment: Segment, ahead: Sequence[Segment] = ()) -> Report:
         if (order := segment.order) is not None and order.has_changed and order != self._order:
             self._order, members = order, self.members
-            self._gradient.sampler = self.experiment.data.sampler([*members], members, order=order)
+            self._use_sampler(self.experiment.data.sampler([*members], members, order=order))
         segment = segment.of_workers(self.members)
         began = time.monotonic()
 
@@ -181,8 +193,11 @@ class Simulator(Engine):
 
         with self._using_threads(self._step_threads), self._gradient.segment():
             if isinstance(self.replica, SynchronousReplica):
-                return self.replica.run(segment, stops_before)
-            return self.replica.run(segment)
+                report = self.replica.run(segment, stops_before)
+            else:
+                report = self.replica.run(segment)
+        data_s = self._gradient.loader.stopwatch.take()
+        return replace(report, data_s=np.full(len(self.members), data_s))
 
     def initial_loss(self) -> AbstractContextManager[None]:
         modules = self._gradient.modules
@@ -339,7 +354,8 @@ class Simulator(Engine):
         self.replica.load_state_dict(state)
 
     def close(self) -> None:
-        """Leave the user's loss as it was passed."""
+        """End the readers, and leave the user's loss as it was passed."""
+        self._gradient.loader.reader.close()
         if self._gradient.modules is not None:
             self._gradient.modules.restore_loss()
 

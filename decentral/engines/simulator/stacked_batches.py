@@ -7,8 +7,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-from decentral.tasks import Sampler, Task, fetch, read
+from decentral.network.stopwatch import Stopwatch
+from decentral.tasks import Reader, Sampler, Task, fetch, read
+from decentral.tasks.batches.collation import Batch
 from decentral.tasks.data import is_collated
+from decentral.tasks.sampling.sampler import joined
 from decentral.tasks.task import order_of
 from decentral.training.model.flat_model import FlatModel, Tensors
 
@@ -40,6 +43,11 @@ class StackedBatches:
 
     With `as_indices`, `load` returns only the samples' indices, so that a recorded pass can read
     the samples itself. The data must then be in memory.
+
+    Attributes:
+        reader: Prefetches the batches of `sampler`, while it has processes. The workers of each
+            selection must then be at the same micro-batch.
+        stopwatch: Measures how long the device waits for `load`.
     """
 
     def __init__(self, model: FlatModel, task: Task, sampler: Sampler, as_indices: bool):
@@ -47,9 +55,28 @@ class StackedBatches:
         self._task = task
         self.sampler = sampler
         self.as_indices = as_indices
+        self.reader = Reader(task.train, sampler)
+        self.stopwatch = Stopwatch(model.device)
+        self._untaken: dict[tuple[int, int], Batch] = {}  # by micro-batch and row
 
     def load(self, selection: Selection) -> Tensors:
         """Return the batches of `selection`, stacked over its workers. See also `samples`."""
+        with self.stopwatch:
+            if self.reader.processes:
+                return self._model.cast(self._take_prefetched(selection))
+            return self._read(selection)
+
+    def _take_prefetched(self, selection: Selection) -> Batch:
+        """Take the reader's batches, and keep those of other workers for the next calls."""
+        micro = selection.micros[0]
+        if selection.is_everyone:
+            return self.reader(micro)
+        if any((micro, row) not in self._untaken for row in selection.rows):
+            batches = zip(*self.reader(micro), strict=True)
+            self._untaken = {(micro, row): batch for row, batch in enumerate(batches)}
+        return joined(self._task.train, [self._untaken.pop((micro, row)) for row in selection.rows])
+
+    def _read(self, selection: Selection) -> Tensors:
         sampler = self.sampler
         rows, micros, is_everyone = selection
 

@@ -190,12 +190,12 @@ class StackedGradient:
             self._recorded = RecordedPasses(code_of(task, model.module))
 
     @property
+    def loader(self) -> StackedBatches:
+        return self._loader
+
+    @property
     def sampler(self) -> Sampler:
         return self._loader.sampler
-
-    @sampler.setter
-    def sampler(self, sampler: Sampler) -> None:
-        self._loader.sampler = sampler
 
     def _gains(self, chunk: int) -> bool:
         """Return whether passes of `chunk` workers are faster than a module for each worker.

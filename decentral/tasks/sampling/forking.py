@@ -18,6 +18,9 @@ from functools import cache
 from multiprocessing.reduction import ForkingPickler
 from typing import Any, NamedTuple
 
+import torch
+
+MIN_SHARED_BYTES = 2**17
 WATCH_S = 0.5  # between two checks whether the worker is alive
 
 
@@ -104,9 +107,16 @@ class Pickled:
 
 
 class _Pickler(ForkingPickler):
-    """Refers to classes that a worker cannot import by their address, which a fork preserves."""
+    """Refers to classes that a worker cannot import by their address, which a fork preserves.
+
+    Small tensors are copied, because sharing a tensor's memory takes a connection and a file.
+    """
 
     def reducer_override(self, obj: Any) -> Any:
+        if type(obj) is torch.Tensor:
+            with suppress(TypeError, RuntimeError):  # NumPy lacks its dtype or layout
+                if obj.nbytes < MIN_SHARED_BYTES and obj.is_contiguous():
+                    return torch.from_numpy, (obj.numpy(),)
         if isinstance(obj, type) and not _is_importable(obj):
             return _class_at, (id(obj), obj.__qualname__)
         return NotImplemented

@@ -1,4 +1,4 @@
-"""Reads a worker's batches, either in its own process or ahead of time in forked ones."""
+"""Reads the workers' batches, either in the training process or ahead of time in forked ones."""
 
 import copy
 import gc
@@ -9,7 +9,6 @@ import os
 import signal
 import sys
 import time
-import traceback
 import weakref
 from collections.abc import Callable, Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -17,6 +16,7 @@ from contextlib import suppress
 from functools import partial
 from multiprocessing.connection import Connection
 from multiprocessing.process import BaseProcess
+from multiprocessing.util import get_temp_dir
 from typing import Any
 
 import torch
@@ -30,7 +30,7 @@ from decentral.tasks.sampling.prepared import begin_epoch
 from decentral.tasks.sampling.sampler import Sampler, read
 from decentral.tasks.stream import Stream
 from decentral.utils.activity import note_activity, share_activity
-from decentral.utils.messages import warn_once
+from decentral.utils.messages import say_once, warn_once
 
 PREFETCH_BATCHES = 2  # per reader process
 POLL_S = 0.1  # between two checks whether a reader makes progress
@@ -53,6 +53,10 @@ class Reader:
         before_fork: undoes earlier reads of `data`, so that each process opens its own files.
         max_wait_s: how long to wait for a process that makes no progress. A fork waits for ever
             for a lock that another thread has held.
+        is_edited: returns whether the user's code has changed `data`, which processes would miss.
+
+    Attributes:
+        processes: the number of processes; 0 once this process reads the batches itself.
     """
 
     def __init__(
@@ -63,16 +67,18 @@ class Reader:
         pin: bool = False,
         before_fork: Callable[[], None] = lambda: None,
         max_wait_s: float = 120.0,
+        is_edited: Callable[[], bool] = lambda: False,
     ):
         if processes and sys.platform != "linux":  # the libraries of macOS do not survive a fork
-            warn_once("ray.readers requires Linux, so each worker reads its batches itself")
+            warn_once("loading batches in the background requires Linux, so it is turned off")
             processes = 0
         self._data = data
         self._sampler = sampler
-        self._processes = processes
+        self.processes = processes
         self._pin = pin
         self._before_fork = before_fork
         self._max_wait_s = max_wait_s
+        self._is_edited = is_edited
         self._is_stream = isinstance(data, Stream)
         self._is_compared = in_memory(data)  # tensors run none of the user's code
         self._prefetched: _Prefetcher | None = None
@@ -80,7 +86,13 @@ class Reader:
 
     def __call__(self, step: int) -> Batch:
         """Return the workers' batches for `step`, as tensors [workers, batch, ...]."""
-        if not self._processes or step < self._next:
+        if self.processes and self._is_edited():
+            self.close()
+            say_once(
+                "a hook or a callback has changed the data set, so batches are no longer loaded in"
+                " the background. To keep that, make the change in the data set's set_epoch"
+            )
+        if not self.processes or step < self._next:
             return self._read_here(step)
         if (epochs_at := self._sampler.epochs_at) is not None:  # evaluations read in this process
             begin_epoch(self._data, int(epochs_at(step)[-1]), self._sampler.run_seed)
@@ -88,16 +100,22 @@ class Reader:
             return self._take_prefetched(step)
         except Exception as error:
             reason = (str(error) or repr(error)).strip().splitlines()[-1]
-            traceback.clear_frames(error.__traceback__)  # they would keep the processes alive
-        self._processes = 0
-        self._prefetched = None
+        self.close()
         batch = self._read_here(step)  # raises the error again, unless the fork has caused it
         warn_once(
-            "a process of ray.readers has failed, so its worker reads the batches itself (%s)."
-            " Readers are forked, and cannot use CUDA or the worker's threads and connections",
+            "a process of num_workers or ray.readers has failed (%s), so batches are no longer"
+            " loaded in the background. These processes are forked, and cannot use CUDA or the"
+            " training process's threads and connections",
             reason,
         )
         return batch
+
+    def close(self) -> None:
+        """End the processes. Later calls read in this process."""
+        if self._prefetched is not None:
+            self._prefetched.end()
+        self._prefetched = None
+        self.processes = 0
 
     def _read_here(self, step: int) -> Batch:
         batch = _read_step(self._data, self._sampler, step)
@@ -109,13 +127,14 @@ class Reader:
         return _read_step(data, self._sampler, step)
 
     def _take_prefetched(self, step: int) -> Batch:
-        if self._prefetched is None or (step > self._next and not self._is_stream):
+        is_far = step > self._next + PREFETCH_BATCHES * self.processes
+        if self._prefetched is None or (is_far and not self._is_stream):
             self._prefetched = None  # this ends the earlier processes
             self._before_fork()
             # The open iterators of a stream may depend on this process.
             data = copy.copy(self._data) if self._is_stream else self._data
             read_step = partial(_read_step, data, self._sampler)
-            self._prefetched = _Prefetcher(read_step, step, self._processes, self._pin)
+            self._prefetched = _Prefetcher(read_step, step, self.processes, self._pin)
         else:  # new processes would read a stream from its start
             for _ in range(self._next, step):
                 self._prefetched.take(self._max_wait_s)
@@ -146,7 +165,9 @@ class Reader:
 
 
 def _read_step(data: Data, sampler: Sampler, step: int) -> Batch:
-    return read(data, sampler.indices(step), sampler, lambda of_step: of_step(step))
+    return read(
+        data, sampler.indices(step), sampler, lambda draw: draw(step), sampler.sizes_at(step)
+    )
 
 
 def _differing(first: list[Tensor], second: list[Tensor]) -> set[int]:
@@ -170,12 +191,14 @@ class _Prefetcher:
     """Forked `processes` that take turns to call `read_step`, from the step `first` on.
 
     A DataLoader would raise the death of a process in whatever line is running, and its thread that
-    pins memory changes torch's number of threads. The processes end when this object is deleted.
+    pins memory changes torch's number of threads. The processes end when this object is deleted, or
+    when `end` is called.
     """
 
     def __init__(self, read_step: Callable[[int], Batch], first: int, processes: int, pin: bool):
+        get_temp_dir()  # or each process would make its own, and leave it behind when it is killed
         started: list[_Process] = []
-        weakref.finalize(self, _end, started, os.getpid())
+        self.end = weakref.finalize(self, _end, started, os.getpid())
         for number in range(processes):
             started.append(_Process(read_step, itertools.count(first + number, processes)))
         self._turns = itertools.cycle(started)

@@ -241,6 +241,7 @@ def read(
     indices: Tensor,
     sampler: Sampler,
     select: Callable[[Callable[[int], Tensor]], Tensor],
+    sizes: Sequence[int] | None = None,
 ) -> Batch:
     """Read one batch for each worker.
 
@@ -250,10 +251,10 @@ def read(
         sampler: provides the seeds and the epochs, unless the data are in memory.
         select: takes a function of the step, such as `sampler.sample_seeds`, and returns its value
             for each of these batches, [workers].
+        sizes: the size of each worker's batch, if the rest of its row of `indices` is padding.
 
     Returns:
-        One tensor [workers, batch, ...] for each element of a sample. For data that `is_collated`,
-        the only element is a list of the workers' batches.
+        The workers' batches as `joined` returns them. Data in memory are read with the padding.
     """
     if in_memory(data):
         return fetch(data, indices)
@@ -264,7 +265,16 @@ def read(
         if epochs is not None:
             begin_epoch(data, epochs[row], sampler.run_seed)
         seed_generators(seeds[row])
-        batch = fetch(data, worker_indices)
+        batch = fetch(data, worker_indices[: sizes[row] if sizes else None])
         # A `collate` function may write each batch into the same memory.
-        batches.append(cloned(batch) if is_collated(data) and len(indices) > 1 else batch)
-    return tuple(map(list if is_collated(data) else stack, zip(*batches, strict=True)))
+        batches.append(cloned(batch) if is_collated(data) else batch)
+    return joined(data, batches)
+
+
+def joined(data: Data, batches: Sequence[Batch]) -> Batch:
+    """Join the workers' `batches` of `data` to one tensor [workers, batch, ...] for each element.
+
+    If the data are collated, or the batches differ in size, each element is a list instead.
+    """
+    is_ragged = is_collated(data) or len({len(batch[0]) for batch in batches}) > 1
+    return tuple(map(list if is_ragged else stack, zip(*batches, strict=True)))

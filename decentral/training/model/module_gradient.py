@@ -2,7 +2,6 @@
 
 import contextlib
 import itertools
-import math
 import time
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -57,9 +56,7 @@ class ModuleGradient:
         accumulate: The number of micro-batches per step.
         autocast: The autocast dtype, or None.
         compiled: Whether to compile the module with torch.compile.
-        readers: The number of processes that prefetch batches.
-        before_fork: Called before these processes start. See `Reader`.
-        max_wait_s: How long to wait for such a process if it makes no progress.
+        make_reader: Builds the reader for a sampler and a device. By default, nothing prefetches.
         releases_early: Whether gradient buckets may be used before the backward pass has ended.
         bucket_bytes: The size of a gradient bucket. By default it follows the model's size.
         clip_before_average: See `Reduction`.
@@ -80,9 +77,7 @@ class ModuleGradient:
         accumulate: int = 1,
         autocast: str | None = None,
         compiled: bool = False,
-        readers: int = 0,
-        before_fork: Callable[[], None] = lambda: None,
-        max_wait_s: float = math.inf,
+        make_reader: Callable[[Sampler, str], Reader] | None = None,
         releases_early: bool = True,
         bucket_bytes: float | None = None,
         clip_before_average: bool = False,
@@ -92,9 +87,7 @@ class ModuleGradient:
     ):
         self._model = model
         self._task = task
-        self._readers = readers
-        self._before_fork = before_fork
-        self._max_wait_s = max_wait_s
+        self._make_reader = make_reader
         self.sampler = sampler
         forward = None
         if compiled:
@@ -151,10 +144,10 @@ class ModuleGradient:
     def sampler(self, sampler: Sampler) -> None:
         """Replace the sampler, and create a new batch reader for it."""
         self._sampler = sampler
-        pin = self._model.device != "cpu"
-        self._read = Reader(
-            self._task.train, sampler, self._readers, pin, self._before_fork, self._max_wait_s
-        )
+        if self._make_reader is None:
+            self._read = Reader(self._task.train, sampler, pin=self._model.device != "cpu")
+        else:
+            self._read = self._make_reader(sampler, self._model.device)
 
     @property
     def frozen_names(self) -> set[str]:

@@ -573,8 +573,7 @@ def test_the_parts_of_the_time_add_up(engine, tmp_path):
     result = decentral.run(config, out=tmp_path, faults=[{"kind": "kill", "worker": 1, "step": 5}])
     parts = result.summary["time"]
     assert sum(parts.values()) == pytest.approx(result.summary["seconds"])
-    assert (parts.pop("data") > 0) == (engine == "ray")
-    assert len(parts) == 7
+    assert len(parts) == 8
     assert all(seconds > 0 and f"{name}: " in repr(result) for name, seconds in parts.items())
 
 
