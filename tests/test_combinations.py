@@ -164,8 +164,6 @@ REFUSED = {
     "record.train_samples: the gap": {"task": "quadratic", "record.train_samples": 5},
     # The optimizer.
     "optimizer.fused: .* dtype: bfloat16": {"optimizer.fused": True, "dtype": "bfloat16"},
-    "optimizer.fused: .* weight_decay_exclude": EXCLUDE | {"optimizer.fused": True},
-    "optimizer.others.fused: .* parts": TWO | {"optimizer.others.fused": True},
     "lr_schedule.max_lr: needs one value for each": TWO | {"lr_schedule": ONE_CYCLE},
     "lr_schedule.name: cyclic would give all": TWO | {"lr_schedule": CYCLIC},
     # The gradient.

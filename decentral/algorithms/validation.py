@@ -317,17 +317,11 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
         yield f"dtype: bfloat16 is not precise enough for {name}; set dtype=float32"
 
     for key, optimizer in config.optimizer.each.items():
-        for is_chosen, what in (
-            (config.dtype == "bfloat16", "dtype: bfloat16"),
-            (excluded(optimizer.options) != "none", "weight_decay_exclude"),
-            (config.optimizer.name is None, "parts of the parameters"),
-            (config.optimizer.param_groups, "param_groups"),
-        ):
-            if is_chosen and optimizer.options.get("fused"):
-                yield (
-                    f"{key}.fused: torch's fused optimizers take wrong steps with {what}; remove"
-                    " the option"
-                )
+        if config.dtype == "bfloat16" and optimizer.options.get("fused"):
+            yield (
+                f"{key}.fused: torch's fused optimizers take wrong steps with dtype: bfloat16;"
+                " remove the option"
+            )
     lr_schedule = config.lr_schedule and config.lr_schedule.name
     if not config.optimizer.has_one_lr and lr_schedule == "cyclic":
         yield (

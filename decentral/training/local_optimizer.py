@@ -324,8 +324,12 @@ class LocalOptimizer:
 
 def load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
     """Load a state dict, without casting scalars such as NAdam's to the parameters' dtype."""
+    groups = saved["param_groups"]
+    if not any(group.get("fused") for group in optimizer.param_groups):
+        # The groups of a single worker were fused, but with more workers they are views with gaps.
+        groups = [group | {"fused": None} if group.get("fused") else group for group in groups]
     with torch.optim.preserve_state_dtype_on_load(False):
-        optimizer.load_state_dict(saved)
+        optimizer.load_state_dict(saved | {"param_groups": groups})
     if isinstance(optimizer, ShapedOptimizer):
         return
     parameters = [each for group in optimizer.param_groups for each in group["params"]]

@@ -152,7 +152,12 @@ def _factory(kind: type[torch.optim.Optimizer], options: dict[str, Any]) -> Make
             for entry in parameters
             for t in (entry["params"] if isinstance(entry, dict) else [entry])
         ]
-        form: dict[str, Any] = {"fused": True} if fuses(kind, options, tensors) else {}
+        form: dict[str, Any] = {}
+        if not all(tensor.is_contiguous() for tensor in tensors):
+            # A group of simulated workers is a view with gaps, into which a fused kernel writes.
+            form = {"fused": None} if options.get("fused") else {}
+        elif fuses(kind, options, tensors):
+            form = {"fused": True}
         return optimizer_class(parameters, **(options | form))
 
     return make
@@ -180,11 +185,10 @@ def _exclude_schema(weight_decay_exclude: Literal["none", "norms_and_biases"]) -
 def fuses(
     kind: type[torch.optim.Optimizer], options: Mapping[str, Any], tensors: Iterable[Tensor]
 ) -> bool:
-    """Return whether to create the optimizer `kind` with `fused=True` for these `tensors`.
+    """Return whether to create the optimizer `kind` with `fused=True` for contiguous `tensors`.
 
     Only SGD, Adam and AdamW are fused, and only if `options` select no other implementation. The
-    tensors must be contiguous, because torch 2.13 writes into the gaps on CPUs. They must not be
-    bfloat16, in which torch's fused SGD takes wrong steps.
+    tensors must not be bfloat16, in which torch's fused SGD takes wrong steps.
     """
     return (
         kind in FUSED
@@ -192,10 +196,7 @@ def fuses(
         and options.get("fused") is None
         and not (options.get("capturable") or options.get("differentiable"))
         and not isinstance(options.get("lr"), Tensor)
-        and all(
-            (t.is_cpu or t.is_cuda) and t.is_contiguous() and t.dtype != torch.bfloat16
-            for t in tensors
-        )
+        and all((t.is_cpu or t.is_cuda) and t.dtype != torch.bfloat16 for t in tensors)
     )
 
 

@@ -84,6 +84,34 @@ def test_a_fused_step_is_the_plain_one(name, options):
     assert (found[0] - start).abs().min() > 1e-3
 
 
+ADAMW = {"name": "adamw", "lr": 0.01, "weight_decay": 0.5}
+GROUPED = {
+    "exclusion": lambda form: ADAMW | form | {"weight_decay_exclude": "norms_and_biases"},
+    "groups": lambda form: ADAMW | form | {"param_groups": {"a": {"params": ["0"], "lr": 0.1}}},
+    "two": lambda form: {"matrices": {"name": "muon", "lr": 0.02}, "others": ADAMW | form},
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first_workers", [1, 3])
+@pytest.mark.parametrize("name", GROUPED)
+def test_fused_gives_the_plain_model_with_groups_of_parameters(name, first_workers, tmp_path):
+    """The groups of a single worker are contiguous, and those of several workers have gaps."""
+    model = nn.Sequential(nn.Linear(4, 7), nn.LayerNorm(7), nn.Linear(7, 2))
+    task = Task(model, nn.functional.mse_loss, (array(40, 4), array(40, 2, seed=1)))
+    config = {"algorithm": {"name": "local_sgd", "period": 2}, "dtype": "float64"}
+    config |= {"task": {"name": task, "batch_size": 4}, "checkpoint": {"every": 2}}
+    states = []
+    for fused in False, None, True:
+        out = tmp_path / str(fused)
+        keys = {"optimizer": GROUPED[name]({"fused": fused}), "workers": first_workers}
+        decentral.run(config, steps=2, out=out, **keys)
+        result = decentral.resume(out, workers=3, steps=6, **{"task.name": task})
+        states.append(result.model.state_dict())
+    for state in states[1:]:  # fused kernels round differently
+        torch.testing.assert_close(state, states[0], rtol=1e-9, atol=1e-12)
+
+
 @pytest.mark.parametrize(("name", "lr"), [("sgd", 0.05), ("adam", 0.5), ("adamw", 0.5)])
 def test_a_step_in_bfloat16_is_the_exact_one_to_rounding(name, lr):
     start, gradient = array(64).bfloat16(), array(64, seed=1).bfloat16()
