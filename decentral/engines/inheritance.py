@@ -32,7 +32,7 @@ class Inheritance:
         own_paths: The import paths that come before Python's own, such as the script's folder.
         library_paths: The other import paths.
         arguments: The command line.
-        start_method: That of `multiprocessing`, or None if the program has not chosen one.
+        start_method: That of `multiprocessing`, or None if that is Python's default.
         caches: The values of the CACHE_VARIABLES.
         variables: The environment variables that the user has named.
         torch_settings: The result of `read_settings`.
@@ -62,12 +62,15 @@ class Inheritance:
         standard_library = os.path.dirname(os.__file__)
         own_paths = [*takewhile(lambda path: path != standard_library, paths)]
         is_strict = not torch.is_deterministic_algorithms_warn_only_enabled()
+        # Any lock, such as that of tqdm, fixes the default as if the program had chosen it.
+        start_method = multiprocessing.get_start_method(allow_none=True)
+        is_default = start_method == multiprocessing.get_all_start_methods()[0]
         return cls(
             folder=os.getcwd(),
             own_paths=own_paths,
             library_paths=paths[len(own_paths) :],
             arguments=[*sys.argv],
-            start_method=multiprocessing.get_start_method(allow_none=True),
+            start_method=None if is_default else start_method,
             caches={name: os.environ[name] for name in CACHE_VARIABLES if name in os.environ},
             variables={name: os.environ[name] for name in variables},
             torch_settings=read_settings(),

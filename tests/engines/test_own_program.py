@@ -440,8 +440,11 @@ def test_the_help_shows_no_python_types(name):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="not applicable: only Linux forks safely")
-@pytest.mark.parametrize(("chosen", "used"), [(None, "fork"), ("spawn", "spawn")])
+@pytest.mark.parametrize(
+    ("chosen", "used"), [(None, "fork"), ("forkserver", "fork"), ("spawn", "spawn")]
+)
 def test_workers_fork_unless_the_program_has_a_start_method(chosen, used, monkeypatch):
+    """Python also reports its default, forkserver, once a library such as tqdm has made a lock."""
     methods = []
     monkeypatch.setattr(multiprocessing, "get_start_method", lambda allow_none: chosen)
     monkeypatch.setattr(multiprocessing, "set_start_method", lambda m, force: methods.append(m))

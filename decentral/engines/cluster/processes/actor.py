@@ -87,13 +87,15 @@ class ProcessActor:
         _ignore_blocked_sigterm()
         raise_open_files_limit()
         check_worker_limit(place.workers)
+        self.device = "cuda" if ray.get_gpu_ids() else "cpu"
+        if self.device == "cpu":  # Ray shows it all GPUs, and Adam would start CUDA on the first
+            os.environ["CUDA_VISIBLE_DEVICES"] = ""
         driver.use()
         self.number = number
         self.place = place
         self._store = store
         self._heartbeat = Heartbeat()
         self._watched = connect_to_watcher((store[0], watcher), place.incarnation)
-        self.device = "cuda" if ray.get_gpu_ids() else "cpu"
         self.has_nccl_group = self.device == "cuda" and place.allows_nccl and place.processes > 1
         if place.shares_gpus and (self.has_nccl_group or place.has_nccl_peers):
             show_gpus_of_node()
