@@ -142,7 +142,7 @@ def is_device_fault(error: BaseException | None) -> bool:
     """
     while error is not None:
         text = first_line(error)
-        # Older versions of torch have no AcceleratorError.
+        # Errors of cuBLAS and of CUDA's driver are plain RuntimeErrors.
         is_of_device = type(error).__name__ == "AcceleratorError" or (
             isinstance(error, RuntimeError) and re.match("(CUDA|HIP)( driver)? error", text)
         )

@@ -1,5 +1,7 @@
 """The gradient of a model that FSDP shards, whose processes may use different parameters."""
 
+from typing import cast
+
 import torch
 from torch import Tensor
 from torch.distributed.fsdp import FSDPModule
@@ -26,10 +28,8 @@ class ShardedGradient(ModuleGradient):
 
         assert isinstance(self._model, ShardedModel), "only FSDP gathers parameters"
         self._model.after_gather.append(after_gather)
-        # Otherwise FSDP pairs the processes' gradients by their order. Older versions lack this.
-        reduce_unused = getattr(module, "set_reduce_scatter_unused_params", None)
-        if reduce_unused is not None:
-            reduce_unused(True)
+        # Otherwise FSDP pairs the processes' gradients by their order.
+        cast(FSDPModule, module).set_reduce_scatter_unused_params(True)
 
     def _gradient(self, step: int) -> Tensor:
         loss = super()._gradient(step)

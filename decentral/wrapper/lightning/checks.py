@@ -1,7 +1,5 @@
 """Rejects settings of Lightning's Trainer with which the workers would train incorrectly."""
 
-import re
-import sys
 from collections.abc import Sequence
 from typing import Any
 
@@ -19,12 +17,6 @@ def is_a(obj: Any, name: str) -> bool:
     Comparing names works for both `lightning.pytorch` and `pytorch_lightning`.
     """
     return any(kind.__name__ == name for kind in type(obj).__mro__)
-
-
-def lightning_version(trainer: Any) -> tuple[int, ...]:
-    """Return the version of `lightning` or `pytorch_lightning`, whichever `trainer` is from."""
-    package = sys.modules[type(trainer.fit_loop).__module__.partition(".")[0]]
-    return tuple(int(number) for number in re.findall(r"\d+", package.__version__)[:3])
 
 
 def check_trainer(trainer: Any, is_site: bool) -> None:
@@ -53,10 +45,7 @@ def check_trainer(trainer: Any, is_site: bool) -> None:
             "workers do not average gradients by DDP, so it can have no communication hook; remove"
             " ddp_comm_hook and ddp_comm_state from DDPStrategy"
         )
-    has_timed_validation = (
-        lightning_version(trainer) >= (2, 6)  # introduced validation by elapsed time
-        and require_attribute(trainer, "_val_check_time_interval") is not None
-    )
+    has_timed_validation = require_attribute(trainer, "_val_check_time_interval") is not None
     if has_timed_validation and not is_site:
         raise UserError(
             "all workers must validate after the same step, but each would follow its own clock;"

@@ -3,10 +3,7 @@
 from typing import Any
 
 from decentral.errors import set_existing
-from decentral.wrapper.lightning.checks import lightning_version
 from decentral.wrapper.replaced import Replaced
-
-FIRST_VERSION = (2, 5, 2)  # the first Lightning version with this broadcast
 
 
 def stop_broadcasts(trainer: Any, replaced: Replaced) -> None:
@@ -15,8 +12,6 @@ def stop_broadcasts(trainer: Any, replaced: Replaced) -> None:
     A process that receives SIGTERM still exits after its batch. `replaced` records the overridden
     methods, so that they can be restored.
     """
-    if lightning_version(trainer) < FIRST_VERSION:
-        return
     signals = trainer._signal_connector
 
     def notify(_: Any, signal: int, frame: Any) -> None:

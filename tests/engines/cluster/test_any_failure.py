@@ -39,7 +39,7 @@ class UnlistedInRay(exceptions.RayError):
 
 
 def device_error(text):
-    return getattr(torch, "AcceleratorError", RuntimeError)(f"CUDA error: {text}")
+    return torch.AcceleratorError(f"CUDA error: {text}")
 
 
 # The functions of each phase, with the last call of each that may fail.

@@ -22,7 +22,7 @@ import ray
 import torch
 from ray._private import ray_constants, services
 from ray._private.node import Node
-from ray._raylet import AuthenticationTokenLoader  # pyright: ignore
+from ray._raylet import AuthenticationTokenLoader, persist_port  # pyright: ignore
 from ray._raylet import Config as RaySettings  # pyright: ignore
 
 from decentral.engines.cluster.processes import worker_script
@@ -184,10 +184,6 @@ def _waiting_for_node(is_retry: bool) -> Iterator[None]:
 
 def _choose_ports(node: Node) -> None:
     """Give the agents of `node` different free ports, and report these on their behalf."""
-    try:
-        from ray._raylet import persist_port  # pyright: ignore
-    except ImportError:
-        return  # this Ray does not wait for the ports
     with ExitStack() as stack:
         for name in AGENT_PORTS:
             reserved = stack.enter_context(socket.socket())

@@ -27,7 +27,6 @@ from decentral.utils.wall_clock import REAL_TIME, WallClock
 CHECK_S = 2.0  # interval between health checks of the head
 HEAD_TIMEOUT_S = 30.0  # how long the head of a joined cluster may be silent: it may be restarting
 MIN_FAILED_CHECKS = 3  # consecutive failed checks before the head counts as gone
-FAILURE_HANDLER = "RAY_DISABLE_FAILURE_SIGNAL_HANDLER"  # Ray 2.52 does not have this setting yet
 REMEDY = "start the cluster again, and continue from the last checkpoint with --resume"
 
 
@@ -111,7 +110,7 @@ def _keeping_signal_handlers() -> Iterator[None]:
             if hasattr(part, name):
                 changes.callback(set_existing, part, **{name: getattr(part, name)})
                 set_existing(part, **{name: change(getattr(part, name))})
-            elif name != FAILURE_HANDLER:
+            else:
                 warn_once(
                     f"Ray {ray.__version__} has no {module}.{name}, so a signal may crash this"
                     " process while Ray connects; upgrade decentral"
@@ -121,7 +120,7 @@ def _keeping_signal_handlers() -> Iterator[None]:
         if callable(handler := signal.getsignal(signal.SIGTERM)):
             changes.enter_context(handling([signal.SIGTERM], handler))
             replace("utils", "set_sigterm_handler", lambda _: lambda handler: None)
-            replace("ray_constants", FAILURE_HANDLER, lambda _: True)
+            replace("ray_constants", "RAY_DISABLE_FAILURE_SIGNAL_HANDLER", lambda _: True)
         yield
 
 
