@@ -82,7 +82,6 @@ class Transport:
         timeout: Provides the timeout of each exchange.
         backend: The backend of a group from `open_group`, which torch cannot look up.
         owns_group: Whether only this transport uses the group, and may set the group's timeout.
-            NCCL has no other timeout for an all-reduce.
         header_group: A gloo group of the same processes, for `start_header`. It is needed if
             `group` has only NCCL, which cannot send from host memory.
         disconnected: Set when the group's connections have been closed after a worker failure.
@@ -433,8 +432,6 @@ class Transport:
         def start(part: Tensor) -> Work:
             if queue is not None:  # the GPU has computed since the timeout was chosen
                 options.timeout = max(options.timeout, self.timeout.duration)
-            if self._owns_group:
-                group.set_timeout(options.timeout)
             if pipeline is not None:
                 return pipeline.start(group, part, operation, options.timeout)
             return group.allreduce([part], options)
@@ -455,8 +452,6 @@ class Transport:
         options = dist.BroadcastOptions()
         options.rootRank = root
         options.timeout = self.timeout.duration
-        if self._owns_group:
-            self.group.set_timeout(options.timeout)
         # Send bytes, because backends do not support every dtype.
         exchange = Exchange(self, [sent], [], group=self.group)
         for part in parts(sent.view(-1).view(torch.uint8), self.connections):

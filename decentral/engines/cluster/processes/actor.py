@@ -13,7 +13,6 @@ import torch.distributed as dist
 
 from decentral.engines.cluster.processes import call_errors
 from decentral.engines.cluster.processes.nccl_setup import (
-    ignore_errors_of_other_workers,
     order_communicators,
     show_gpus_of_node,
 )
@@ -136,8 +135,6 @@ class ProcessActor:
         others = map(str, range(place.processes))
         use_interface_of(address, lambda: all(nodes.get(p).decode() == address for p in others))
         uses_nccl = self.device == "cuda" and place.allows_nccl
-        if self.device == "cuda":  # a launched function may create its own NCCL groups
-            ignore_errors_of_other_workers()
         if self.has_nccl_group:
             # After an error, torch must end the process without aborting NCCL first. An abort lets
             # the step continue with memory that never arrived, and send that to other workers.

@@ -3,14 +3,9 @@
 import os
 
 import ray
-import torch.cuda.nccl
 from ray._private.worker import global_worker
 
-from decentral.errors import NodeError
-
 VISIBLE = "CUDA_VISIBLE_DEVICES"
-DUMP_ON_TIMEOUT = "TORCH_NCCL_DUMP_ON_TIMEOUT"
-ORDERS_SINCE = (2, 26)  # the first NCCL that has NCCL_LAUNCH_ORDER_IMPLICIT
 
 
 def show_gpus_of_node() -> None:
@@ -48,31 +43,11 @@ def _devices_at_start() -> dict[str, list[str] | None] | None:
     return getattr(global_worker, "original_visible_accelerator_ids", None)
 
 
-def ignore_errors_of_other_workers() -> None:
-    """Keep torch from ending this process after an NCCL timeout or error in another worker.
-
-    Torch's watchdog announces such an error under a key without a prefix, and all workers share
-    one store. By default, each process that sees the key writes a debug dump and aborts 8 minutes
-    later. The key is never removed, so replacements would end too. Call this before the first NCCL
-    group is created, which reads the variable.
-    """
-    os.environ[DUMP_ON_TIMEOUT] = "0"
-
-
 def order_communicators() -> None:
     """Make NCCL start the kernels of all its communicators in the order of the host's calls.
 
     A process that uses NCCL both within its worker and between workers could otherwise deadlock.
     All processes must make these calls in one order, and never from two threads at once.
     Before CUDA 12.3, the communicators then take turns instead of overlapping.
-
-    Raises:
-        NodeError: If this NCCL cannot order its communicators.
     """
-    if (version := torch.cuda.nccl.version()[:2]) < ORDERS_SINCE:
-        found, needed = (".".join(map(str, each)) for each in (version, ORDERS_SINCE))
-        raise NodeError(
-            f"has NCCL {found}, but ray.backend=nccl requires {needed} for workers of several"
-            " processes; install a torch build with a newer NCCL, or set ray.backend=auto"
-        )
     os.environ["NCCL_LAUNCH_ORDER_IMPLICIT"] = "1"

@@ -5,11 +5,10 @@ from types import SimpleNamespace
 
 import pytest
 import ray
-import torch
 
 import decentral
 from decentral.engines.cluster.processes import nccl_setup
-from decentral.errors import NodeError, UserError
+from decentral.errors import UserError
 
 
 @pytest.mark.parametrize(
@@ -34,20 +33,6 @@ def test_a_process_sees_its_own_gpus_and_then_those_of_ray(
     monkeypatch.setenv("CUDA_VISIBLE_DEVICES", before)
     nccl_setup.show_gpus_of_node()
     assert os.environ["CUDA_VISIBLE_DEVICES"] == after
-
-
-@pytest.mark.parametrize("value", [None, "0", "1"])
-def test_the_dump_that_ends_all_workers_is_off_even_if_the_user_wants_it(value, monkeypatch):
-    environment = {} if value is None else {"TORCH_NCCL_DUMP_ON_TIMEOUT": value}
-    monkeypatch.setattr(nccl_setup, "os", SimpleNamespace(environ=environment))
-    nccl_setup.ignore_errors_of_other_workers()
-    assert environment == {"TORCH_NCCL_DUMP_ON_TIMEOUT": "0"}
-
-
-def test_an_nccl_that_cannot_order_its_communicators_is_refused(monkeypatch):
-    monkeypatch.setattr(torch.cuda.nccl, "version", lambda: (2, 25, 1))
-    with pytest.raises(NodeError, match=r"has NCCL 2\.25, .* requires 2\.26 .* ray\.backend=auto"):
-        nccl_setup.order_communicators()
 
 
 @pytest.mark.parametrize(
