@@ -75,38 +75,48 @@ PHASES = {
 
 
 class Killer:
-    """Kills the first process of the worker `victim`, at its event number `at` of `phase`."""
+    """Runs in each worker, and kills workers in turn. It keeps its notes as files in `folder`.
 
-    def __init__(self, phase, victim, at, folder):
-        self.phase = phase
-        self.victim = victim
-        self.remaining = at
+    Each of `deaths` is a phase, a worker, and the number of that worker's event in the phase.
+    """
+
+    def __init__(self, deaths, folder):
+        self.deaths = deaths
         self.folder = Path(folder)
         self.rank = None  # known once NCCL starts
+        self.events = 0
 
-    def is_due(self):
-        if self.rank != self.victim or (self.folder / "killed").exists():
+    def is_due(self, phases):
+        """Count an event that belongs to `phases`, and return whether this process must die."""
+        past = len([*self.folder.glob("death *")])
+        if past == len(self.deaths):
             return False
-        self.remaining -= 1
-        if self.remaining == 0:
-            (self.folder / "killed").touch()
-        return self.remaining == 0
+        phase, victim, at = self.deaths[past]
+        if self.rank != victim or phase not in phases:
+            return False
+        self.events += 1
+        if self.events == at:
+            (self.folder / f"death {past}").touch()
+        return self.events == at
 
     def in_nccl(self, call):
-        if call.name == "init" and call.size > 1:
+        if call.size == 1:  # a communicator is being freed
+            return None
+        if call.name == "init":
             self.rank = call.rank
             (self.folder / f"earlier communicators {live_communicators()}").touch()
-        return Fault.DEATH if PHASES[self.phase](call) and self.is_due() else None
+        phases = [phase for phase, includes in PHASES.items() if includes(call)]
+        return Fault.DEATH if self.is_due(phases) else None
 
     def in_forward_pass(self, module, inputs):
-        if self.phase == "computes" and module.training and self.is_due():
+        if module.training and self.is_due(["computes"]):
             os.kill(os.getpid(), signal.SIGKILL)
 
 
-def with_a_killer(workers, seed, phase: str, victim: int, at: int, folder: str):
+def with_a_killer(workers, seed, deaths: list, folder: str):
     task = bucketed_task.task(workers, seed)
     if torch.cuda.is_available():  # only on workers
-        killer = Killer(phase, victim, at, folder)
+        killer = Killer(deaths, folder)
         watch_nccl(killer.in_nccl)
         # A function, because a copy of the model would also copy the object of a method.
         task.model.register_forward_pre_hook(lambda *both: killer.in_forward_pass(*both))
@@ -120,8 +130,13 @@ def with_a_killer(workers, seed, phase: str, victim: int, at: int, folder: str):
 def test_the_others_survive_a_death_in_any_phase_and_no_weight_moves(tmp_path, phase, policy, seed):
     """The emulator ends a survivor that uses a freed communicator, so it would be lost too."""
     draw = random.Random(f"{phase} {policy} {seed}")
-    workers = draw.choice([3, 4])
-    victim = draw.randrange(workers)
+    if "connects" in phase:  # workers connect again after the last of them has died
+        workers = 4
+        deaths = [["computes", 3, draw.randint(3, 10)], [phase, draw.randrange(3), 1]]
+    else:
+        workers = draw.choice([3, 4])
+        at = draw.randint(1, 3) if phase == "averages" else draw.randint(3, 10)
+        deaths = [[phase, draw.randrange(workers), at]]
     changes = {
         "workers": workers,
         "steps": 16 if policy == "shrink" else 20_000,
@@ -130,15 +145,14 @@ def test_the_others_survive_a_death_in_any_phase_and_no_weight_moves(tmp_path, p
         "ray.send_early": draw.choice([True, False]),
         "ray.timeout_s": 3600,  # the driver's alert must end each wait
         "task.name": f"{__name__}:with_a_killer",
-        "task.phase": phase,
-        "task.victim": victim,
-        "task.at": 1 if "connects" in phase else draw.randint(1, 3 if phase == "averages" else 10),
+        "task.deaths": deaths,
         "task.folder": str(tmp_path),
     }
     print(changes)
     callbacks = [stop_when_replaced] if policy == "replace" else []
     result = decentral.run(load(ON_GPUS, changes), callbacks=callbacks)
-    assert [each["lost"] for each in result.summary["failures"]] == [[victim]]
+    lost = [worker for each in result.summary["failures"] for worker in each["lost"]]
+    assert sorted(lost) == sorted(victim for _, victim, _ in deaths)
     if policy == "replace":
         assert result.summary["final"]["workers_waiting"] == 0
     else:
