@@ -528,7 +528,7 @@ def records_on_gpus(rank, config, port):
 @pytest.mark.parametrize(("workers", "seed"), [(n, seed) for n in (3, 5) for seed in range(25)])
 @pytest.mark.nightly_except("3-2")
 def test_a_random_config_runs_on_gpus_as_in_the_simulator(workers, seed):
-    # Faults and buckets need a driver, and the pretended GPU has neither autocast nor a generator.
+    # Faults and buckets need a driver. A GPU casts other operations, and draws other numbers.
     unset = dict.fromkeys(["faults", "over", "gradient.autocast", "dtype"])
     config = load(draw(seed, (workers,)), unset)
     config = load(config, {"task.layer": None} if "dropout" in str(config) else {})

@@ -15,8 +15,6 @@ jobs:
     runs-on: ubuntu-latest
     timeout-minutes: ${{ inputs.minutes || 60 }}
     env:
-      # torch's CPU build: the runners have no GPU.
-      PIP_EXTRA_INDEX_URL: https://download.pytorch.org/whl/cpu
       SCRIPT: ${{ inputs.script || 'run' }}
     steps:
       - uses: actions/checkout@v4
@@ -29,6 +27,7 @@ jobs:
             constraints.txt
             pyproject.toml
       - uses: mamba-org/setup-micromamba@v2  # for the S3 server
+      # The runners have no GPU, but the emulator of GPUs requires torch's build for CUDA.
       - name: Install the packages, before sudo, because root cannot use this user's pip cache
         run: python3.14 -m venv .venv && .venv/bin/pip install -q --no-compile -c constraints.txt -e '.[ci]'
       - name: Test as root, which the tests with several hosts require

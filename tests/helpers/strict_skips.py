@@ -9,6 +9,7 @@ import pytest
 
 ALLOWED = (
     r"CUDA device|without a GPU",
+    r"torch's build for CUDA",  # the emulator of GPUs needs it, and not every system has one
     r"need root|only root",
     r"Linux|another allocator",
     r"^not applicable: ",  # a generated case to which the test does not apply

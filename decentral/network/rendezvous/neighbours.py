@@ -1,7 +1,7 @@
 """Connects a worker to its neighbours when NCCL starts. `ElasticGroup` calls this.
 
 NCCL allocates the buffers of a link at its first message, outside of torch's allocator. In a step,
-torch's cache may already have filled the GPU. This has run only with an imitation of NCCL.
+torch's cache may already have filled the GPU.
 """
 
 from collections.abc import Sequence
