@@ -103,9 +103,12 @@ class Augmented(BatchedDataset):
         # NumPy is faster here: it copies whole rows of bytes, and waits for no other thread.
         pad = self._pad
         down, right, mirror = torch.randint(0, 2**31, (len(indices), 3)).numpy().T
-        padded = np.pad(self._x.numpy()[indices.numpy()], [(0, 0), (0, 0), (pad, pad), (pad, pad)])
-        crops = sliding_window_view(padded, self._x.shape[2:], axis=(2, 3))
-        moved = crops[range(len(indices)), :, down % (2 * pad + 1), right % (2 * pad + 1)]
+        x = self._x.numpy()[indices.numpy()]
+        count, channels, height, width = x.shape
+        padded = np.zeros((count, channels, height + 2 * pad, width + 2 * pad), x.dtype)
+        padded[..., pad : pad + height, pad : pad + width] = x  # np.pad takes four times as long
+        crops = sliding_window_view(padded, (height, width), axis=(2, 3))
+        moved = crops[range(count), :, down % (2 * pad + 1), right % (2 * pad + 1)]
         is_mirrored = mirror % 2 == 1
         moved[is_mirrored] = moved[is_mirrored, ..., ::-1]
         return torch.from_numpy(moved), self.targets[indices]
