@@ -23,6 +23,7 @@ def convert(state: State, replica: Any, model: Any) -> State:
     if "optimizer" in state:  # of synchronous workers
         state["state"] = method_state(state["state"], state["x"], replica)
         state["optimizer"] = with_recipe_pairs(state["optimizer"])
+        _count_steps_by_parameter_(state, len(replica.shapes))
     elif "members" in state and "under_way" not in state:  # the first release saved no exchanges
         state["under_way"] = replica.state_dict()["under_way"]
     return state
@@ -45,6 +46,18 @@ def with_recipe_pairs(optimizer: State) -> State:
         for group in optimizer["param_groups"]
     ]
     return optimizer | {"param_groups": groups}
+
+
+def _count_steps_by_parameter_(state: State, parameters: int) -> None:
+    """Convert the `steps_taken` of each worker, which runs up to 0.15 stored, to `parameter_steps`.
+
+    A single worker's optimizer has the right count itself, unless its state is a placeholder.
+    """
+    taken = state.pop("steps_taken", None)
+    has_flat_optimizer = "state" in state["optimizer"]
+    if taken is not None and has_flat_optimizer and (taken.dim() or not taken):
+        counts = taken.double().unsqueeze(-1).expand(*taken.shape, parameters)
+        state.setdefault("parameter_steps", {"step": counts})
 
 
 def _split_queues_(state: State, model: Any) -> dict[str, Tensor]:

@@ -125,11 +125,7 @@ class DdpRecipe:
 
     @contextmanager
     def converted(
-        self,
-        workers: int,
-        k: float,
-        steps_taken: Tensor | None = None,
-        separate: ParameterSteps | None = None,
+        self, workers: int, k: float, separate: ParameterSteps | None = None
     ) -> Iterator[None]:
         """Let Adam take a step after the warm-up. Outside the context it has the user's options.
 
@@ -138,8 +134,7 @@ class DdpRecipe:
         Args:
             workers: The number of present workers, n.
             k: The result of `mixing_workers`.
-            steps_taken: The steps of stacked workers, [n], if Adam's common counter is not valid.
-            separate: Has the step counts instead, if they differ between parameters.
+            separate: Has the step counts, if they differ between workers or parameters.
         """
         originals = []
         for index, group in enumerate(self._optimizer.param_groups):
@@ -148,11 +143,9 @@ class DdpRecipe:
             if not is_adam(group):
                 continue
             if before != workers:
-                states, taken = self._states(index), steps_taken
-                if separate is not None:
-                    states, taken = separate.states_of_group(index), None
-                for state in states:
-                    _convert_state(state, float(group["betas"][1]), before, workers, taken)
+                states_of = self._states if separate is None else separate.states_of_group
+                for state in states_of(index):
+                    _convert_state(state, float(group["betas"][1]), before, workers)
             options = _converted_options(group, workers, k)
             originals.append((group, {key: group[key] for key in options}))
             group.update(options)
@@ -211,15 +204,11 @@ def _converted_options(group: Mapping[str, Any], workers: int, k: float) -> dict
     return options
 
 
-def _convert_state(
-    state: Mapping[str, Any], beta2: float, before: int, workers: int, steps_taken: Tensor | None
-) -> None:
+def _convert_state(state: Mapping[str, Any], beta2: float, before: int, workers: int) -> None:
     """Rescale Adam's `state` from `before` to `workers`, to keep its bias-corrected v k / n."""
     if "exp_avg_sq" not in state:
         return
     steps = max(1, int(state["step"]))
-    if steps_taken is not None:
-        steps = steps_taken.clamp(min=1).double().unsqueeze(-1)
     old, new = (n * (1 - longer_beta2(beta2, n) ** steps) for n in (before, workers))
     for name in state.keys() & {"exp_avg_sq", "max_exp_avg_sq"}:
         state[name].mul_(new / old)

@@ -1,10 +1,8 @@
 """The local optimizer of a replica, including workers that skip steps.
 
 They do so with `participation` or `pace`, and when their gradient overflows in float16.
-Each worker must step as its own optimizer would. Adam's bias correction depends on the number of
-steps that this worker has taken, but the optimizer of stacked workers has one counter for all.
-A `ShapedOptimizer` has an instance for each worker, so it simply leaves out those that skip.
-Once a parameter has had no gradient, parameter_steps.py takes all steps.
+Each worker must step as its own optimizer would, so from the first skipped worker or parameter on,
+parameter_steps.py takes all steps.
 """
 
 import warnings
@@ -22,7 +20,7 @@ from decentral.config.scaling import Rescale
 from decentral.network.comm import Comm
 from decentral.training.interfaces import Gradient
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.parameter_steps import ParameterSteps, has_counter, nonzero_parameters
+from decentral.training.parameter_steps import ParameterSteps, nonzero_parameters
 from decentral.training.passes import Passes
 from decentral.training.segment import Segment
 from decentral.training.shaped_optimizer import ShapedOptimizer
@@ -43,10 +41,9 @@ class LocalOptimizer:
         rescale: Adapts the options to the number of present workers, in an elastic run.
 
     Attributes:
-        steps: Steps the optimizer if parameters have no gradient.
+        steps: Steps the optimizer if workers or parameters are skipped.
         decays_unused: Whether a parameter without a gradient gets weight decay, in a step that it
             takes because the direction of a step rule is nonzero for it.
-        steps_taken: Number of steps of each worker, int64 [...], or None while none has skipped.
         schedule_lead: The position of the schedule minus the number of finished steps.
     """
 
@@ -68,89 +65,58 @@ class LocalOptimizer:
         ]
         self.schedule_lead = 0
         self.scheduler = make_scheduler(self.optimizer) if make_scheduler else None
-        self.steps_taken: Tensor | None = None
         self.steps = ParameterSteps(self.optimizer, gradient.parameters, gradient.layout)
         self.decays_unused = True
         self._x = gradient.parameters
-        self._buffers = [gradient.buffers, *gradient.counters.values()]
-        self._make_optimizer = make_optimizer
         self._make_scheduler = make_scheduler
         self._rescale = rescale
         self._has_applied_new_lr = False
         self._unscaled: list[dict[str, Any]] = []  # the options that `_scale` has replaced
 
-    def descend(self, direction: Tensor, is_gradient: bool = False) -> None:
+    def descend(
+        self, direction: Tensor, is_gradient: bool = False, skips: Tensor | None = None
+    ) -> None:
         """Step the optimizer with `direction` as the gradient, unless that has overflowed.
 
-        `is_gradient` says that `direction` is the computed gradient, to which nothing was added.
+        Args:
+            direction: The direction of the step, [..., D].
+            is_gradient: Whether `direction` is the computed gradient, to which nothing was added.
+            skips: The workers that stay as they are, bool [...].
         """
-        unused = self.skipped_parameters()
-        if self.scaling is None:
-            if unused is None:
-                self._step(direction)
-            else:
-                self._step_separately(direction, is_gradient, unused)
-            return
-        skips, taken, x = self.scaling.overflowed, self._step_counts(), self._x
-        if unused is not None:
-            self._step_separately(direction, is_gradient, unused, skips)
-        elif isinstance(self.optimizer, ShapedOptimizer):
-            self._step_without(skips, direction)
-        elif not any(self.optimizer.state.values()) and skips.any():
-            self._create_state(skips, direction)
-        elif x.dim() > 1 and any(self.optimizer.state.values()):
-            _step_each(self.optimizer, self._make_optimizer, x, direction, taken, ~skips)
-        elif not skips.any():
-            if not taken.any():
-                _forget_blank_state(self.optimizer)
-            self._step(direction)
-        taken.add_(~skips)
-        self.scaling.update()
+        self._x.grad = direction.contiguous()
+        if self.scaling is not None:
+            skips = self.scaling.overflowed if skips is None else skips | self.scaling.overflowed
+        idle = np.zeros(1, dtype=bool) if skips is None else skips.unsqueeze(-1).cpu().numpy()
+        if (unused := self.skipped_parameters()) is not None:
+            self._step_without(unused, idle, is_gradient)
+        elif idle.any():
+            self._step_without(self._no_parameters(), idle, is_gradient)
+        else:
+            self.optimizer.step()
+        if self.scaling is not None:
+            self.scaling.update()
 
     def skipped_parameters(self) -> np.ndarray | None:
         """Return the parameters without a gradient, bool [..., P], or None for a plain step."""
-        gradient = self.passes.gradient
-        unused = gradient.reduction.unused
+        unused = self.passes.gradient.reduction.unused
         if unused is not None and unused.any():
             return unused
-        if self.steps.is_separate:
-            return np.zeros((*self._x.shape[:-1], len(gradient.layout.shapes)), dtype=bool)
-        return None
+        return self._no_parameters() if self.steps.is_separate else None
 
-    def _step_separately(
-        self, direction: Tensor, is_gradient: bool, unused: np.ndarray, skips: Tensor | None = None
-    ) -> None:
-        """Step without the workers in `skips`, and the `unused` parameters whose direction is 0."""
+    def _no_parameters(self) -> np.ndarray:
+        return np.zeros((*self._x.shape[:-1], len(self.passes.gradient.layout.shapes)), dtype=bool)
+
+    def _step_without(self, unused: np.ndarray, idle: np.ndarray, is_gradient: bool) -> None:
+        """Step without the `idle` workers, and the `unused` parameters whose direction is 0."""
         gradient = self.passes.gradient
         moved = np.zeros_like(unused)
         # A worker's other processes may step their gradient in ranges, without this collective.
         if not is_gradient and unused.any():
-            moved = nonzero_parameters(direction, gradient.layout, unused)
+            assert self._x.grad is not None, "`descend` sets it"
+            moved = nonzero_parameters(self._x.grad, gradient.layout, unused)
             moved = gradient.reduction.on_any_process(moved)
-        skipped = unused & ~moved
-        if skips is not None:
-            skipped |= skips.unsqueeze(-1).cpu().numpy()
-        self._x.grad = direction.contiguous()
-        self.steps.separate(self.steps_taken)
-        self.steps.step(skipped, None if self.decays_unused else moved)
-
-    def _step(self, direction: Tensor) -> None:
-        self._x.grad = direction.contiguous()
-        self.optimizer.step()
-
-    def _step_without(self, skips: Tensor, direction: Tensor) -> None:
-        assert isinstance(self.optimizer, ShapedOptimizer), "others step all workers at once"
-        self._x.grad = direction.contiguous()
-        self.optimizer.step_without(skips.unsqueeze(-1).cpu().numpy())
-
-    def _create_state(self, skips: Tensor, direction: Tensor) -> None:
-        """Take the first step, after which all workers need a state, and undo it for `skips`."""
-        undo = _prepare_undo(skips, [self._x], self.optimizer.state)
-        self._step(direction)
-        undo()
-        for state in self.optimizer.state.values():
-            if isinstance(count := state.get("step"), Tensor) and skips.all():
-                count -= 1
+        self.steps.separate()
+        self.steps.step(unused & ~moved | idle, None if self.decays_unused else moved)
 
     @contextmanager
     def following(self, segment: Segment) -> Iterator[None]:
@@ -223,103 +189,43 @@ class LocalOptimizer:
         for group, values in zip(self.optimizer.param_groups, options, strict=True):
             group.update(values)
 
-    def start_step(
-        self, step: int, comm: Comm, correction: Tensor | None, counts_steps: bool
-    ) -> Callable[[], None]:
+    def start_step(self, step: int, comm: Comm, correction: Tensor | None) -> Callable[[], None]:
         """Compute the gradient, and return a function that steps the workers that train in `step`.
 
         Args:
             step: The step whose batch is used.
             comm: Counts the computation for the simulated clock.
             correction: A term to add to the gradient, [..., D].
-            counts_steps: Whether a single worker maintains `steps_taken`. Stacked ones always do.
         """
-        if self.passes.weights is None:
-            return self._start_plain_step(step, comm, correction)
-        skips = self.passes.weights == 0
-        if self._x.dim() > 1:
-            return self._start_stacked_step(step, comm, correction, skips)
-        taken = self._step_counts() if counts_steps else None
-        if skips:
-            return self._start_skipped_step(step, comm, skips)
-        if taken is None:
-            return self._start_plain_step(step, comm, correction)
-        if not taken:
-            _forget_blank_state(self.optimizer)
-        apply = self._start_plain_step(step, comm, correction)
-
-        def finish() -> None:
-            apply()
-            taken.add_(1)
-
-        return finish
-
-    def _start_plain_step(
-        self, step: int, comm: Comm, correction: Tensor | None
-    ) -> Callable[[], None]:
-        """Compute the gradient, and return a function that takes the optimizer step.
-
-        `correction`, if given, is added to the gradient.
-        """
-        self.passes.compute_gradient(step, comm)
-        if correction is None and self.scaling is None and self.skipped_parameters() is None:
+        skips = None if self.passes.weights is None else self.passes.weights == 0
+        if skips is not None and self._x.dim() == 1:
+            if skips:
+                self.passes.count(self._x.new_zeros(()), step, comm)
+                return self._create_state if step == 0 else lambda: None
+            skips = None
+        with self._undoing_pass(skips):
+            self.passes.compute_gradient(step, comm)
+        is_plain = correction is None and skips is None and self.scaling is None
+        if is_plain and self.skipped_parameters() is None:
             return self.optimizer.step
         gradient = self.passes.gradient.value
         direction = gradient if correction is None else gradient + correction
-        return partial(self.descend, direction, is_gradient=correction is None)
+        return partial(self.descend, direction, correction is None, skips)
 
-    def _start_stacked_step(
-        self, step: int, comm: Comm, correction: Tensor | None, skips: Tensor
-    ) -> Callable[[], None]:
-        """Compute all simulated workers' gradients, and return a function that steps them.
+    @contextmanager
+    def _undoing_pass(self, skips: Tensor | None) -> Iterator[None]:
+        """Restore the models of the stacked workers in `skips`, bool [n], on exit."""
+        gradient = self.passes.gradient
+        tensors = () if skips is None else (self._x, gradient.buffers, *gradient.counters.values())
+        before = [tensor[skips] for tensor in tensors]
+        yield
+        for tensor, rows in zip(tensors, before, strict=True):
+            tensor[skips] = rows
 
-        Workers marked in `skips`, bool [n], stay unchanged. `correction` is added to the gradient.
-        """
-        taken = self._step_counts()
-        trains = ~skips
-        is_shaped = isinstance(self.optimizer, ShapedOptimizer)
-        is_together = not is_shaped and _can_step_together(self.optimizer, taken, trains)
-        if is_together:
-            state = {} if self.steps.is_separate else self.optimizer.state
-            undo = _prepare_undo(skips, [self._x, *self._buffers], state)
-        else:
-            undo = _prepare_undo(skips, self._buffers, {})
-        self.passes.compute_gradient(step, comm)
-        gradient = self.passes.gradient.value
-        direction = gradient if correction is None else gradient + correction
-        if (unused := self.skipped_parameters()) is not None:
-            apply = partial(self._step_separately, direction, correction is None, unused, skips)
-        elif is_together:
-            apply = partial(self.descend, direction)
-        elif is_shaped:
-            apply = partial(self._step_without, skips, direction)
-        else:
-            parts = self.optimizer, self._make_optimizer, self._x
-            apply = partial(_step_each, *parts, direction, taken, trains)
-
-        def finish() -> None:
-            apply()
-            undo()
-            taken.add_(trains)
-
-        return finish
-
-    def _start_skipped_step(self, step: int, comm: Comm, skips: Tensor) -> Callable[[], None]:
-        """Record a zero loss for a worker that skips `step`, and return a stand-in for its step.
-
-        The returned function does nothing, except that it creates the optimizer's state in step 0.
-        """
-        self.passes.count(torch.zeros_like(skips, dtype=self._x.dtype), step, comm)
-        if step > 0 or isinstance(self.optimizer, ShapedOptimizer):
-            return lambda: None
-        return partial(self._create_state, skips, torch.zeros_like(self._x))
-
-    def _step_counts(self) -> Tensor:
-        """Return the number of optimizer steps that each worker has taken, int64 [...]."""
-        if self.steps_taken is None:
-            taken = _steps_taken(self.optimizer)
-            self.steps_taken = torch.full(self._x.shape[:-1], taken, device=self._x.device)
-        return self.steps_taken
+    def _create_state(self) -> None:
+        """Give the optimizer a state without a step, because joining workers average the states."""
+        if self.passes.gradient.reduction.finds_unused:  # otherwise it is a user's own optimizer
+            self._step_without(self._no_parameters(), np.ones(1, dtype=bool), is_gradient=True)
 
 
 def load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
@@ -338,100 +244,3 @@ def load_optimizer(optimizer: Optimizer, saved: dict[str, Any]) -> None:
         for name, value in values.items():
             if name != "step" and isinstance(value, Tensor) and not value.dim():
                 state[name] = value.to(state[name].device, copy=True)
-
-
-def _prepare_undo(
-    skips: Tensor, tensors: Sequence[Tensor], state: Mapping[Any, Mapping[str, Any]]
-) -> Callable[[], None]:
-    """Return a function that undoes the next step for the workers in `skips`, bool [...].
-
-    The function restores their rows of `tensors` and of the optimizer's `state`. Their rows of any
-    state that the step creates become 0.
-    """
-
-    def per_worker_tensors() -> dict[Any, Tensor]:
-        entries = {(id(p), name): v for p, values in state.items() for name, v in values.items()}
-        named = [*enumerate(tensors), *entries.items()]
-        return {key: value for key, value in named if isinstance(value, Tensor) and value.dim()}
-
-    before = {key: tensor[skips] for key, tensor in per_worker_tensors().items()}
-
-    def undo() -> None:
-        for key, tensor in per_worker_tensors().items():
-            tensor[skips] = before.get(key, 0)
-
-    return undo
-
-
-def _steps_taken(optimizer: Optimizer) -> int:
-    """Return the optimizer's step counter. Without one, return 1 if it has state, and else 0."""
-    states = [state for state in optimizer.state.values() if state]
-    return max((int(state.get("step", 1)) for state in states), default=0)
-
-
-def _step_each(
-    optimizer: Optimizer,
-    make_optimizer: Callable[[list[Tensor]], Optimizer],
-    x: Tensor,
-    direction: Tensor,
-    counts: Tensor,
-    trains: Tensor,
-) -> None:
-    """Step the stacked workers that train, each with its own step count.
-
-    Workers with equal counts step together, with a temporary optimizer for their rows.
-
-    Args:
-        optimizer: the optimizer of `x`. It supplies the options and holds the state.
-        make_optimizer: the function that made it.
-        x: the parameters, [n, D].
-        direction: their gradient, [n, D].
-        counts: the steps that each worker has taken before this one, int64 [n].
-        trains: which workers take this step, bool [n].
-    """
-    if not has_counter(optimizer):
-        counts = counts.clamp(max=1)
-    for count in counts[trains].unique().tolist():
-        rows = (trains & (counts == count)).nonzero().flatten()
-        part = x[rows]
-        part.grad = direction[rows]
-        stepper = make_optimizer([part])
-        pairs: list[tuple[Tensor, Tensor]] = []
-        for group, row_group in zip(optimizer.param_groups, stepper.param_groups, strict=True):
-            row_group.update({name: value for name, value in group.items() if name != "params"})
-            pairs += zip(group["params"], row_group["params"], strict=True)
-        for whole, selected in pairs:
-            state = optimizer.state.get(whole, {})
-            if count or "step" in state:  # see `_forget_blank_state`
-                stepper.state[selected] = {
-                    name: torch.full_like(value, count) if name == "step" else value[rows]
-                    for name, value in state.items()
-                }
-        stepper.step()
-        x[rows] = part
-        for whole, selected in pairs:
-            for name, value in stepper.state[selected].items():
-                if name != "step":
-                    optimizer.state[whole][name][rows] = value
-
-
-def _can_step_together(optimizer: Optimizer, counts: Tensor, trains: Tensor) -> bool:
-    """Return whether a single `optimizer.step()` is correct for all simulated workers that train.
-
-    `counts` holds the number of steps that each worker has taken, which matters for Adam's bias
-    correction, for example. `trains`, bool [n], marks the workers that take this step.
-    """
-    if not counts.any() or not any(optimizer.state.values()):
-        return True
-    return not has_counter(optimizer) and bool(counts[trains].all())
-
-
-def _forget_blank_state(optimizer: Optimizer) -> None:
-    """Clear the placeholder optimizer state of a worker that is about to take its first step.
-
-    Only states without a step counter are cleared. SGD, for example, recognizes its first step by
-    the missing state, and then applies no dampening.
-    """
-    for state in optimizer.state.values():
-        if "step" not in state:
-            state.clear()

@@ -1,8 +1,9 @@
-"""Steps an optimizer of flat parameters as torch steps separate ones, if some have no gradient.
+"""Steps an optimizer of flat parameters as torch steps separate ones, if some are skipped.
 
-Such a parameter gets no weight decay and no momentum, and its step count stays behind. A flat
-optimizer has one step count for all, so from the first skipped parameter on, `ParameterSteps` keeps
-the scalars of the state for each worker and parameter. Tensors stay in the optimizer's state.
+A parameter is skipped if it has no gradient, or if its worker skips the step. It then gets no
+weight decay and no momentum, and its step count stays behind. A flat optimizer has one step count
+for all, so from the first skipped parameter on, `ParameterSteps` keeps the scalars of the state for
+each worker and parameter. Tensors stay in the optimizer's state.
 """
 
 import copy
@@ -74,18 +75,12 @@ class ParameterSteps:
         """Whether parameters have their own step counts, so that only `step` may step them."""
         return bool(self._scalars)
 
-    def separate(self, steps_taken: Tensor | None = None) -> None:
-        """Give each parameter its own copy of the scalars in the state, unless it has one.
-
-        `steps_taken`, int64 [...], replaces the optimizer's step count if workers have skipped
-        steps.
-        """
+    def separate(self) -> None:
+        """Give each parameter its own copy of the scalars in the state, unless it has one."""
         if self.is_separate or isinstance(self._optimizer, ShapedOptimizer):
             return
         self._scalars["step"] = np.zeros(self._shape)
         self.copy_scalars(slice(None))
-        if steps_taken is not None:
-            self._scalars["step"][:] = steps_taken.cpu().numpy().reshape(-1, 1)
 
     def copy_scalars(self, place: slice) -> None:
         """Give the parameters in `x[..., place]` the scalars that the optimizer's state has now."""
@@ -258,7 +253,7 @@ class ParameterSteps:
     ) -> Iterator[_Block]:
         """Cut `place`, without what is `skipped`, into blocks of equal scalars and `undecayed`."""
         scalars = dict(self._scalars)
-        if not has_counter(self._optimizer):
+        if not any("step" in state for state in self._optimizer.state.values()):
             scalars["step"] = scalars["step"] > 0  # only the first step differs from the others
         keys = np.stack([skipped, undecayed, *scalars.values()], axis=-1)  # [workers, P, *]
         keys[skipped] = 1
@@ -323,11 +318,6 @@ def _filler(group: int, like: Part) -> Part:
     tensor.grad = torch.zeros_like(tensor)
     state = {k: v.new_zeros(1) if _is_array(v) else copy.deepcopy(v) for k, v in like.state.items()}
     return Part(group, tensor, state)
-
-
-def has_counter(optimizer: Optimizer) -> bool:
-    """Return whether the optimizer's state has a `step` counter, as Adam's does."""
-    return any("step" in state for state in optimizer.state.values())
 
 
 def offset_in(x: Tensor, view: Tensor) -> int:

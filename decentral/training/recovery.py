@@ -102,17 +102,12 @@ def change_workers(replica: SynchronousReplica, comm: Comm, new: Tensor | None) 
         replica.state.clear()
     if new is not None or replica.rule.one_model:
         take_mean_of_others(replica, is_new)
-    if replica.rule.one_model and replica.scaling is not None and replica.x.dim() == 1:
-        # While they were disconnected, workers may have skipped different updates.
-        for state in replica.optimizer.state.values():
-            if isinstance(count := state.get("step"), Tensor):
-                count.copy_(comm.mean_of_others(count.view(1), is_new)[0].round())
     if replica.rule.one_model and isinstance(comm, PeerComm):
         _equalize_parameter_steps(replica, comm, is_new)
 
 
 def _equalize_parameter_steps(replica: SynchronousReplica, comm: PeerComm, new: Tensor) -> None:
-    """Give all workers equal step counts, since disconnected ones skip different parameters."""
+    """Give all workers equal step counts, since disconnected ones may skip different steps."""
     if not replica.passes.gradient.reduction.finds_unused:
         return
     steps = replica.parameter_steps

@@ -248,9 +248,7 @@ class Replica:
         scale = self.loss_scale
         if scale is not None and correction is not None:  # the scale applies to the gradient only
             correction = (correction / scale).to(correction.dtype)
-        step = self._local_optimizer.start_step(
-            self.step, self.comm, correction, counts_steps=self.weighting is not None
-        )
+        step = self._local_optimizer.start_step(self.step, self.comm, correction)
         return step if scale is None else partial(scaled_step, self.x, step, scale)
 
     def losses(self) -> Tensor:

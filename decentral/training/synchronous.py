@@ -31,7 +31,6 @@ from decentral.training.model.changed_values import restore_attributes, stored_a
 from decentral.training.replica import NOT_PASSED, REBOUND, AveragingOptions, Replica
 from decentral.training.rule import StepRule
 from decentral.training.segment import Averaging, Report, Segment
-from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.training.step_hooks import StepHooks
 from decentral.training.unused_by_all import UnusedByAll
 
@@ -252,13 +251,11 @@ class SynchronousReplica(Replica):
         clipping = None
         if reduction.clip_norm is not None:
             clipping = DelayedClipping(reduction, self.state[COEFFICIENT], self.shapes)
-        has_one_counter = self.x.dim() > 1 and not isinstance(self.optimizer, ShapedOptimizer)
-        steps_taken = self._local_optimizer.steps_taken if has_one_counter else None
         steps = self.parameter_steps if self.parameter_steps.is_separate else None
         k = recipe.mixing_workers(self.comm)
         reduction.delayed_clipping = clipping
         try:
-            with recipe.converted(self.comm.n, k, steps_taken, steps):
+            with recipe.converted(self.comm.n, k, steps):
                 yield
         finally:
             reduction.delayed_clipping = None
@@ -394,8 +391,6 @@ class SynchronousReplica(Replica):
             state["errors"] = errors
         if self.weighting is not None:
             state["step"] = self.step  # determines which workers are drawn
-        if self._local_optimizer.steps_taken is not None:
-            state["steps_taken"] = self._local_optimizer.steps_taken
         if self.parameter_steps.is_separate:
             state["parameter_steps"] = self.parameter_steps.state_dict()
         if self._local_optimizer.schedule_lead:
@@ -434,8 +429,6 @@ class SynchronousReplica(Replica):
         if self._hooks is not None and "paused" in state:  # a resume may add hooks
             self._hooks.paused = frozenset(state["paused"])
         restore_attributes(self._rule, state.get("rule", {}), device)
-        taken = state.get("steps_taken")
-        self._local_optimizer.steps_taken = None if taken is None else taken.to(device, copy=True)
         if (scheduler := self._local_optimizer.scheduler) is not None:
             scheduler.load_state_dict(state["scheduler"])
         self._local_optimizer.schedule_lead = state.get("schedule_lead", 0)

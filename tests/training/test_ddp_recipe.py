@@ -11,6 +11,8 @@ from decentral.analysis.sweeps.budget import probe_steps
 from decentral.config.reading import load
 from decentral.records.budget import Budget
 from decentral.training.ddp_recipe import AveragingPattern, DdpRecipe
+from decentral.training.model.flat_model import Layout
+from decentral.training.parameter_steps import ParameterSteps
 from tests.helpers.bucketed_task import assert_same_weights
 from tests.helpers.recipe_by_hand import ADAMW, CONFIG, LOCAL, RARE, RECIPE, WARMUP, by_hand
 from tests.helpers.runs import Diary, command, crash
@@ -217,8 +219,10 @@ def test_the_second_moment_stays_when_the_number_of_workers_changes():
 def test_float16_converts_each_workers_own_number_of_steps():
     x = torch.zeros(2, 3, dtype=float)
     optimizer = torch.optim.Adam([x], betas=(0.0, 0.9))
+    steps = ParameterSteps(optimizer, x, Layout({"weight": x[0]}))
     optimizer.state[x] = {"step": torch.tensor(1.0), "exp_avg_sq": torch.ones_like(x)}
-    with DdpRecipe(0, None, None, optimizer).converted(4, 4, steps_taken=torch.tensor([5, 9])):
+    steps.load_state_dict({"step": torch.tensor([[5.0], [9.0]])})
+    with DdpRecipe(0, None, None, optimizer).converted(4, 4, steps):
         expected = [4 * (1 - 0.9 ** (steps / 4)) / (1 - 0.9**steps) for steps in (5, 9)]
         assert optimizer.state[x]["exp_avg_sq"][:, 0].tolist() == pytest.approx(expected)
 
