@@ -255,8 +255,8 @@ def test_a_cuda_graph_gives_the_same_run_to_the_bit(kind, caplog):
 def test_a_cuda_graph_draws_anew_at_each_step(monkeypatch):
     _, replica = simulated(config_of("gossip_pga") | BY_GRAPH["dropout"], "cuda")
     gradient = gradient_of(replica)
-    batch = gradient._load(gradient._everyone(3))
-    monkeypatch.setattr(gradient, "_load", lambda *_: batch)
+    batch = gradient._loader.load(gradient._everyone(3))
+    monkeypatch.setattr(gradient._loader, "load", lambda *_: batch)
     one, again, other = (gradient(step) for step in (3, 3, 5))
     assert torch.equal(one, again)
     assert not torch.equal(one, other)

@@ -299,7 +299,7 @@ def ways(experiment: Experiment, seconds: float) -> list[dict[str, Any]]:
     gradient = replica.passes.gradient
     assert isinstance(gradient, StackedGradient)
     n = experiment.config.workers
-    batch = gradient._load(gradient._everyone(0))
+    batch = gradient._loader.load(gradient._everyone(0))
     convolves = any(isinstance(m, nn.Conv2d) for m in experiment.task.model.modules())
     found: dict[str, Any] = {}
     for chunk in [c for c in (4, 16, 64, 256) if c < n] + [n] if convolves else [n]:

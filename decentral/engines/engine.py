@@ -3,7 +3,6 @@
 import math
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
-from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Protocol
 
 import numpy as np
@@ -111,10 +110,6 @@ class Engine(Protocol):
         """
         ...
 
-    def initial_loss(self) -> AbstractContextManager[None]:
-        """Return a context in which the user's loss lacks the changes of the workers' passes."""
-        return nullcontext()
-
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         """Continue with only the workers in `members`, on the topology for these workers.
 
@@ -171,6 +166,10 @@ class Engine(Protocol):
     def changed_attributes(self) -> dict[str, Any]:
         """Return the first worker's changed attributes that `average_model` lacks, on the CPU."""
         return {}
+
+    def changed_paths(self) -> list[str]:
+        """Return the paths of the values that have changed in one worker's model and loss."""
+        return []
 
     def not_finite_tensors(self) -> dict[int, set[str]]:
         """Return the names of each worker's untrained tensors that contain a NaN or an infinity."""

@@ -80,9 +80,15 @@ from decentral.training.model.flat_model import (
 )
 from decentral.training.model.loss_parameters import with_trained_loss
 from decentral.training.model.loss_scaling import LossScaling
-from decentral.training.model.module_copies import cast_module, copy_module, frozen_base
+from decentral.training.model.module_copies import (
+    cast_module,
+    copy_module,
+    copy_with_memo,
+    frozen_base,
+)
 from decentral.training.model.own_functions import with_own_functions
 from decentral.training.model.shared_memory import check_shared_memory
+from decentral.training.model.user_objects import functions_of
 from decentral.training.optim.elastic_schedule import with_fitted_schedule
 from decentral.training.optim.lr_schedules import MakeScheduler, lr_schedule, schedule_defaults
 from decentral.training.optim.optimizers import MakeOptimizer, factories
@@ -247,7 +253,8 @@ class Experiment:
 
         `attributes` are changed values to load, which the model's state_dict lacks.
         """
-        model = copy_module(self.task.model)
+        without_functions = {id(functions_of(self.task.model)): None}
+        model = copy_with_memo(self.task.model, without_functions)
         vars(model_and_loss(model)[0]).pop(OWN_FUNCTIONS, None)
         base = frozen_base(model, self.config.gradient.autocast, with_norms=True)
         cast_module(model, self.dtype, base)

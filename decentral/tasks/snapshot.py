@@ -4,7 +4,6 @@ Parameters and buffers are stored in flat tensors. This module covers all other 
 lists, cached tensors, frozen parameters and private random number generators.
 """
 
-import copy
 import io
 import operator
 import pickle
@@ -12,9 +11,9 @@ import random
 import sys
 from argparse import Namespace
 from collections import deque
-from collections.abc import Collection, Container, Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator, MutableMapping
 from contextlib import contextmanager
-from functools import cache
+from functools import cache, partial
 from types import FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -23,7 +22,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from decentral.utils.object_walk import MAX_ITEMS, MODULE_DICTS, PLAIN, TORCH_ATTRIBUTES
+from decentral.utils.object_walk import MAX_ITEMS, MODULE_DICTS, PLAIN, TORCH_ATTRIBUTES, slots_of
 
 RANDOM_STATES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NOT_STATE = (type, FunctionType, ModuleType)
@@ -41,6 +40,39 @@ class Content(NamedTuple):
     name: str
     obj: Any
     saved: Any
+
+
+class Change(NamedTuple):
+    """A changed value. `old` is None for a missing entry, and for a changed tensor or array."""
+
+    name: str
+    old: Any
+    new: Any
+    is_created: bool = False
+
+
+class _Slots(MutableMapping[str, Any]):
+    """The attributes in the `__slots__` of an object."""
+
+    def __init__(self, obj: object):
+        self._obj = obj
+
+    def __iter__(self) -> Iterator[str]:
+        return (name for name in slots_of(type(self._obj)) if hasattr(self._obj, name))
+
+    def __len__(self) -> int:
+        return len([*iter(self)])
+
+    def __getitem__(self, name: str) -> Any:
+        if not hasattr(self._obj, name):
+            raise KeyError(name)
+        return getattr(self._obj, name)
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        object.__setattr__(self._obj, name, value)
+
+    def __delitem__(self, name: str) -> None:
+        object.__delattr__(self._obj, name)
 
 
 class Snapshot:
@@ -67,9 +99,20 @@ class Snapshot:
         assigned = [name for name, _, _, _ in self._assigned()]
         return assigned + [name for name, obj, old in self._contents if _differs(obj, old)]
 
+    def differences(self) -> list[Change]:
+        """Return the `changes` with their values."""
+        changes = [
+            Change(name, None if old is _ABSENT else old, mapping.get(key), _is_empty(old))
+            for name, mapping, key, old in self._assigned()
+        ]
+        for name, obj, old in self._contents:
+            if _differs(obj, old):
+                changes.append(Change(name, old if isinstance(old, list) else None, obj))
+        return changes
+
     def created(self) -> list[str]:
         """Return those of the `changes` whose attribute or entry was missing or None."""
-        return [name for name, _, _, old in self._assigned() if old is None or old is _ABSENT]
+        return [name for name, _, _, old in self._assigned() if _is_empty(old)]
 
     def changed_values(self) -> dict[str, Any]:
         """Return the value of each attribute or entry that was assigned, and each changed list."""
@@ -96,56 +139,29 @@ class Snapshot:
         kinds = {*map(type, self.values())}
         return any(issubclass(k, Iterator) and not issubclass(k, io.IOBase) for k in kinds)
 
-    def grown(self) -> list[Content]:
-        """Return the containers that have become longer."""
-        sized = [each for each in self._contents if isinstance(each.saved, list)]
-        return [each for each in (*sized, *self._mappings) if len(each.obj) > len(each.saved)]
-
-    def names_of(self, obj: object) -> list[str]:
-        """Return the names of the attributes and entries whose saved value is `obj`."""
-        return [
-            f"{name}.{key}"
-            for name, _, copied in self._mappings
-            for key, value in copied.items()
-            if value is obj
-        ]
-
-    def dictionaries(self) -> set[int]:
-        """Return the ids of the dicts whose entries are saved, such as those of attributes."""
-        return {id(each.obj) for each in self._mappings}
-
-    def restore(self, only: Collection[str] | None = None, taken: Container[int] = ()) -> None:
-        """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone.
-
-        A container whose id is in `taken` stays as it is, and its attributes get a new one.
-        """
+    def restore(self, only: Collection[str] | None = None) -> None:
+        """Undo all changes, or those named in `only`. Writes into large arrays cannot be undone."""
         whole = {id(each.obj) for each in self._mappings if only is None or each.name in only}
-        for name, mapping, key, old in [*self._assigned(taken)]:
+        for name, mapping, key, old in [*self._assigned()]:
             if id(mapping) in whole or name in (only or ()):
                 if old is _ABSENT:
                     del mapping[key]
                 else:
                     mapping[key] = old
         for name, obj, old in self._contents:
-            if id(obj) not in taken and (only is None or name in only) and _differs(obj, old):
+            if (only is None or name in only) and _differs(obj, old):
                 _restore_content(obj, old)
-        for _, obj, old in (*self._contents, *self._mappings):
-            if id(obj) in taken:
-                new = copy.copy(obj)
-                _restore_content(new, old)
-                for _, mapping, _ in self._mappings:
-                    mapping.update({key: new for key, value in mapping.items() if value is obj})
 
     def values(self) -> Iterator[object]:
         """Iterate over the saved values of all attributes and dictionaries."""
         return (value for _, _, copied in self._mappings for value in copied.values())
 
-    def _assigned(self, skipped: Container[int] = ()) -> Iterator[tuple[str, Any, Any, Any]]:
+    def _assigned(self) -> Iterator[tuple[str, Any, Any, Any]]:
         """Yield (name, dictionary, key, old value) for each attribute or entry that has changed."""
         for name, mapping, copied in self._mappings:
-            if id(mapping) in skipped or _is_identical(mapping, copied):
+            if _is_identical(mapping, copied):
                 continue
-            for key in copied | mapping:
+            for key in {**copied, **mapping}:
                 old = copied.get(key, _ABSENT)
                 if not is_same(mapping.get(key, _ABSENT), old):
                     yield f"{name}.{key}", mapping, key, old
@@ -155,7 +171,7 @@ class Snapshot:
         if isinstance(obj, _UNTRACKED) or id(obj) in self._seen or name.count(".") > MAX_DEPTH:
             return
         self._seen.add(id(obj))
-        if isinstance(obj, dict):
+        if isinstance(obj, dict | _Slots):
             self._mappings.append(Content(name, obj, copied := dict(obj)))
             for key, value in copied.items() if len(obj) <= MAX_ITEMS else ():
                 self._visit(value, name if key in MODULE_DICTS else f"{name}.{key}")
@@ -168,10 +184,29 @@ class Snapshot:
                 self._visit(value, f"{name}.{number}")
         elif self._has_state(obj):
             self._visit(getattr(obj, "__dict__", None), name)
+            if slots_of(type(obj)):
+                self._visit(_Slots(obj), name)
 
     def _has_state(self, obj: object) -> bool:
         """Return whether to save the attributes of `obj`."""
         return isinstance(obj, nn.Module) or not is_library_class(type(obj))
+
+
+class BoundSnapshot(Snapshot):
+    """A `Snapshot` that also saves the arguments of a `partial`, and the object of a method.
+
+    `copy.deepcopy` copies these too, so a change to the originals does not reach the workers.
+    """
+
+    def _visit(self, obj: Any, name: str) -> None:
+        if isinstance(obj, partial):
+            self._visit(obj.func, name)
+            self._visit(obj.args, name)
+            self._visit(obj.keywords, name)
+        elif isinstance(obj, MethodType):
+            self._visit(obj.__self__, name)
+        else:
+            super()._visit(obj, name)
 
 
 class DataSnapshot(Snapshot):
@@ -223,6 +258,10 @@ def mark_of(tensor: Tensor) -> object:
     return version, tensor.tolist() if tensor.is_cpu and tensor.numel() <= TINY_SIZE else None
 
 
+def _is_empty(value: object) -> bool:
+    return value is None or value is _ABSENT
+
+
 def _is_readable(value: object) -> bool:
     """Return whether `value` is a tensor that has not escaped from `torch.func.vmap`."""
     return isinstance(value, Tensor) and torch.func.debug_unwrap(value, recurse=False) is value
@@ -260,8 +299,13 @@ class _SavedTensor(NamedTuple):
     sample: Tensor | None
 
 
-def _sample(tensor: Tensor) -> Tensor:
+def sample_of(tensor: Tensor) -> Tensor:
+    """Return at least about SAMPLE_SIZE evenly spaced elements, or all of a smaller tensor."""
     return tensor.detach().flatten()[:: tensor.numel() // SAMPLE_SIZE | 1]
+
+
+def _sample_of_array(array: np.ndarray) -> np.ndarray:
+    return array if array.nbytes <= MAX_BYTES else array.flat[:: array.size // SAMPLE_SIZE | 1]
 
 
 def _content(obj: Any, must_copy: bool = False) -> Any:
@@ -273,9 +317,9 @@ def _content(obj: Any, must_copy: bool = False) -> Any:
         if is_plain and (must_copy or (obj.is_cpu and obj.nbytes <= MAX_BYTES)):
             return _SavedTensor(version, obj.detach().to("cpu", copy=True), None)
         has_sample = is_plain and obj.is_cpu and obj.is_contiguous()
-        return _SavedTensor(version, None, _sample(obj).clone() if has_sample else None)
+        return _SavedTensor(version, None, sample_of(obj).clone() if has_sample else None)
     if isinstance(obj, np.ndarray):
-        return obj.copy() if obj.nbytes <= MAX_BYTES else None
+        return _sample_of_array(obj).copy()
     if isinstance(obj, torch.Generator):
         return obj.get_state().numpy().tobytes()
     return pickle.dumps(obj) if isinstance(obj, RANDOM_STATES) else [*obj]
@@ -286,10 +330,10 @@ def _differs(obj: Any, old: Any) -> bool:
         if not obj.is_inference() and obj._version != old.version:
             return True
         if old.sample is not None:
-            return not _equal(_sample(obj).cpu(), old.sample)
+            return not _equal(sample_of(obj).cpu(), old.sample)
         return old.values is not None and not _equal(obj.cpu(), old.values)
     if isinstance(obj, np.ndarray):
-        return old is not None and obj.tobytes() != old.tobytes()
+        return _sample_of_array(obj).tobytes() != old.tobytes()
     if isinstance(obj, RANDOM_STATES):
         return _content(obj) != old
     return len(obj) != len(old) or not all(map(is_same, obj, old))
@@ -305,7 +349,8 @@ def _restore_content(obj: Any, old: Any) -> None:
         if old.values is not None and old.values.shape == obj.shape:
             obj.detach().copy_(old.values)
     elif isinstance(obj, np.ndarray):
-        obj[...] = old
+        if obj.shape == old.shape:
+            obj[...] = old
     elif isinstance(obj, torch.Generator):
         obj.set_state(torch.frombuffer(bytearray(old), dtype=torch.uint8))
     elif isinstance(obj, np.random.Generator):
@@ -316,4 +361,4 @@ def _restore_content(obj: Any, old: Any) -> None:
         obj.setstate(pickle.loads(old).getstate())
     else:
         obj.clear()
-        (obj.update if isinstance(obj, set | dict) else obj.extend)(old)
+        (obj.update if isinstance(obj, set) else obj.extend)(old)

@@ -94,6 +94,11 @@ def model_and_loss(module: Any) -> tuple[Any, nn.Module | None]:
     return (module.model, module.loss) if isinstance(module, WithLoss) else (module, None)
 
 
+def shown_path(path: str) -> str:
+    """Return the path of a value in a copy of the model, such as `loss.center`, for a message."""
+    return path.removeprefix(f"model.{OWN_FUNCTIONS}.")
+
+
 def own_functions(module: Any) -> Mapping[str, Metric]:
     """Return the functions that belong to this copy of a model. See own_functions.py."""
     return vars(original(model_and_loss(module)[0])).get(OWN_FUNCTIONS, {})

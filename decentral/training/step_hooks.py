@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from functools import partial
-from types import MethodType
 from typing import Any
 
 import torch
@@ -21,13 +20,12 @@ from decentral.errors import RunError, UserError
 from decentral.tasks.checks.data_edits import DataEdits
 from decentral.tasks.checks.outer_state import OuterState, restoring_outer
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Now
-from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.snapshot import BoundSnapshot, Snapshot
 from decentral.tasks.task import Task, WithLoss, model_and_loss, own_functions
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, dense_buffers
 from decentral.training.model.modes import mark_frozen_parts
 from decentral.training.model.module_copies import cast_module, copy_module
-from decentral.training.model.own_functions import STEP
 from decentral.training.model.user_objects import functions_of
 from decentral.training.segment import Segment
 from decentral.utils.counter_random import hash64
@@ -197,7 +195,7 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
     module = cast_module(copy_module(task.model), dtype)
     for parameter in module.parameters():
         if parameter.requires_grad:  # otherwise, a teacher that equals its student stays unchanged
-            parameter.detach().add_(STEP)
+            parameter.detach().add_(trials.STEP)
     flags = {key: (p, p.requires_grad) for key, p in _parameters_of(given, given.model).items()}
     in_passes = [given.loss, *given.model.modules()]
     functions = functions_of(task.model)
@@ -206,7 +204,7 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
     for now, name in itertools.product(moments, task.hooks):
         changes: list[str] = []
         with trials.optional(given):
-            originals = _SnapshotWithBoundObjects(shared, model=given.model, loss=given.loss)
+            originals = BoundSnapshot(shared, model=given.model, loss=given.loss)
             # The results of `after_step` differ between workers, so they cannot share a variable.
             of_passes = OuterState(in_passes if name == AFTER_STEP else [])
             call_hook(name, module, now)
@@ -224,20 +222,3 @@ def _try_hooks(task: Task, given: Task, moments: Sequence[Now], dtype: torch.dty
             )
         unfrozen |= {key for key, p in _parameters_of(task, module).items() if p.requires_grad}
     return unfrozen
-
-
-class _SnapshotWithBoundObjects(Snapshot):
-    """A `Snapshot` that also saves the arguments of a `partial`, and the object of a method.
-
-    `copy.deepcopy` copies these too, so a change to the originals does not reach the workers.
-    """
-
-    def _visit(self, obj: Any, name: str) -> None:
-        if isinstance(obj, partial):
-            self._visit(obj.func, name)
-            self._visit(obj.args, f"{name}.args")
-            self._visit(obj.keywords, name)
-        elif isinstance(obj, MethodType):
-            self._visit(obj.__self__, name)
-        else:
-            super()._visit(obj, name)

@@ -33,7 +33,7 @@ def _parts_of(obj: Any) -> list[Any]:
     """Return the attributes and items of `obj`. A long sequence holds data, and has no parts."""
     if isinstance(obj, _LEAVES):
         return []
-    names = _REFERENCES.get(type(obj)) or _slots_of(type(obj))
+    names = _REFERENCES.get(type(obj)) or slots_of(type(obj))
     parts = [_attribute(obj, name) for name in names]
     if type(obj).__dictoffset__ and type(obj) not in _REFERENCES:
         skipped = _MODE_AND_HOOKS if isinstance(obj, nn.Module) else ()
@@ -76,7 +76,8 @@ def _attribute(obj: Any, name: str) -> Any:
 
 
 @cache
-def _slots_of(kind: type) -> tuple[str, ...]:
+def slots_of(kind: type) -> tuple[str, ...]:
+    """Return the names of the attributes in the `__slots__` of a class and its bases."""
     return tuple(
         name
         for base in kind.__mro__

@@ -11,25 +11,20 @@ import zipfile
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
 from decentral.config.objects import ObjectName
 from decentral.engines.experiment import Experiment
 from decentral.errors import first_line
 from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
-from decentral.tasks.task import OWN_FUNCTIONS, Task, own_functions
+from decentral.tasks.task import Task
 from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
-from decentral.training.model.closures import Rebinder
-from decentral.training.model.module_copies import copy_with_memo, is_expanded
-from decentral.training.model.shared_parts import data_parts, uncopyable_parts
-from decentral.training.model.user_objects import functions_of
+from decentral.training.model.module_copies import copy_module, is_expanded
 from decentral.utils.files import atomic
 from decentral.utils.messages import say, warn
-from decentral.utils.object_walk import walk
 from decentral.utils.states import load_safely, save_state
 from decentral.utils.units import first_few
 
@@ -72,11 +67,9 @@ def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> Experime
     if not differing:
         return experiment
     task = copy.copy(experiment.task)
-    memo = {id(p): p for name, p in task.model.named_parameters() if FROZEN + name not in differing}
-    task.model = copy_with_memo(task.model, memo)
-    tensors = _tensors(experiment)
-    restored = {id(tensors[name]) for name in differing}
-    _redirect_functions_(task, {key: memo[key] for key in restored & memo.keys()})
+    kept = [p for name, p in task.model.named_parameters() if FROZEN + name not in differing]
+    task.model = copy_module(task.model, kept)
+    task.loss = task.loss_for(task.model)
     experiment = replace(experiment, task=task, restored_tensors=differing)
     load_restored(experiment)
     experiment.fingerprints()["model"] = model_fingerprint(task)
@@ -90,25 +83,6 @@ def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> Experime
     return experiment
 
 
-def _redirect_functions_(task: Task, copies: dict[int, Any]) -> None:
-    """Replace the loss and each metric by a copy if it uses a tensor whose id is in `copies`."""
-
-    def redirected(function: Any) -> Any:
-        holds_tensor = any(id(part) in copies for part in walk([function]))
-        if not (holds_tensor or Rebinder(copies).parts_reached_by(function)):
-            return function
-        holder = nn.Module()
-        vars(holder)["functions"] = [function]
-        memo = {id(part): part for part in data_parts(task, [function], copies)} | copies
-        memo |= {id(part): part for part in uncopyable_parts([function], memo)}
-        return vars(copy_with_memo(holder, memo))["functions"][0]
-
-    own = own_functions(task.model)
-    task.loss = own["loss"] if "loss" in own else redirected(task.loss)
-    task.accuracy = redirected(task.accuracy)
-    task.metrics = {name: redirected(metric) for name, metric in task.metrics.items()}
-
-
 def load_restored(experiment: Experiment) -> None:
     """Copy the `restored_tensors` into the task's model, in place."""
     tensors = _tensors(experiment) if experiment.restored_tensors else {}
@@ -120,15 +94,11 @@ def _tensors(experiment: Experiment) -> dict[str, Tensor]:
     """Return the tensors that a restart may build differently, named as in a fingerprint."""
     model = experiment.task.model
     names = {id(p): FROZEN + name for name, p in model.named_parameters()}
-    # A function that is copied to the simulator's GPU resumes like the user's own on a CPU.
-    functions = functions_of(model) if experiment.config.simulates_on_gpu else None
-    moved = functions.originals.moved if functions is not None else ()
-    skipped = tuple(f"model.{OWN_FUNCTIONS}.{name}." for name in moved)
     tensors = {}
     for path, tensor in untrained_tensors(model).items():
         # Workers that call a task's function get only parameters and buffers from the driver.
         is_restorable = id(tensor) in names or _is_built_by_script(experiment)
-        if is_restorable and not is_expanded(tensor) and not path.startswith(skipped):
+        if is_restorable and not is_expanded(tensor):
             tensors[names.get(id(tensor), path)] = tensor
     return tensors
 

@@ -381,9 +381,16 @@ class RayEngine(Engine):
         return self._evaluation.average_model(into, nearby, ema)
 
     def changed_attributes(self) -> dict[str, Any]:
+        return self._ask_first(ClusterWorker.changed_attributes)
+
+    def changed_paths(self) -> list[str]:
+        return self._ask_first(ClusterWorker.changed_paths)
+
+    def _ask_first[T](self, method: Callable[[ClusterWorker], T]) -> T:
+        """Call `method` in the first worker that survives the call."""
         while True:
             first = self.members[0]
-            answers = self._call_members(ClusterWorker.changed_attributes, only=first)
+            answers = self._call_members(method, only=first)
             if first in answers:
                 return answers[first][0]
 

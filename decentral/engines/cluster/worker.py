@@ -22,7 +22,7 @@ from decentral.engines.checkpoints.state_files import (
     current_state,
     failing_only_the_checkpoint,
 )
-from decentral.engines.checks.lost_changes import LostChanges, has_stream_beside_copies
+from decentral.engines.checks.lost_changes import LostChanges
 from decentral.engines.cluster.asynchronous_peer import PeerReplica
 from decentral.engines.cluster.model_pieces import Checksums
 from decentral.engines.cluster.pieces import Piece
@@ -98,8 +98,9 @@ class ClusterWorker:
         # The driver reads the results of the first process. Under FSDP, all must compute them.
         self._computes_results = self._local_rank == 0 or config.uses_fsdp
         self._stream_changes = None
-        if has_stream_beside_copies(experiment):  # the user's model shares this worker's tensors
-            self._stream_changes = LostChanges(experiment, lambda: experiment.given.model)
+        if isinstance(experiment.task.train, Stream) and ":" in experiment.config.task.name:
+            given = experiment.given.model  # it shares this worker's tensors
+            self._stream_changes = LostChanges(experiment, lambda: given, self.changed_paths)
         self._model = build_model(experiment, experiment.task.model, device, self._processes)
         self._experiment = experiment = with_optimizer_for(experiment, self._model)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
@@ -269,6 +270,10 @@ class ClusterWorker:
     def changed_attributes(self) -> dict[str, Any]:
         """Return copies of the changed attributes that the model's state_dict lacks."""
         return copy_to_host(self._changed.attributes(self._model.module, self._frozen()))
+
+    def changed_paths(self) -> list[str]:
+        """Return the paths of the values that have changed in the model and the loss."""
+        return self._initial_state.changes()
 
     def not_finite_tensors(self) -> set[str]:
         """Return the names of the untrained tensors that contain a NaN or an infinity."""

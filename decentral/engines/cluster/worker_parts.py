@@ -25,11 +25,9 @@ from decentral.network.codecs.compilation import GET_COMPILER, has_compiler
 from decentral.network.peer import PeerComm
 from decentral.tasks import Sampler
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.tasks.task import own_functions
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.model.changed_tensors import WorkerTensors
 from decentral.training.model.flat_model import FlatModel, with_queues
-from decentral.training.model.function_devices import move_function_, moves_on_worker
 from decentral.training.model.gradient_buckets import MAX_BUCKET_BYTES
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.model.trials import restoring_module
@@ -53,11 +51,6 @@ def build_model(
     model = kind(
         with_queues(module, experiment.queues), experiment.dtype, device, config.gradient.autocast
     )
-    task = experiment.task
-    if device != "cpu":  # `model` has moved the functions that it holds
-        for name, function in {"loss": task.loss, **task.all_metrics}.items():
-            if name not in own_functions(module) and moves_on_worker(task, name):
-                move_function_(function, device)
     rule = experiment.algorithm.rule
     if processes > 1 and isinstance(rule, OuterSteps) and not config.ray.fragments_per_shard:
         sizes = torch.zeros(len(model.shard.shapes), processes, dtype=torch.int64)

@@ -15,7 +15,6 @@ from decentral.network.averaging.models import mean_model
 from decentral.network.checksums import is_equal
 from decentral.records.run_directory import TRAIN_LOSS
 from decentral.tasks import Task, fetch, length
-from decentral.tasks.snapshot import restoring
 from decentral.training.asynchronous import AsynchronousReplica
 from decentral.training.model.changed_tensors import changed_attributes, load_attributes
 from decentral.training.model.flat_model import FlatModel
@@ -139,7 +138,7 @@ def evaluate_module(experiment: Experiment, module: nn.Module, prefix: str) -> d
     copied.load_state_dict(module.state_dict())
     model = FlatModel(copied, experiment.dtype, device, autocast)
     scoring = Scoring(task, experiment.evaluation, *experiment.evaluation_data.held_out[prefix])
-    with forked_generators(device), restoring(loss=task.loss):
+    with forked_generators(device):
         return scoring.of_model(model, model.x, model.b)
 
 

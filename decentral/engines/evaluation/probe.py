@@ -632,7 +632,7 @@ class _MetricTrial:
         output = self.attempt(lambda: task.forward(self._module, self.batch))
         results = []
         for model in self._module, None:
-            with suppress(Exception), torch.no_grad():
+            with suppress(Exception), torch.no_grad(), trials.as_if_trained(self._module):
                 result = task.score(name, own_copy(output), own_copy(target), model)
                 results.append(numbers_of(name, result))
         return len(results) == 1 or (len(results) == 2 and not are_close(*results, equal_nan=True))

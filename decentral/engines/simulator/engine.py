@@ -199,10 +199,6 @@ class Simulator(Engine):
         data_s = self._gradient.loader.stopwatch.take()
         return replace(report, data_s=np.full(len(self.members), data_s))
 
-    def initial_loss(self) -> AbstractContextManager[None]:
-        modules = self._gradient.modules
-        return nullcontext() if modules is None else modules.initial_loss()
-
     def regroup(self, members: Sequence[int], new: Sequence[int] = ()) -> None:
         assert isinstance(self.replica, SynchronousReplica), "asynchronous members are fixed"
         before = self.members
@@ -287,7 +283,7 @@ class Simulator(Engine):
         if (modules := self._gradient.modules) is None:
             return nullcontext()
         replica = self.replica
-        own = [modules.module_of(worker) for worker in self.members]
+        own = [modules.model_of(worker).module for worker in self.members]
         mean = partial(weighted_mean, replica, replica.step)
         teacher = mean_teacher(differing_in_simulator(own), replica.x, mean, len(own))
         return holding_teacher(own[0], teacher)
@@ -299,6 +295,10 @@ class Simulator(Engine):
         if (modules := self._gradient.modules) is not None:
             changed |= modules.attributes(self.members[0])
         return changed
+
+    def changed_paths(self) -> list[str]:
+        modules = self._gradient.modules
+        return [*self._model.kept_activations] if modules is None else modules.changed_paths()
 
     def not_finite_tensors(self) -> dict[int, set[str]]:
         if (modules := self._gradient.modules) is None:
@@ -354,10 +354,8 @@ class Simulator(Engine):
         self.replica.load_state_dict(state)
 
     def close(self) -> None:
-        """End the readers, and leave the user's loss as it was passed."""
+        """End the readers."""
         self._gradient.loader.reader.close()
-        if self._gradient.modules is not None:
-            self._gradient.modules.restore_loss()
 
     def _mean(self, ema: bool = False) -> tuple[Tensor, Tensor]:
         """Return the parameters and buffers of the averaged model, or of its `ema`."""

@@ -7,6 +7,7 @@ from torch import Tensor
 
 from decentral.errors import RunError
 from decentral.tasks.snapshot import Snapshot, mark_of
+from decentral.tasks.task import shown_path
 
 
 class SharedTensorGuard:
@@ -25,15 +26,15 @@ class SharedTensorGuard:
         snapshots, self._snapshots = self._snapshots, {}
         if changed := [name for name in snapshots if name in shared and snapshots[name].changes()]:
             raise RunError(
-                f"training changes {changed[0]}, which the simulated workers share. Set engine=ray,"
-                " or change it in the first pass too: each worker then gets its own copy"
+                f"training changes {shown_path(changed[0])}, which the simulated workers share. Set"
+                " engine=ray, or make that change in the task's after_step"
             )
 
     @contextmanager
-    def allowing(self, prefix: str = "") -> Iterator[None]:
-        """Let the context change the shared tensors whose names have `prefix`, for all workers."""
+    def allowing(self) -> Iterator[None]:
+        """Let the context change the shared tensors, for all workers."""
         shared = self.tensors
-        names = [name for name in self._snapshots if name in shared and name.startswith(prefix)]
+        names = [name for name in self._snapshots if name in shared]
         before = {name: mark_of(shared[name]) for name in names}
         yield
         for name, mark in before.items():

@@ -46,7 +46,7 @@ from decentral.engines.simulator.stacking_check import (
     obstacle_from_error,
 )
 from decentral.engines.simulator.worker_modules import Job, WorkerModules
-from decentral.tasks import Sampler, Stream, Task
+from decentral.tasks import Sampler, Task
 from decentral.tasks.data import in_memory, is_collated, least_target, targets
 from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.weights import nonzero
@@ -153,7 +153,6 @@ class StackedGradient:
         def chunk() -> int:
             return workers_at_once(model, n, records) if autocast is None else 1
 
-        self._is_stream = isinstance(task.train, Stream)
         if model.takes_vmap is None and task.after_step is not None:
             self._use_modules(Obstacle("after_step needs the model of each worker", has_state=True))
         if model.takes_vmap is None:
@@ -221,17 +220,6 @@ class StackedGradient:
         with self._guard.watching():
             yield
 
-    def _load(self, selection: Selection) -> Tensors:
-        """Load the batches of `selection`. A stream may change the shared loss meanwhile."""
-        if in_memory(self._task.train):
-            return self._loader.load(selection)
-        with self._guard.allowing("loss."):
-            batch = self._loader.load(selection)
-        is_recorded = self._recorded is not None or self._graphs is not None
-        if is_recorded and self._is_stream and self._constants.changes():
-            self._discard_recordings()
-        return batch
-
     def edit(self, function: Edit) -> None:
         """Call `function` with each worker's model, or once for all, and keep its changes."""
         if self.modules is None:
@@ -251,7 +239,7 @@ class StackedGradient:
     def _begin_segment(self) -> None:
         """Prepare for the next steps, in case a callback has added a global hook.
 
-        Recorded passes and CUDA graphs are discarded if the loss, targets or global hooks changed.
+        Recorded passes and CUDA graphs are discarded if the targets or global hooks changed.
         If the model or loss is user code, the next pass verifies that it still works under vmap.
         """
         if self.modules is not None:
@@ -287,11 +275,9 @@ class StackedGradient:
         return self.modules is None and all(alike)
 
     def _snapshot_constants(self) -> None:
-        """Snapshot the loss, targets and global hooks, to detect when recordings become stale."""
+        """Snapshot the targets and global hooks, to detect when recordings become stale."""
         train = self._task.train
-        self._constants = Snapshot(
-            loss=self._task.loss, targets=targets(train), hooks=global_hooks()
-        )
+        self._constants = Snapshot(targets=targets(train), hooks=global_hooks())
         if self._loader.as_indices:
             self._stacked = replace(self._stacked, least_target=least_target(train))
 
@@ -438,7 +424,7 @@ class StackedGradient:
 
     def _pass_of_one_size(self, selection: Selection, mode: Mode) -> Tensor:
         """Load and compute a micro-batch for workers with equal batch sizes; return losses."""
-        batch = self._load(selection)
+        batch = self._loader.load(selection)
         if not self._is_collated or self.modules is not None:
             return self._pass_of_batch(batch, selection, mode)
         nests: Any = batch[0]
@@ -507,7 +493,7 @@ class StackedGradient:
         rows = selection.rows
 
         def job(place: int, row: int) -> Job:
-            own = _rows(batch, _one(place)) if batch else self._load(selection.at([place]))
+            own = _rows(batch, _one(place)) if batch else self._loader.load(selection.at([place]))
             seed = self.sampler.seed(selection.micros[place], row)
             scale = None if self.scaling is None else self.scaling.scale[row]
             return Job(self.sampler.workers[row], _rows(self._models, _one(row)), own, seed, scale)

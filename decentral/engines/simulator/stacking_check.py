@@ -39,6 +39,7 @@ from decentral.tasks import Task
 from decentral.tasks.batches.collation import Batch, size_of
 from decentral.tasks.batches.nests import cloned
 from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.task import shown_path
 from decentral.training.model import trials
 from decentral.training.model.changed_tensors import untrained_tensors
 from decentral.training.model.flat_model import FlatModel, Tensors
@@ -108,7 +109,7 @@ class Watch:
 
 
 def _changing(attribute: str) -> Obstacle:
-    return Obstacle(f"a pass changes {attribute}", has_state=True)
+    return Obstacle(f"a pass changes {shown_path(attribute)}", has_state=True)
 
 
 def _next_numbers() -> dict[str, float]:

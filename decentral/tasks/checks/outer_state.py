@@ -1,6 +1,6 @@
 """Saves the closure and global variables of a user's functions, which no copy of a model has."""
 
-from collections.abc import Collection, Container, Hashable, Iterable, Iterator
+from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from types import CellType, FunctionType, MethodType
@@ -32,11 +32,11 @@ class OuterState(Snapshot):
         self._read()
         return super().marks()
 
-    def restore(self, only: Collection[str] | None = None, taken: Container[int] = ()) -> None:
+    def restore(self, only: Collection[str] | None = None) -> None:
         """Undo all changes, or those named in `only`."""
         self._read()
         current = dict(self.variables)
-        super().restore(only, taken)
+        super().restore(only)
         for name, value in self.variables.items():
             if name in current and current[name] is not value:
                 if isinstance(place := self._places[name], CellType):
@@ -44,9 +44,9 @@ class OuterState(Snapshot):
                 else:
                     place[0][place[1]] = value
 
-    def _assigned(self, skipped: Container[int] = ()) -> Iterator[tuple[str, Any, Any, Any]]:
+    def _assigned(self) -> Iterator[tuple[str, Any, Any, Any]]:
         self._read()
-        return super()._assigned(skipped)
+        return super()._assigned()
 
     def _read(self) -> None:
         for name, place in self._places.items():

@@ -249,10 +249,11 @@ def _refuse_trained(function: FunctionType, parts: Iterable[Any]) -> None:
 
 
 def names_only_read_by(functions: Iterable[Any], layers: Iterable[Any]) -> set[str]:
-    """Return the attributes and outer variables that the same code reads and never assigns."""
+    """Return the attributes, keys and variables that the same code reads and never assigns."""
     read, assigned = set(), set()
     for code in _code_used_by(functions, layers):
-        read.update(names_in(code), code.co_freevars)
+        read.update(names_in(code), code.co_freevars, code.co_varnames[: code.co_argcount])
+        read.update(each for each in code.co_consts if isinstance(each, str))  # the keys of dicts
         steps = dis.get_instructions(code)
         assigned.update(each.argval for each in steps if each.opname in _ASSIGNMENTS)
     return read - assigned

@@ -18,7 +18,7 @@ def moves_on_worker(task: Task, name: str) -> bool:
 
     It moves modules, and torch's own functions. A metric of the output runs on the CPU instead.
     """
-    function = {"loss": task.loss, **task.all_metrics}[name]
+    function = {"loss": task.loss, **task.all_metrics}.get(name)
     package = str(getattr(function.func, "__module__", "")) if isinstance(function, partial) else ""
     is_movable = isinstance(function, nn.Module) or package.startswith("torch.")
     return is_movable and (name == "loss" or name in task.take_model)
@@ -43,12 +43,8 @@ def move_function_(function: Any, device: str, shared: Collection[Any] = ()) -> 
         if isinstance(part, partial):
             tensors = {key: each for key, each in part.keywords.items() if isinstance(each, Tensor)}
             part.keywords.update({key: tensor.to(device) for key, tensor in tensors.items()})
-            continue
-        for layer in part.modules():
-            for name, parameter in [*layer.named_parameters(recurse=False)]:
-                if id(parameter) in kept:  # `to` would replace its data
-                    setattr(layer, name, nn.Parameter(parameter, parameter.requires_grad))
-        part.to(device)
+        else:
+            part.to(device)
 
 
 def _movable_parts(function: Any, skipped: Collection[int] = ()) -> list[Any]:

@@ -15,7 +15,6 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from decentral.network.checksums import digest
 from decentral.tasks.snapshot import MAX_BYTES, is_library_class
 from decentral.tasks.task import Task
 from decentral.utils.object_walk import walk
@@ -24,7 +23,7 @@ _HOLDERS = (dict, list, tuple, MethodType, partial, Namespace, nn.Module)
 
 
 def data_parts(task: Task, roots: Iterable[Any], copied: Collection[int]) -> list[Any]:
-    """Return the data sets of `task`, and the large parts of `roots` that are its samples.
+    """Return the parts of `roots` that are data sets of `task`, or large and hold its samples.
 
     `copied` has the ids of the objects that belong to the model.
     """
@@ -34,18 +33,15 @@ def data_parts(task: Task, roots: Iterable[Any], copied: Collection[int]) -> lis
         data.append(each := pending.pop())
         attributes = getattr(each, "__dict__", {})
         pending += [attributes["dataset"]] if "dataset" in attributes else []  # as in a Subset
-    memories = {_memory(part) for part in large_parts(data, ())}
-    samples = [part for part in large_parts(roots, copied) if _memory(part) in memories]
+    parts = {id(part): part for part in walk(roots, copied)}
+    samples = [*filter(_is_large, parts.values())]
+    memories = {_memory(part) for part in walk(data if samples else ()) if _is_large(part)}
 
     def holds_model(each: Any) -> bool:  # then it may also be the owner of the loss
         return any(isinstance(part, nn.Module) and id(part) in copied for part in walk([each]))
 
-    return [each for each in data if not (id(each) in copied or holds_model(each))] + samples
-
-
-def large_parts(roots: Iterable[Any], skipped: Collection[int]) -> list[Tensor | np.ndarray]:
-    """Return the large arrays and untrained tensors in `roots`, outside of the `skipped` ids."""
-    return [part for part in walk(roots, skipped) if _is_large(part)]
+    held = [each for each in data if id(each) in parts and not holds_model(each)]
+    return held + [part for part in samples if _memory(part) in memories]
 
 
 def uncopyable_parts(roots: Iterable[Any], memo: dict[int, Any]) -> list[Any]:
@@ -58,13 +54,6 @@ def uncopyable_parts(roots: Iterable[Any], memo: dict[int, Any]) -> list[Any]:
         except Exception:  # `__reduce_ex__` and `__deepcopy__` may raise anything
             found.append(part)
     return found
-
-
-def is_equal(a: Tensor | np.ndarray, b: Tensor | np.ndarray) -> bool:
-    """Return whether one of the `large_parts` has the same values as its copy."""
-    if isinstance(a, Tensor) and isinstance(b, Tensor):
-        return digest(a.detach()) == digest(b.detach())
-    return np.array_equal(a, b, equal_nan=True)
 
 
 def _is_holder(obj: Any) -> bool:

@@ -30,6 +30,7 @@ from decentral.utils.generators import forked_generators, seed_generators
 from decentral.utils.messages import muted
 
 MIN_SAMPLES = 2  # BatchNorm needs two
+STEP = 0.01  # added to the trained parameters, in place of a step of the optimizer
 MAX_FORWARD_S = 3.0
 MAX_PART_BYTES = 2**30  # of the activations of `first_losses` on the host of a GPU
 
@@ -92,6 +93,19 @@ def restoring_module(model: FlatModel, task: Task) -> Iterator[None]:
     with restoring(trained, small, model=model.module, loss=loss, caches=model.caches):
         yield
     copy_tensors(before, others)
+
+
+@contextmanager
+def as_if_trained(module: nn.Module) -> Iterator[None]:
+    """Add STEP to the trained parameters of `module` within the context."""
+    initial = {p: p.data for p in module.parameters() if p.requires_grad}
+    for parameter, values in initial.items():
+        parameter.data = values + STEP
+    try:
+        yield
+    finally:
+        for parameter, values in initial.items():
+            parameter.data = values
 
 
 @contextmanager

@@ -15,7 +15,6 @@ import torch.nn.functional as F
 from torch import nn
 
 import decentral
-from decentral.engines.checks import lost_changes
 from tests.helpers.programs import Variational, mlp, points
 from tests.helpers.recipes import Reverse
 
@@ -240,8 +239,7 @@ class Noisy(nn.Module):
         return self.weight * self.last * F.cross_entropy(output, target)
 
 
-@pytest.mark.parametrize("is_large", [False, True])
-def test_floats_are_compared_if_a_pass_cannot_show_a_change(is_large, monkeypatch):
+def test_a_callback_may_change_what_the_loss_assigns_or_never_reads():
     def train(name):
         def callback(progress):
             loss(torch.ones(1, 2), torch.tensor([0]))
@@ -250,10 +248,8 @@ def test_floats_are_compared_if_a_pass_cannot_show_a_change(is_large, monkeypatc
         loss = Noisy()
         return run(new_model(), loss, [callback])
 
-    if is_large:
-        monkeypatch.setattr(lost_changes, "MAX_PARAMETERS", 0)
     assert train("best").summary["status"] == "done"
-    with refused("by step 1"):
+    with refused("by step 1, a callback has changed .*: loss.weight"):
         train("weight")
 
 
@@ -350,7 +346,7 @@ SETTINGS = {
     "namespace": (Namespace(weight=1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
     "slots": (Slots(1.0), lambda s: s.weight, lambda s, v: setattr(s, "weight", v)),
     "list": ([1.0], lambda s: s[-1], lambda s, v: s.append(v)),
-    "large array": (np.ones(2**18), lambda s: float(s[77]), lambda s, v: s.put(77, v)),
+    "large array": (np.ones(2**18), lambda s: float(s[77]), np.ndarray.fill),
     "teacher": (
         nn.Linear(1, 1).requires_grad_(False),
         lambda s: s.bias.sum(),
@@ -365,6 +361,34 @@ def test_a_callback_that_changes_the_owner_of_the_loss_stops_the_run(name):
     holder = Holder(new_model(), copy.deepcopy(settings), read)
     with refused():
         run(holder.model, holder.loss, [lambda p: write(holder.settings, p.step / 4)])
+
+
+def test_a_callback_that_replaces_the_model_in_the_owner_of_the_loss_stops_the_run():
+    holder = Holder(new_model(), None, lambda _: 1.0)
+    with refused("loss.model"):
+        run(holder.model, holder.loss, [lambda progress: setattr(holder, "model", progress.model)])
+
+
+class Centered(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.register_buffer("center", torch.zeros(3, dtype=torch.float64))
+
+    def forward(self, output, target):
+        self.center.lerp_(output.detach().mean(0), 0.1)
+        return F.cross_entropy(output - self.center, target)
+
+
+@pytest.mark.parametrize("engine", ["sim", "ray"])
+@pytest.mark.nightly_except("sim")
+def test_a_callback_may_call_a_loss_that_updates_itself_in_place(engine, request):
+    def callback(progress):
+        loss(progress.model(torch.ones(1, 4, dtype=torch.float64)), torch.tensor([0]))
+
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+    result = run(new_model(), loss := Centered(), [callback], {"engine": engine})
+    assert_same_losses(result, run(new_model(), Centered()))
 
 
 def test_a_callback_may_keep_a_history_in_the_owner_of_the_loss():
@@ -436,7 +460,6 @@ USES = {
     "cache": lambda trainer: setattr(trainer.model, "cache", torch.ones(4)),
     "export": lambda trainer: trainer.model.bfloat16(),
     "merge": lambda trainer: trainer.model[0].bias.add_(1),
-    "swap": lambda trainer: setattr(trainer, "model", Generating()),
 }
 
 
@@ -493,27 +516,6 @@ class Tempered(nn.Module):
         return F.cross_entropy(output / (self.temperature * self.number), target)
 
 
-def test_a_stream_still_changes_a_loss_with_state_after_a_resume(tmp_path):
-    class Counting(Tempered):
-        calls = 0
-
-        def forward(self, output, target):
-            self.calls += self.training
-            return super().forward(output, target)
-
-    def train(**overrides):
-        def samples(worker, epoch):
-            loss.number = 1.0 + epoch
-            yield from data
-
-        model, loss, data = new_model(), Counting(), points()[:8]
-        return run(model, loss, overrides=overrides, train=decentral.Stream(samples))
-
-    train(out=tmp_path, steps=3, checkpoint={"every": 3})
-    resumed = train(out=tmp_path, auto_resume=True, checkpoint={"every": 3})
-    torch.testing.assert_close(resumed.model.state_dict(), train().model.state_dict())
-
-
 def tempered(workers, seed, holds_model: bool, change: str):
     model = new_model()
     loss = Tempered(model if holds_model else None)
@@ -535,24 +537,11 @@ def tempered(workers, seed, holds_model: bool, change: str):
 @pytest.mark.nightly_except(
     *(f"{a}-{b}-sim" for a in (False, True) for b in ("in place", "number")), "True-number-ray"
 )
-def test_a_stream_changes_the_loss_or_stops_the_run(holds_model, change, engine, request):
+def test_a_stream_that_changes_the_loss_stops_the_run(holds_model, change, engine, request):
     if engine == "ray":
         request.getfixturevalue("cluster")
     config = {"workers": 2, "steps": 6, "dtype": "float64", "record": {"every": 3}}
     config |= {"optimizer": {"name": "sgd", "lr": 0.1}, "algorithm": "parallel_sgd"}
     task = {"name": tempered, "batch_size": 4, "holds_model": holds_model, "change": change}
-    if holds_model:  # so each worker has a copy of the loss
-        with refused("the stream has changed"):
-            decentral.run(config, task=task, engine=engine)
-        return
-    result = decentral.run(config, task=task, engine=engine, callbacks=[lambda _: None])
-
-    plain = tempered(2, 0, False, "number")
-    model = plain.model.double()
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
-    for step in range(6):
-        x, y = (torch.stack(each)[step % 2 * 4 :][:4] for each in zip(*plain.test, strict=True))
-        optimizer.zero_grad()
-        F.cross_entropy(model(x) / (1 + step // 2), y).backward()
-        optimizer.step()
-    torch.testing.assert_close(result.model.state_dict(), model.state_dict())
+    with refused("the stream has changed"):
+        decentral.run(config, task=task, engine=engine)

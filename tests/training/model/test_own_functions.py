@@ -1,4 +1,4 @@
-"""A loss or a metric that refers to the model is copied together with it."""
+"""Each copy of the model has its own loss, and its own metrics if they refer to the model."""
 
 import pickle
 import queue
@@ -11,7 +11,6 @@ import torch.nn.functional as F
 from torch import nn
 
 import decentral
-from decentral.training.model import own_functions
 from decentral.training.model.changed_tensors import ChangedTensors
 from tests.helpers.programs import Saver, Trainer, mlp, points
 
@@ -77,6 +76,14 @@ def test_only_a_metric_that_reads_the_pass_is_averaged_over_batches():
     assert final["eval_size"] == pytest.approx(result.model[:2](x).square().mean().item())
     assert final["eval_largest"] == pytest.approx(result.model(x).max().item() / 3)
     pickle.dumps(result.model)  # it holds none of the lambdas
+
+
+def test_a_metric_that_reads_the_weights_gets_the_trained_ones():
+    model = new_model()
+    metrics = {"size": lambda output, target: model[0].weight.square().sum()}
+    result = run(model, F.cross_entropy, metrics=metrics)
+    expected = result.model[0].weight.square().sum().item()
+    assert result.summary["final"]["eval_size"] == pytest.approx(expected, rel=1e-12)
 
 
 def test_a_metric_that_names_the_model_and_is_nan_on_a_batch_gets_the_whole_test_set():
@@ -175,7 +182,6 @@ class Owner:
     def __init__(self, data, changes):
         self.model, self.data, self.changes = new_model(), data, changes
         self.large = torch.zeros(2**19, dtype=torch.float64)
-        self.constant = self.large.clone()
         self.model.register_buffer("step", torch.tensor(0))
 
     def loss(self, output, target):
@@ -203,23 +209,11 @@ def seen_in_third_step(owner):
     return seen[3]
 
 
-@pytest.fixture
-def little_room(monkeypatch):
-    """Let more than 6 MiB be too much to copy."""
-    monkeypatch.setattr(own_functions, "MAX_BYTES", 6 * 2**20)
-
-
-@pytest.mark.usefixtures("little_room")
-def test_copies_share_the_data_and_large_tensors_that_stay_constant():
-    owner = Owner(points(), changes="never")
-    assert seen_in_third_step(owner) == {(owner.large.data_ptr(), id(owner.data))}
-
-
-@pytest.mark.usefixtures("little_room")
 @pytest.mark.parametrize("changes", ["at once", "later"])
-def test_each_worker_has_its_own_large_tensor_if_training_changes_it(changes):
+def test_workers_share_the_data_and_have_their_own_large_tensor(changes):
     owner = Owner(points(), changes)
-    assert (len(seen_in_third_step(owner)), owner.large.any()) == (2, False)
+    addresses, data = zip(*seen_in_third_step(owner), strict=True)
+    assert (len(addresses), {*data}, owner.large.any()) == (2, {id(owner.data)}, False)
 
 
 class Following:
@@ -237,15 +231,13 @@ class Following:
 
 
 @pytest.mark.parametrize(
-    ("zeros", "min_distance", "has_room"),
-    [(torch.zeros, 0.02, True), (torch.zeros, 0.0, False), (np.zeros, 0.02, False)],
+    ("zeros", "min_distance"),
+    [(torch.zeros, 0.02), (torch.zeros, 0.0), (np.zeros, 0.02)],
     ids=["conditional", "moving average", "array"],
 )
 def test_a_large_bank_that_the_first_pass_leaves_unchanged_trains_like_a_small_one(
-    zeros, min_distance, has_room, request
+    zeros, min_distance
 ):
-    if not has_room:
-        request.getfixturevalue("little_room")
     dtype = torch.float64 if zeros is torch.zeros else np.float64
     small, large = (Following(zeros(size, dtype=dtype), min_distance) for size in (3, 2**20))
     initial = large.bank[:3].tolist()
