@@ -19,7 +19,7 @@ from decentral.errors import RunError
 from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import BoundSnapshot, Change, sample_of
 from decentral.tasks.task import model_and_loss
-from decentral.training.model.closures import names_only_read_by
+from decentral.training.model.closures import names_used_by
 from decentral.training.model.flat_model import dense_buffers
 
 REMEDY = (
@@ -110,7 +110,8 @@ class LostChanges:
         modules = [each for each in self._functions if isinstance(each, nn.Module)]
         owners = [*modules, *self._outer.variables.values()]
         functions = [*self._functions, *(module.train for module in modules)]
-        read = names_only_read_by(functions, owners)
+        used, assigned = names_used_by(functions, owners)
+        read = used - assigned
         paths = [path for path in paths if read.issuperset(_keys_of(path))]
         if not paths:
             return []

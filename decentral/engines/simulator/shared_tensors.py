@@ -1,11 +1,12 @@
-"""Stops a run that changes an untrained tensor which all simulated workers share."""
+"""Stops a run that changes an untrained tensor or a variable which all simulated workers share."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 
 from torch import Tensor
 
 from decentral.errors import RunError
+from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import Snapshot, mark_of
 from decentral.tasks.task import shown_path
 
@@ -40,3 +41,16 @@ class SharedTensorGuard:
         for name, mark in before.items():
             if mark_of(shared[name]) != mark:
                 self._snapshots[name] = Snapshot(tensor=shared[name])
+
+
+@contextmanager
+def constant_variables(code: Iterable[object]) -> Iterator[None]:
+    """Raise RunError if the context changes a number in a global or closure variable of `code`."""
+    variables = OuterState(code)
+    yield
+    if changed := variables.changed_numbers():
+        raise RunError(
+            f"each worker needs its own state, but a pass changes the variable {changed[0]}, which"
+            " the simulated workers share; keep that value in the model, or set it in the task's"
+            " before_step(model, now)"
+        )

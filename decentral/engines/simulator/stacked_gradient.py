@@ -35,7 +35,7 @@ from decentral.engines.simulator.pass_sizes import (
     workers_at_once,
 )
 from decentral.engines.simulator.shared_edit import edit_all
-from decentral.engines.simulator.shared_tensors import SharedTensorGuard
+from decentral.engines.simulator.shared_tensors import SharedTensorGuard, constant_variables
 from decentral.engines.simulator.stacked_batches import Selection, StackedBatches, in_groups
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.engines.simulator.stacking_check import (
@@ -142,6 +142,7 @@ class StackedGradient:
         self._unused_by_recorded: Sequence[int] = ()  # a replay does not report them
         self._lock = threading.Lock()  # of `reduction`, for parallel passes
         self._check_next_pass = False
+        self._count = 0  # of the micro-batches so far
         self._seeds: dict[int, int] = {}  # of the current pass by row, if workers have own draws
         self.modules = modules
         self.chunk = 1  # workers per pass
@@ -412,6 +413,13 @@ class StackedGradient:
 
     def _pass(self, selection: Selection, mode: Mode) -> Tensor:
         """Run the forward and backward pass of one micro-batch, and return each worker's loss."""
+        self._count += 1
+        if self._count.bit_count() > 1 or len(self.parameters) == 1:
+            return self._pass_of_any_sizes(selection, mode)
+        with constant_variables(code_of(self._task, self._model.module)):  # at passes 1, 2, 4, ...
+            return self._pass_of_any_sizes(selection, mode)
+
+    def _pass_of_any_sizes(self, selection: Selection, mode: Mode) -> Tensor:
         if self._is_collated and self.modules is not None:
             return self._module_passes(self.modules, None, selection, mode)
         sampler = self.sampler

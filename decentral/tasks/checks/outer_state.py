@@ -3,6 +3,7 @@
 from collections.abc import Collection, Hashable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
+from numbers import Number
 from types import CellType, FunctionType, MethodType
 from typing import Any
 
@@ -31,6 +32,12 @@ class OuterState(Snapshot):
         """Return the `Snapshot.marks` of the current values."""
         self._read()
         return super().marks()
+
+    def changed_numbers(self) -> list[str]:
+        """Return the names of the variables whose number has changed."""
+        changes = [c for c in self.differences() if isinstance(c.old, Number)]
+        names = [change.name.removeprefix("outer.") for change in changes]
+        return [name for name in names if name in self._places]
 
     def restore(self, only: Collection[str] | None = None) -> None:
         """Undo all changes, or those named in `only`."""

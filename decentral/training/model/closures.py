@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import filterfalse
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
-from typing import Any
+from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 
@@ -248,15 +248,24 @@ def _refuse_trained(function: FunctionType, parts: Iterable[Any]) -> None:
             )
 
 
-def names_only_read_by(functions: Iterable[Any], layers: Iterable[Any]) -> set[str]:
-    """Return the attributes, keys and variables that the same code reads and never assigns."""
-    read, assigned = set(), set()
+class Names(NamedTuple):
+    """The attributes, keys and outer variables that some code uses, and those that it assigns."""
+
+    used: set[str]
+    assigned: set[str]
+
+
+def names_used_by(functions: Iterable[Any], layers: Iterable[Any]) -> Names:
+    """Return the names in `functions`, and in the functions and methods of `layers` they call."""
+    names = Names(set(), set())
     for code in _code_used_by(functions, layers):
-        read.update(names_in(code), code.co_freevars, code.co_varnames[: code.co_argcount])
-        read.update(each for each in code.co_consts if isinstance(each, str))  # the keys of dicts
-        steps = dis.get_instructions(code)
-        assigned.update(each.argval for each in steps if each.opname in _ASSIGNMENTS)
-    return read - assigned
+        names.used.update(names_in(code), code.co_freevars, code.co_varnames[: code.co_argcount])
+        names.used.update(each for each in code.co_consts if isinstance(each, str))
+        for each in dis.get_instructions(code):
+            is_local = each.opname == "STORE_DEREF" and each.argval not in code.co_freevars
+            if each.opname in _ASSIGNMENTS and not is_local:
+                names.assigned.add(each.argval)
+    return names
 
 
 def _code_used_by(functions: Iterable[Any], layers: Iterable[Any]) -> Iterator[CodeType]:

@@ -2,7 +2,6 @@
 
 import itertools
 import random
-import sys
 import threading
 from collections import UserDict, deque
 from contextlib import suppress
@@ -10,7 +9,6 @@ from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
 from typing import ClassVar
-from unittest.mock import Mock
 
 import pytest
 import torch
@@ -22,9 +20,8 @@ from torch.utils.data import default_collate
 import decentral
 from decentral.engines.experiment import build
 from decentral.engines.simulator import pass_sizes
-from decentral.engines.simulator.fast.outer_writes import OuterWrites
+from decentral.engines.simulator.fast.parallel_passes import shares_only_constants
 from decentral.engines.simulator.stacked_pass import StackedPass
-from decentral.tasks import snapshot
 
 pytestmark = pytest.mark.slow
 
@@ -669,41 +666,51 @@ def test_a_pass_gets_its_own_activation_if_before_step_switches_a_hook_on():
     "with_hook",
     [with_hook_on_all_layers, with_sum_over_some_layers, with_list_slot, with_list_beside_a_table],
 )
-def test_a_write_is_found_although_the_loss_undoes_it(with_hook):
+def test_passes_take_turns_although_the_loss_undoes_its_write(with_hook):
     model, loss = with_hook(convolutional())
-    writes = OuterWrites([loss], model)
-    with writes.watching():
-        loss(model, (X, Y))
-    assert writes.has_changed
+    assert not shares_only_constants([*model.modules(), loss])
 
 
-LABELS = [*range(2000)]
+class Keeper(nn.Identity):
+    def forward(self, x):
+        Keeper.latest = x
+        return x
 
 
-def test_a_large_global_variable_is_compared_once_however_many_functions_read_it(monkeypatch):
-    monkeypatch.setattr(snapshot, "is_same", Mock(wraps=snapshot.is_same))
-    functions = [lambda: len(LABELS), lambda: LABELS[0], lambda: LABELS[-1]]
-    writes = OuterWrites(functions, network())
-    with writes.watching():
-        for function in functions * 3:
-            function()
-    assert not writes.has_changed
-    assert snapshot.is_same.call_count < 2 * len(LABELS)
+class Collector(nn.Identity):
+    outputs = deque(maxlen=1)  # noqa: RUF012
+
+    def forward(self, x):
+        self.outputs.append(x)
+        return x
 
 
-def test_a_running_profiler_does_not_hide_a_temporary_write(monkeypatch):
-    monkeypatch.setattr(sys, "getprofile", lambda: print)
-    model, loss = with_global_list(network())
-    writes = OuterWrites([keep, loss], model)
-    with writes.watching():
-        loss(model, (X, Y))
-    assert writes.has_changed
+@pytest.mark.parametrize("layer", [Keeper, Collector])
+def test_passes_take_turns_if_a_layer_writes_to_its_class(layer):
+    assert shares_only_constants([*convolutional().modules(), cross_entropy])
+    assert not shares_only_constants([*convolutional().modules(), layer(), cross_entropy])
 
 
-def test_forward_passes_overlap_if_they_only_read_outer_variables(monkeypatch):
+CALLS = 0
+
+
+def annealed(model, batch):
+    global CALLS
+    CALLS += model.training
+    return min(1.0, CALLS / 100) * of_pair(model, batch)
+
+
+def test_a_pass_that_counts_in_a_global_variable_stops_a_run_of_several_workers():
+    task = decentral.Task(network(), annealed, (X, Y))
+    with pytest.raises(decentral.RunError, match=r"variable CALLS.*before_step"):
+        run(task)
+    assert run(task, workers=1).summary["status"] == "done"
+
+
+def test_forward_passes_overlap_if_they_only_read_outer_constants(monkeypatch):
     monkeypatch.setitem(pass_sizes.CHUNK_WORKERS_WITH_CONVOLUTIONS, "cpu", 2)
     meeting, flatten = threading.Barrier(2), nn.Flatten.forward
-    arrivals, settings = set(), {"scale": 0.5}
+    arrivals, scale = set(), 0.5
 
     def with_another_thread(self, x):
         if threading.current_thread() is not threading.main_thread():
@@ -712,7 +719,7 @@ def test_forward_passes_overlap_if_they_only_read_outer_variables(monkeypatch):
 
     def loss(model, batch):
         parts = []
-        parts.append(of_pair(model, batch) * settings["scale"])
+        parts.append(of_pair(model, batch) * scale)
         return sum(parts)
 
     monkeypatch.setattr(nn.Flatten, "forward", with_another_thread)

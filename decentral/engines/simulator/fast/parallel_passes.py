@@ -5,22 +5,30 @@ then sums the gradient in a different order. Two runs with the same seed would d
 with different numbers of cores.
 """
 
+import inspect
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from queue import SimpleQueue
+from types import ModuleType
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from decentral.engines.simulator.fast.outer_writes import OuterWrites
+from decentral.engines.simulator.fast.recorded_pass import global_hooks, hooks_in
+from decentral.tasks.checks.outer_state import OuterState
+from decentral.tasks.snapshot import is_library_class
+from decentral.training.model.closures import names_used_by
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import drawn_since, generator_states
+from decentral.utils.object_walk import PLAIN
 
 log = logging.getLogger(__name__)
 
 Pass = Callable[[FlatModel], Tensor]
+# A stacked pass cannot write its workers' values to a tensor that has no axis for them.
+_CONSTANTS = (*PLAIN, Tensor, torch.dtype, ModuleType, property)
 
 
 @contextmanager
@@ -34,19 +42,45 @@ def using_threads(threads: int) -> Iterator[None]:
         torch.set_num_threads(before)
 
 
+def shares_only_constants(code: Sequence[object]) -> bool:
+    """Return whether two passes through `code` cannot affect each other.
+
+    The code must have no hooks, and assign no attribute or outer variable. Its outer variables and
+    class attributes must be modules, classes, functions and constants.
+    """
+    layers = [part for part in code if isinstance(part, nn.Module)]
+    if any(global_hooks()) or any(hooks for layer in layers for hooks in hooks_in(layer)):
+        return False
+    shared = [*OuterState(code).variables.values(), *map(type, filter(callable, code))]
+    return all(map(_is_constant, shared)) and not names_used_by(code, layers).assigned
+
+
+def _is_constant(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_constant, value))
+    if isinstance(value, type):
+        kinds = [kind for kind in value.__mro__ if not is_library_class(kind)]
+        attributes = [v for kind in kinds for k, v in vars(kind).items() if not k.startswith("__")]
+        return all(isinstance(each, type) or _is_constant(each) for each in attributes)
+    return isinstance(value, _CONSTANTS) or inspect.isroutine(value)
+
+
 class ParallelPasses:
     """Runs passes in a thread pool, with one copy of the model per thread.
 
-    Threads share the random number generators, and the global, closure and class variables of the
-    user's `code`. All passes therefore run sequentially if the first pass changes such a variable,
-    or if a pass of the first call draws random numbers other than with `OwnDraws`.
+    Threads share the random number generators, and the outer variables of the user's `code`. So the
+    passes run sequentially unless that code `shares_only_constants`, and if a pass of the first
+    call draws random numbers other than with `OwnDraws`.
     """
 
-    def __init__(self, model: FlatModel, threads: int, code: Iterable[object]):
-        self._model, self._threads, self._code = model, threads, code
+    def __init__(self, model: FlatModel, threads: int, code: Sequence[object]):
+        self._model, self._threads = model, threads
         self._pool = ThreadPoolExecutor(threads, "passes", torch.set_num_threads, (1,))
         self._copies = SimpleQueue[FlatModel]()  # of the model, one for each thread
         self._may_run_parallel: bool | None = None  # None before the first passes
+        if not shares_only_constants(code):
+            log.info("passes run in turn, because the code has hooks or outer variables")
+            self._may_run_parallel = False
 
     def __call__(self, passes: Sequence[Pass]) -> list[Tensor]:
         """Run the passes and return their results in order."""
@@ -65,16 +99,13 @@ class ParallelPasses:
         # Copy first: a pass may leave tensors of vmap in the model, which cannot be copied.
         copies = [self._model.copy() for _ in range(self._threads)]
         before = generator_states()
-        writes = OuterWrites(self._code, self._model.module)
-        with writes.watching():
-            results = self._run_sequentially(passes[:1])
-        results += self._run_sequentially(passes[1:])
-        self._may_run_parallel = drawn_since(before) is None and not writes.has_changed
+        results = self._run_sequentially(passes)
+        self._may_run_parallel = drawn_since(before) is None
         if self._may_run_parallel:
             for model in copies:
                 self._copies.put(model)
         else:
-            log.info("passes run in turn, because they share random numbers or variables")
+            log.info("passes run in turn, because they share random numbers")
         return results
 
     def _run_parallel(self, passes: Sequence[Pass]) -> list[Tensor]:

@@ -48,7 +48,12 @@ def runs_only_library_code(task: Task, model: nn.Module) -> bool:
 
 def global_hooks() -> list[object]:
     """Return torch's dictionaries of the hooks that run for every module."""
-    return [hooks for name, hooks in vars(nn.modules.module).items() if name.endswith("_hooks")]
+    return hooks_in(nn.modules.module)
+
+
+def hooks_in(holder: object) -> list[object]:
+    """Return torch's dictionaries of hooks among the attributes of `holder`."""
+    return [hooks for name, hooks in vars(holder).items() if name.endswith("_hooks")]
 
 
 @dataclass(eq=False)
