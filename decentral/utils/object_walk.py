@@ -35,9 +35,9 @@ def _parts_of(obj: Any) -> list[Any]:
         return []
     names = _REFERENCES.get(type(obj)) or slots_of(type(obj))
     parts = [_attribute(obj, name) for name in names]
-    if type(obj).__dictoffset__ and type(obj) not in _REFERENCES:
+    if type(obj) not in _REFERENCES and isinstance(held := _attribute(obj, "__dict__"), dict):
         skipped = _MODE_AND_HOOKS if isinstance(obj, nn.Module) else ()
-        parts += [value for name, value in vars(obj).items() if name not in skipped]
+        parts += [value for name, value in held.items() if name not in skipped]
     if isinstance(obj, dict):
         parts += dict.values(obj)
     elif isinstance(obj, list | tuple) and len(obj) <= MAX_ITEMS:
