@@ -174,7 +174,7 @@ class Experiment:
     @cached_property
     def data_edits(self) -> DataEdits:
         """Notices changes of the training data that the readers of this process would miss."""
-        return DataEdits(self.task.train, self.readers > 0)
+        return DataEdits(self.task.train, self.readers > 0, self.given.hooks.values())
 
     def reader(self, sampler: Sampler, device: str) -> Reader:
         """Build the reader of the batches that `sampler` draws for a model on `device`."""

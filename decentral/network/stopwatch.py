@@ -1,7 +1,4 @@
-"""Measures how long a worker computes gradients, and how long it waits for exchanges.
-
-The simulator has the simulated clock instead.
-"""
+"""Measures how long a worker computes gradients, and how long it waits for data or exchanges."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -152,6 +152,11 @@ class Snapshot:
             if (only is None or name in only) and _differs(obj, old):
                 _restore_content(obj, old)
 
+    def sequences(self) -> set[int]:
+        """Return the ids of the saved lists, deques, sets and arrays."""
+        kinds = list | deque | set | np.ndarray
+        return {id(each.obj) for each in self._contents if isinstance(each.obj, kinds)}
+
     def values(self) -> Iterator[object]:
         """Iterate over the saved values of all attributes and dictionaries."""
         return (value for _, _, copied in self._mappings for value in copied.values())

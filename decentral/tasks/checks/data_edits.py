@@ -3,7 +3,7 @@
 A forked reader keeps the data as they were at the fork, so `Reader` stops prefetching then.
 """
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 
@@ -11,19 +11,26 @@ from torch.utils.data import Dataset
 
 from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.data import Data
-from decentral.tasks.snapshot import Snapshot
+from decentral.tasks.hooks import Hook
+from decentral.tasks.snapshot import BoundSnapshot, Snapshot
 
 
 class DataEdits:
     """Watches the attributes of `data` and its transforms, and the variables that their code names.
 
+    Comparing lists and arrays in every step would be too slow. So the data count as changed from
+    the start if one of the `hooks` can reach such a part of them.
+
     Attributes:
         found: Whether the data have been changed, or need no watching because there are no readers.
     """
 
-    def __init__(self, data: Data, has_readers: bool):
+    def __init__(self, data: Data, has_readers: bool, hooks: Collection[Hook]):
         self._data = data
         self.found = not has_readers
+        if hooks and has_readers:
+            reached = _Attributes(hooks=[*hooks, *OuterState(hooks).variables.values()]).sequences()
+            self.found = any(reached & each.sequences() for each in self._first_snapshots)
 
     @contextmanager
     def in_callbacks(self) -> Iterator[None]:
@@ -34,7 +41,7 @@ class DataEdits:
 
     @contextmanager
     def in_hook(self) -> Iterator[None]:
-        """Note changes quickly enough for every step. This misses writes into lists and arrays."""
+        """Note changes of attributes, entries and tensors, quickly enough for every step."""
         snapshots = [] if self.found else self._first_snapshots
         before = [each.marks() for each in snapshots]
         yield
@@ -49,7 +56,7 @@ class DataEdits:
         return [attributes, OuterState([self._data, *attributes.values()])]
 
 
-class _Attributes(Snapshot):
+class _Attributes(BoundSnapshot):
     """A snapshot that includes the data sets, transforms and collators of libraries."""
 
     def _has_state(self, obj: object) -> bool:

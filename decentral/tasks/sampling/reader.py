@@ -89,8 +89,8 @@ class Reader:
         if self.processes and self._is_edited():
             self.close()
             say_once(
-                "a hook or a callback has changed the data set, so batches are no longer loaded in"
-                " the background. To keep that, make the change in the data set's set_epoch"
+                "a hook or a callback can change the data set, so batches are not loaded in the"
+                " background. To keep that, make the change in the data set's set_epoch"
             )
         if not self.processes or step < self._next:
             return self._read_here(step)

@@ -152,6 +152,13 @@ def with_hook_for_a_global(data):
     return {"hooks": {"before_step": before_step}}
 
 
+def with_relabelling_hook(data):
+    def before_step(model, now):
+        data.labels[20:] = now.step >= 5
+
+    return {"hooks": {"before_step": before_step}}
+
+
 def with_relabelling_callback(data):
     def relabel(progress):
         data.labels[20:] = 1 - data.labels[20:]
@@ -159,7 +166,10 @@ def with_relabelling_callback(data):
     return {"callbacks": [relabel]}
 
 
-@pytest.mark.parametrize("changing", [with_hook, with_hook_for_a_global, with_relabelling_callback])
+@pytest.mark.parametrize(
+    "changing",
+    [with_hook, with_hook_for_a_global, with_relabelling_hook, with_relabelling_callback],
+)
 def test_a_change_of_the_data_set_takes_effect_in_the_next_batch(changing, tmp_path, monkeypatch):
     def changed(num_workers, **keys):
         monkeypatch.setattr(SETTINGS, "shift", 0.0)
@@ -167,7 +177,7 @@ def test_a_change_of_the_data_set_takes_effect_in_the_next_batch(changing, tmp_p
         return train(Subset(data, range(60)), num_workers, **changing(data), **keys)
 
     assert same_model(changed(2, watcher=(diary := Diary())), changed(0))
-    assert "has changed the data set" in str(diary.entries)
+    assert "can change the data set" in str(diary.entries)
 
 
 @pytest.mark.nightly
