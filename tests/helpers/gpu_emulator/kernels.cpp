@@ -20,7 +20,8 @@ namespace {
 
 using at::Tensor;
 
-constexpr auto kImplSymbol = "_ZNR5torch7Library5_implEPKcONS_11CppFunctionENS_17_RegisterOrVerifyE";
+constexpr auto kImplSymbol =
+    "_ZNR5torch7Library5_implEPKcONS_11CppFunctionENS_17_RegisterOrVerifyE";
 
 // Whether an operator only allocates, views or copies memory. Torch's own code for CUDA does that.
 bool needs_no_kernel(const std::string& name) {

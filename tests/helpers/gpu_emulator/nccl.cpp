@@ -52,12 +52,15 @@ using Watcher = Fault (*)(const char* call, size_t count, int rank, int size);
 
 std::atomic<Watcher> watcher = nullptr;
 std::atomic<int> live_communicators = 0;
+std::atomic<const char*> last_error = "";
 std::mutex launch_mutex;
 emulator::Operations& latest_of_process = *new emulator::Operations;
 
 Fault announce(const char* call, size_t count, ncclComm_t comm) {
   Watcher watch = watcher;
-  return watch ? watch(call, count, comm->rank, comm->size) : kNone;
+  const Fault fault = watch ? watch(call, count, comm->rank, comm->size) : kNone;
+  if (fault == kError) last_error = "no space in /dev/shm";
+  return fault;
 }
 
 // Crash if `comm` has been freed, as NCCL may.
@@ -352,13 +355,13 @@ ncclResult_t ncclCommUserRank(const ncclComm_t comm, int* rank) {
 }
 
 ncclResult_t ncclCommGetAsyncError(ncclComm_t comm, ncclResult_t* state) {
-  if (comm->state == ncclInProgress) std::this_thread::sleep_for(1ms);  // torch polls without a pause
-  else require_alive(comm, __func__);
+  require_alive(comm, __func__);
+  if (comm->state == ncclInProgress) std::this_thread::sleep_for(1ms);  // torch polls in a loop
   *state = comm->state;
   return ncclSuccess;
 }
 
-const char* ncclGetLastError(ncclComm_t) { return watcher ? "no space in /dev/shm" : ""; }
+const char* ncclGetLastError(ncclComm_t) { return last_error; }
 
 ncclResult_t ncclCommRevoke(ncclComm_t comm, int) {
   require_alive(comm, __func__);
@@ -450,7 +453,8 @@ ncclResult_t ncclAlltoAll(
     const void* input, void* output, size_t count, ncclDataType_t type, ncclComm_t comm,
     cudaStream_t stream) {
   const size_t bytes = count * size_of(type);
-  return collective("alltoall", input, count * comm->size, type, comm, stream, [=](const char* all) {
+  const size_t total = count * comm->size;
+  return collective("alltoall", input, total, type, comm, stream, [=](const char* all) {
     for (int peer = 0; peer < comm->size; ++peer) {
       const char* part = all + (peer * comm->size + comm->rank) * bytes;
       std::memcpy(static_cast<char*>(output) + peer * bytes, part, bytes);

@@ -63,7 +63,8 @@ void wait_for_all_streams() {
   Operations all;
   {
     std::lock_guard lock(gpu.mutex);
-    for (auto& [stream, pending] : gpu.streams) all.insert(all.end(), pending.begin(), pending.end());
+    for (auto& [stream, pending] : gpu.streams)
+      all.insert(all.end(), pending.begin(), pending.end());
   }
   emulator::wait_for(all);
 }
