@@ -341,7 +341,11 @@ def _differs(obj: Any, old: Any) -> bool:
         return _sample_of_array(obj).tobytes() != old.tobytes()
     if isinstance(obj, RANDOM_STATES):
         return _content(obj) != old
-    return len(obj) != len(old) or not all(map(is_same, obj, old))
+    if len(obj) != len(old):
+        return True
+    return not (
+        all(map(operator.is_, obj, old)) or all(map(is_same, obj, old))
+    )  # the first is quick
 
 
 def _equal(a: Tensor, b: Tensor) -> bool:

@@ -5,7 +5,8 @@ a comparison with their initial state finds the change.
 """
 
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from functools import partial
 from itertools import chain
 from numbers import Number
 from types import FunctionType
@@ -18,9 +19,10 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import RunError
 from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.snapshot import BoundSnapshot, Change, sample_of
-from decentral.tasks.task import model_and_loss
+from decentral.tasks.task import Task, model_and_loss
 from decentral.training.model.closures import names_used_by
 from decentral.training.model.flat_model import dense_buffers
+from decentral.utils.signatures import signature
 
 REMEDY = (
     "Workers train their own copies, so make that change in the task's before_step(model, now)."
@@ -49,7 +51,7 @@ class LostChanges:
         trained_model: Callable[[], nn.Module],
         changed_by_training: Callable[[], Collection[str]],
     ):
-        task = experiment.given
+        self._task = task = experiment.given
         self._model, self._dtype = task.model, experiment.dtype
         self._trained_model, self._changed_by_training = trained_model, changed_by_training
         self._trains = {name: p.requires_grad for name, p in task.model.named_parameters()}
@@ -110,8 +112,9 @@ class LostChanges:
         modules = [each for each in self._functions if isinstance(each, nn.Module)]
         owners = [*modules, *self._outer.variables.values()]
         functions = [*self._functions, *(module.train for module in modules)]
-        used, assigned = names_used_by(functions, owners)
-        read = used - assigned
+        read, assigned = names_used_by(functions, owners, _arguments_from_run(self._task))
+        read.update(key for each in functions if isinstance(each, partial) for key in each.keywords)
+        read -= assigned
         paths = [path for path in paths if read.issuperset(_keys_of(path))]
         if not paths:
             return []
@@ -148,6 +151,17 @@ def _is_setting(change: Change, is_loaded: bool) -> bool:
     if isinstance(old, list):  # a log begins empty
         return bool(old) and all(isinstance(each, Number) for each in old)
     return True
+
+
+def _arguments_from_run(task: Task) -> set[str]:
+    """Return the parameters in which the loss and the hooks get batches, outputs and `now`."""
+    names = set()
+    for name, function in {"loss": task.loss, **task.hooks}.items():
+        takes_model = name != "loss" or name in task.take_model
+        with suppress(ValueError):  # some functions written in C have no signature
+            parameters = [*signature(getattr(function, "forward", function)).parameters]
+            names.update(parameters[1 if takes_model else 0 : 2])
+    return names
 
 
 def _keys_of(path: str) -> list[str]:

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from functools import cached_property
 
-from torch.utils.data import Dataset
+from torch.utils.data import DataLoader, Dataset
 
 from decentral.tasks.checks.outer_state import OuterState
 from decentral.tasks.data import Data
@@ -53,11 +53,11 @@ class DataEdits:
 
     def _snapshots(self) -> list[Snapshot]:
         attributes = _Attributes(data=self._data)
-        return [attributes, OuterState([self._data, *attributes.values()])]
+        return [attributes, OuterState([self._data, *filter(callable, attributes.values())])]
 
 
 class _Attributes(BoundSnapshot):
     """A snapshot that includes the data sets, transforms and collators of libraries."""
 
     def _has_state(self, obj: object) -> bool:
-        return isinstance(obj, Dataset) or callable(obj) or super()._has_state(obj)
+        return isinstance(obj, Dataset | DataLoader) or callable(obj) or super()._has_state(obj)

@@ -11,7 +11,7 @@ from collections import OrderedDict
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 from functools import partial
-from itertools import filterfalse
+from itertools import filterfalse, pairwise
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType
 from typing import Any, NamedTuple
 
@@ -249,23 +249,56 @@ def _refuse_trained(function: FunctionType, parts: Iterable[Any]) -> None:
 
 
 class Names(NamedTuple):
-    """The attributes, keys and outer variables that some code uses, and those that it assigns."""
+    """The attributes, keys and outer variables that some code reads, and those that it assigns."""
 
-    used: set[str]
+    read: set[str]
     assigned: set[str]
 
 
-def names_used_by(functions: Iterable[Any], layers: Iterable[Any]) -> Names:
-    """Return the names in `functions`, and in the functions and methods of `layers` they call."""
+def names_used_by(
+    functions: Iterable[Any], layers: Iterable[Any], arguments: Collection[str] = ()
+) -> Names:
+    """Return the names in `functions`, and in the functions and methods of `layers` they call.
+
+    Reads from the local variables `arguments`, and from the results of calls, do not count.
+    """
     names = Names(set(), set())
     for code in _code_used_by(functions, layers):
-        names.used.update(names_in(code), code.co_freevars, code.co_varnames[: code.co_argcount])
-        names.used.update(each for each in code.co_consts if isinstance(each, str))
+        names.read.update(_names_read_in(code, arguments), code.co_freevars)
         for each in dis.get_instructions(code):
             is_local = each.opname == "STORE_DEREF" and each.argval not in code.co_freevars
             if each.opname in _ASSIGNMENTS and not is_local:
                 names.assigned.add(each.argval)
     return names
+
+
+def _names_read_in(code: CodeType, arguments: Collection[str]) -> Iterator[str]:
+    """Yield the globals, attributes and keys that `code` reads. See `names_used_by`."""
+    steps = [*dis.get_instructions(code)]
+    skipped = {*arguments}
+    for call, store in pairwise(steps):
+        if call.opname.startswith("CALL") and store.opname.startswith("STORE_FAST"):
+            skipped.add(_variables(store)[0])
+    is_skipped = False  # whether the value on top of the stack comes from a skipped one
+    for before, step, after in zip(steps, steps[1:], steps[2:], strict=False):
+        is_text = step.opname == "LOAD_CONST" and isinstance(step.argval, str)
+        is_key = is_text and (after.opname == "BINARY_OP" or before.argval == "get")
+        if step.opname == "LOAD_GLOBAL":
+            is_skipped = False
+        elif "LOAD_FAST" in step.opname or step.opname == "LOAD_DEREF":
+            is_skipped = _variables(step)[-1] in skipped
+        elif not (is_key or step.opname in ("LOAD_ATTR", "BINARY_OP")):
+            is_skipped = step.opname.startswith("CALL")
+        if (is_key or step.opname in ("LOAD_ATTR", "LOAD_GLOBAL")) and not is_skipped:
+            yield step.argval
+    for inner in code.co_consts:
+        if isinstance(inner, CodeType):
+            yield from _names_read_in(inner, skipped)
+
+
+def _variables(step: dis.Instruction) -> tuple[str, ...]:
+    """Return the local variables of an instruction. Some instructions combine two."""
+    return step.argval if isinstance(step.argval, tuple) else (step.argval,)
 
 
 def _code_used_by(functions: Iterable[Any], layers: Iterable[Any]) -> Iterator[CodeType]:

@@ -391,6 +391,34 @@ def test_a_callback_may_call_a_loss_that_updates_itself_in_place(engine, request
     assert_same_losses(result, run(new_model(), Centered()))
 
 
+class Logging:
+    """Its callback stores values whose names the loss and the hook use for other things."""
+
+    def __init__(self):
+        self.step = self.epoch = self.acc = self.shape = self.mean = 0
+        self.settings = {"weight": 1.0}
+
+    def before_step(self, model, now):
+        model[0].requires_grad_(now.step >= 2 or now.epoch > 0)
+
+    def loss(self, model, batch):
+        output = model(batch[0])
+        acc = (output.argmax(1) == batch[1]).double().mean()
+        weight = self.settings.get("weight", 0.0) * self.settings["weight"] / output.shape[1]
+        return {"loss": weight * F.cross_entropy(output, batch[1]), "acc": acc}
+
+    def log(self, progress):
+        self.step = self.epoch = self.acc = self.shape = self.mean = progress.step
+
+
+def test_a_callback_may_store_values_that_only_share_a_name_with_what_is_read():
+    trainer = Logging()
+    train = partial(run, new_model(), trainer.loss, before_step=trainer.before_step)
+    assert train([trainer.log]).summary["status"] == "done"
+    with refused("loss.settings.weight"):
+        train([lambda _: trainer.settings.update(weight=0.5)])
+
+
 def test_a_callback_may_keep_a_history_in_the_owner_of_the_loss():
     holder = Holder(new_model(), [], lambda _: 1.0)
     run(holder.model, holder.loss, [lambda progress: holder.settings.append(progress.model)])
