@@ -20,7 +20,7 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import first_line
 from decentral.records.run_directory import open_file
 from decentral.tasks.checks.fingerprint import FROZEN, ROUNDING, model_fingerprint
-from decentral.tasks.task import Task
+from decentral.tasks.task import Task, shown_path
 from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
 from decentral.training.model.module_copies import copy_module, is_expanded
 from decentral.utils.files import atomic
@@ -73,7 +73,7 @@ def restore(experiment: Experiment, differing: Mapping[str, Tensor]) -> Experime
     experiment = replace(experiment, task=task, restored_tensors=differing)
     load_restored(experiment)
     experiment.fingerprints()["model"] = model_fingerprint(task)
-    names = first_few([*differing], 1)
+    names = first_few([*map(shown_path, differing)], 1)
     # A task's function runs with the run's seed, so a difference may be the user's intention.
     tell = say if _is_built_by_script(experiment) else warn
     tell(

@@ -9,6 +9,7 @@ from decentral.engines.experiment import Experiment
 from decentral.errors import UserError, WorkerError
 from decentral.records.storage import StorageError
 from decentral.tasks.sampling.data_order import DataOrder
+from decentral.tasks.task import shown_path
 from decentral.utils.messages import say
 
 
@@ -64,7 +65,7 @@ class Membership:
         on_all = set.intersection(*names.values())  # masks, or a run that has diverged
         broken = [worker for worker in names if names[worker] != on_all]
         if broken and len(broken) < len(names):
-            name = min(names[broken[0]] - on_all)
+            name = shown_path(min(names[broken[0]] - on_all))
             say(f"{name} is not finite, so worker {_names(broken)} continues from the others")
             self._regroup(self._engine.members, broken)
 

@@ -68,6 +68,7 @@ from decentral.tasks.metrics import check_distinct, entries_of, is_scalar, numbe
 from decentral.tasks.own_test import random_parts
 from decentral.tasks.target_counts import CROSS_ENTROPIES, TargetCounts, loss_factors
 from decentral.tasks.task import (
+    OWN_FUNCTIONS,
     NoAccuracy,
     WithLoss,
     is_stateful,
@@ -202,7 +203,9 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             trial.loss_of(data, samples)
             values = ChangedValues(model.module, None)
             trial.loss_of(data, samples)
-            counts_passes = bool(values.state_dict(model.module, None))
+            # The numbers of a loss carry over to the next batch, as in a plain loop.
+            changed = values.state_dict(model.module, None)
+            counts_passes = any(OWN_FUNCTIONS not in path for path in changed)
     changes_counters = counters != [*map(digest, model.counters().values())]
     # New attributes do not count, because they are caches, or outputs that a hook has stored.
     now = _untrained_state(model, task)

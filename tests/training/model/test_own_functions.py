@@ -142,6 +142,24 @@ def test_forward_sees_what_the_loss_has_counted():
     assert (model.count, model.items) == (0, [])
 
 
+def test_a_running_mean_of_the_loss_continues_through_the_batches_of_an_evaluation():
+    class Normalized:
+        mean = 1.0
+
+        def __call__(self, output, target):
+            loss = F.cross_entropy(output, target)
+            self.mean = 0.9 * self.mean + 0.1 * loss.item()
+            return loss / self.mean
+
+    keys = {"workers": 1, "steps": 1, "optimizer.lr": 0.0, "record.batch_size": 4}
+    sample = points()[:1]
+    result = run(new_model(), Normalized(), overrides=keys, train=sample * 4, test=sample * 8)
+    x, y = torch.utils.data.default_collate(sample)
+    plain = Normalized()
+    _, *evaluated = (plain(result.model(x), y).item() for _ in range(3))
+    assert result.summary["final"]["eval_loss"] == pytest.approx(np.mean(evaluated))
+
+
 def test_diagnostics_use_the_state_of_the_workers_loss():
     class Separate(Trainer):
         def loss(self, model, batch):
