@@ -20,7 +20,7 @@ from decentral.training.model import trials
 from decentral.training.model.closures import Rebinder
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.function_devices import has_tensors_to_move, moves_on_worker
-from decentral.training.model.module_copies import copy_module, copy_with_memo
+from decentral.training.model.module_copies import copy_module, copy_with_memo, hooks_of
 from decentral.training.model.shared_parts import data_parts, uncopyable_parts
 from decentral.training.model.user_objects import OwnFunctions, UserObjects
 from decentral.utils.object_walk import walk
@@ -34,6 +34,9 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     """
     model = original(task.model)
     memo: dict[int, Any] = {id(t): t for t in (*model.parameters(), *model.buffers())}
+    for parameter in model.parameters():
+        if any(hooks_of(parameter)):  # they must refer to the copy
+            memo[id(parameter)] = nn.Parameter(parameter.data, parameter.requires_grad)
     copied = memo[id(task.model)] = copy_with_memo(model, memo)  # `task.model` may be compiled
     functions = _functions_to_copy(task, memo)
     shared = data_parts(task, functions.values(), memo)
@@ -41,6 +44,8 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     parts = [*walk(functions.values(), {*memo, *map(id, shared)})]
     memo |= {id(p): p for p in parts if isinstance(p, nn.Parameter) and not p.requires_grad}
     own = _add_functions(copied, UserObjects(functions, shared), memo)
+    if not task.hooks and all(own[name] is functions[name] for name in own):
+        return task  # plain functions, which are their own copies
     task = copy.copy(task)
     task.model, task.loss = copied, own["loss"]
     if config.simulates_on_gpu:

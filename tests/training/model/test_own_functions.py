@@ -108,6 +108,24 @@ def test_a_loss_that_reaches_the_model_through_an_object_in_a_closure_is_refused
         run(holder.model, lambda out, y: F.cross_entropy(out, y) + holder.model[0].weight.sum())
 
 
+@pytest.mark.nightly
+def test_on_ray_such_a_loss_reads_what_the_pass_has_stored(cluster):
+    class Storing(nn.Sequential):
+        penalty = 0.0
+
+        def forward(self, x):
+            self.penalty = self[0](x).square().mean()
+            return super().forward(x)
+
+    def train(loss_of):
+        holder = Namespace(model=Storing(*new_model()))
+        return run(holder.model, loss_of(holder), overrides={"engine": "ray"}).metrics.loss
+
+    found = train(lambda holder: lambda out, y: F.cross_entropy(out, y) + holder.model.penalty)
+    right = train(lambda _: lambda model, b: F.cross_entropy(model(b[0]), b[1]) + model.penalty)
+    assert [*found] == pytest.approx([*right], rel=1e-12)
+
+
 def test_such_an_object_may_hold_the_untrained_model_as_a_teacher():
     def distilled(holder):
         def loss(model, batch):
@@ -133,6 +151,12 @@ class Counted(nn.Sequential):
         self.count += self.training
         self.items += [1] * self.training
         return F.cross_entropy(output, target)
+
+
+def test_a_hook_of_a_parameter_reads_the_workers_model():
+    model, plain = Counted(), Counted()
+    model[0].weight.register_hook(lambda gradient: gradient * (model.count > 0))
+    assert_same_losses(run(model, model.loss), run(plain, plain.loss))
 
 
 def test_forward_sees_what_the_loss_has_counted():
