@@ -154,8 +154,17 @@ class Counted(nn.Sequential):
 
 
 def test_a_hook_of_a_parameter_reads_the_workers_model():
-    model, plain = Counted(), Counted()
-    model[0].weight.register_hook(lambda gradient: gradient * (model.count > 0))
+    class Masked(nn.Sequential):
+        def __init__(self):
+            super().__init__(*new_model())
+            self.register_buffer("mask", torch.tensor(False))
+
+        def loss(self, output, target):
+            self.mask.fill_(True)
+            return F.cross_entropy(output, target)
+
+    model, plain = Masked(), Masked()
+    model[0].weight.register_hook(lambda gradient: gradient * model.mask)
     assert_same_losses(run(model, model.loss), run(plain, plain.loss))
 
 
