@@ -126,12 +126,11 @@ def test_code_of_a_user_is_replayed_with_the_same_bits(task, monkeypatch):
 
 
 def counting():
-    calls = 0
+    calls = []
 
     def loss(output, target):
-        nonlocal calls
-        calls += 1
-        return F.cross_entropy(output, target) * (1 + (calls > 10))
+        calls.append(None)
+        return F.cross_entropy(output, target) * (1 + (len(calls) > 10))
 
     return loss
 
