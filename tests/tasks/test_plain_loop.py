@@ -5,6 +5,7 @@ import random
 import threading
 from collections import namedtuple
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -338,8 +339,17 @@ def test_parameters_that_a_run_cannot_train_are_reported():
     centers = Centers()
     result = run(Task(**case(loss=lambda output, target: centers(output, target))[0]))
     assert "9 parameters that are not trained" in result.summary["warnings"][0]
+    holder = SimpleNamespace(loss=centers)
+    metrics = {"again": lambda output, target: holder.loss(output, target)}
     with pytest.raises(UserError, match="trains a copy"):
-        run(Task(**case(loss=centers, test=PAIRS, metrics={"again": centers.forward})[0]))
+        run(Task(**case(loss=centers, test=PAIRS, metrics=metrics)[0]))
+
+
+def test_a_metric_that_is_a_method_of_the_loss_uses_its_trained_parameters():
+    centers = Centers()
+    result = run(Task(**case(loss=centers, test=PAIRS, metrics={"again": centers.forward})[0]))
+    final = result.summary["final"]
+    assert final["eval_again"] == pytest.approx(final["eval_loss"])
 
 
 def test_subsets_and_concatenations_have_the_classes_of_their_parts():

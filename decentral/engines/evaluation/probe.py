@@ -194,7 +194,7 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         for name in task.all_metrics if count else ():
             with (
                 _blaming(f"the metric {name} of {config.task.name} fails"),
-                _RefusingOriginals(task),
+                _RefusingOriginals(task.model, experiment.given.loss),
             ):
                 trial.try_metric(name, count)
         is_in_batch = trial.is_in_batch
@@ -899,14 +899,12 @@ class _LargestTensor(TorchFunctionMode):
 class _RefusingOriginals(TorchFunctionMode):
     """Raises UserError if a metric uses a parameter of the loss, of which the run trains a copy."""
 
-    def __init__(self, task: Task):
+    def __init__(self, model: torch.nn.Module, loss: object):
         super().__init__()
         self._names: dict[Tensor, str] = {}
-        if isinstance(task.model, WithLoss) and isinstance(task.loss, torch.nn.Module):
-            trained = task.model.loss.get_parameter
-            self._names = {
-                p: n for n, p in task.loss.named_parameters() if trained(n).requires_grad
-            }
+        if isinstance(model, WithLoss) and isinstance(loss, torch.nn.Module):
+            trained = model.loss.get_parameter
+            self._names = {p: n for n, p in loss.named_parameters() if trained(n).requires_grad}
 
     def __torch_function__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         for tensor in self._names.keys() & tensors_in((args, kwargs)) if self._names else ():

@@ -53,7 +53,8 @@ class DataEdits:
 
     def _snapshots(self) -> list[Snapshot]:
         attributes = _Attributes(data=self._data)
-        return [attributes, OuterState([self._data, *filter(callable, attributes.values())])]
+        with_code = [each for each in attributes.values() if not isinstance(each, dict | list)]
+        return [attributes, OuterState([self._data, *with_code])]
 
 
 class _Attributes(BoundSnapshot):

@@ -44,7 +44,8 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     parts = [*walk(functions.values(), {*memo, *map(id, shared)})]
     memo |= {id(p): p for p in parts if isinstance(p, nn.Parameter) and not p.requires_grad}
     own = _add_functions(copied, UserObjects(functions, shared), memo)
-    if not task.hooks and all(own[name] is functions[name] for name in own):
+    are_same = all(own[name] is functions[name] for name in own)
+    if are_same and not (task.hooks or any(map(Rebinder(memo).parts_reached_by, own.values()))):
         return task  # plain functions, which are their own copies
     task = copy.copy(task)
     task.model, task.loss = copied, own["loss"]
