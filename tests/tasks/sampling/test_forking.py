@@ -218,6 +218,7 @@ def test_the_worker_reads_for_a_reader_that_was_killed():
         process.kill()
         process.join()
         assert [read(step)[0].tolist() for step in range(1, 6)] == expected[1:]
+        read(6)  # the process may have sent its batches up to step 4 before it was killed
     assert "was killed" in receiver.warnings[0]
     assert not other.is_alive()
 
