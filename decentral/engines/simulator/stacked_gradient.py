@@ -142,7 +142,7 @@ class StackedGradient:
         self._unused_by_recorded: Sequence[int] = ()  # a replay does not report them
         self._lock = threading.Lock()  # of `reduction`, for parallel passes
         self._check_next_pass = False
-        self._count = 0  # of the micro-batches so far
+        self._count = 0  # the number of micro-batches computed so far
         self._seeds: dict[int, int] = {}  # of the current pass by row, if workers have own draws
         self.modules = modules
         self.chunk = 1  # workers per pass

@@ -35,7 +35,7 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     model = original(task.model)
     memo: dict[int, Any] = {id(t): t for t in (*model.parameters(), *model.buffers())}
     for parameter in model.parameters():
-        if any(hooks_of(parameter)):  # they must refer to the copy
+        if any(hooks_of(parameter)):  # a new object, so that its hooks refer to the copied model
             memo[id(parameter)] = nn.Parameter(parameter.data, parameter.requires_grad)
     copied = memo[id(task.model)] = copy_with_memo(model, memo)  # `task.model` may be compiled
     functions = _functions_to_copy(task, memo)
@@ -46,7 +46,7 @@ def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:
     own = _add_functions(copied, UserObjects(functions, shared), memo)
     are_same = all(own[name] is functions[name] for name in own)
     if are_same and not (task.hooks or any(map(Rebinder(memo).parts_reached_by, own.values()))):
-        return task  # plain functions, which are their own copies
+        return task  # plain functions without references to the model need no copies
     task = copy.copy(task)
     task.model, task.loss = copied, own["loss"]
     if config.simulates_on_gpu:

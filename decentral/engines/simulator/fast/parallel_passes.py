@@ -69,7 +69,7 @@ class ParallelPasses:
     """Runs passes in a thread pool, with one copy of the model per thread.
 
     Threads share the random number generators, and the outer variables of the user's `code`. So the
-    passes run sequentially unless that code `shares_only_constants`, and if a pass of the first
+    passes run sequentially in two cases: if `shares_only_constants(code)` is false, or if the first
     call draws random numbers other than with `OwnDraws`.
     """
 
