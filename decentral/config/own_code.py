@@ -1,17 +1,19 @@
 """Collects the user's source code that a run depends on, to detect when it has changed.
 
 A config names user code as `module:function`. Its files are that module and whatever it imports
-from the same folder, and a run directory keeps a copy of them. `changed` compares only the
+from the same folder, and a run directory stores their `hashes`. These cover only the
 statements that a function uses, ignoring comments and layout, so unrelated functions in the same
-file may change.
+file may change. No source is stored, because it may contain secrets.
 
 A script is the module `__main__`. So is a notebook, whose definitions are treated as one file.
 """
 
 import ast
+import hashlib
 import importlib.util
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -101,16 +103,27 @@ def _imported_modules(text: str, path: str) -> tuple[str, ...]:
     return tuple(name for node in ast.walk(tree) for name, _ in _imports(node, path))
 
 
-def changed(
-    functions: Sequence[str], before: Mapping[str, str], now: Mapping[str, str]
-) -> list[str]:
-    """Return those `functions` (`module:function` names) whose code or dependencies changed.
+def hashes(functions: Sequence[str], texts: Mapping[str, str]) -> dict[str, str]:
+    """Hash the code of each of the `functions` and its dependencies. `texts` is from `read`."""
+    return {
+        function: hashlib.sha256(ascii(_used(function, texts)).encode()).hexdigest()
+        for function in functions
+    }
 
-    `before` and `now` are two versions of the source files, as mappings from path to text.
-    """
-    if before == now:
-        return []
-    return [each for each in functions if used([each], before) != used([each], now)]
+
+def changed(before: Mapping[str, str], now: Mapping[str, str]) -> list[str]:
+    """Return the functions that differ in two results of `hashes`."""
+    return [function for function in now if before.get(function) != now[function]]
+
+
+def git_commit(function: str) -> str | None:
+    """Return the commit that is checked out in the folder of a user's `function`, if any."""
+    command = ["git", "rev-parse", "--verify", "HEAD"]
+    folder = _folder(function.partition(":")[0])
+    with suppress(OSError, subprocess.SubprocessError):  # git or the repository is missing
+        done = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=10)
+        return done.stdout.decode().strip()
+    return None
 
 
 def until_run(texts: Mapping[str, str], later_runs: int = 0) -> dict[str, str]:
@@ -131,7 +144,7 @@ def until_run(texts: Mapping[str, str], later_runs: int = 0) -> dict[str, str]:
             ]
             if runs:
                 index, call = runs[max(0, len(runs) - 1 - later_runs)]
-                # Without its assignment, the call is a side effect, which `used` follows.
+                # Without its assignment, the call is a side effect, which `_used` follows.
                 node.body[index:] = [ast.Expr(call)]
         return {**texts, script: ast.unparse(tree)}
     return dict(texts)
@@ -153,17 +166,22 @@ def differing_files(functions: Sequence[str], texts: Mapping[str, str]) -> list[
     if any(function.startswith(f"{MAIN}:") for function in functions):
         functions = modules  # an object of the script may use any part of them
     here = read(modules)
-    return [path for path in here if changed(functions, texts, {**texts, path: here[path]})]
+    paths = [path for path in here if here[path] != texts.get(path)]
+    return [
+        path
+        for path in paths
+        if hashes(functions, texts) != hashes(functions, {**texts, path: here[path]})
+    ]
 
 
-def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, str]]:
-    """Return the top-level statements that `functions` depend on, as sorted (module, AST dump).
+def _used(function: str, texts: Mapping[str, str]) -> list[tuple[str, str]]:
+    """Return the top-level statements that `function` depends on, as sorted (module, source).
 
-    The result covers the functions' definitions, the definitions of all names that they use
+    The result covers the function's definition, the definitions of all names that it uses
     (transitively), and the statements with side effects in those files. If a file is not valid
     Python, the result is (path, source) of every file instead.
 
-    `functions` are names of the form `module:function`, and `texts` is the result of `read`.
+    `function` has the form `module:function`, and `texts` is the result of `read`.
     """
     try:
         files = {_module(path): (path, _statements(text)) for path, text in texts.items()}
@@ -171,7 +189,8 @@ def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, 
         return sorted(texts.items())
     dependencies: set[tuple[str, str]] = set()
     seen: set[tuple[str, str]] = set()
-    pending = [(module, name) for module, _, name in (each.partition(":") for each in functions)]
+    module, _, name = function.partition(":")
+    pending = [(module, name)]
     while pending:
         module, name = pending.pop()
         if (module, name) in seen or module not in files:
@@ -180,7 +199,8 @@ def used(functions: Sequence[str], texts: Mapping[str, str]) -> list[tuple[str, 
         pending += [(module, ""), (module.rpartition(".")[0], "")]
         path, statements = files[module]
         for statement in statements.get(name, ()):
-            dependencies.add((module, ast.dump(statement)))
+            # Not `ast.dump`, which changes with the version of Python.
+            dependencies.add((module, ast.unparse(statement)))
             for node in ast.walk(statement):
                 pending += _imports(node, path)
                 if isinstance(node, ast.Name):

@@ -433,7 +433,7 @@ def _stored_result(experiment: Experiment, resumed: Resumed, auto_resume: bool) 
                 " code stay in this one, from which decentral.resume returns them",
                 "--out",
             )
-        say(f"{problem}; these are the results of the old code, in {out / run_directory.CODE}")
+        say(f"{problem}; these are the results of the old code")
     try:
         model = read_module(experiment, out)
         ema_model = None if experiment.config.ema is None else read_ema(experiment, out)

@@ -5,7 +5,7 @@
 | `format.json` | the format and version, hashes of data, directions of metrics | at the start |
 | `config.yaml` | the config with all defaults | at the start |
 | `split.npz` | which training samples each worker has | at the start |
-| `code/` | the user code that the config refers to | at the start |
+| `code.json` | hashes of the user's code, and its git commit | at the start |
 | `metrics.jsonl` | one record per line | during the run, line by line |
 | `initial.json` | step 0, which metrics.jsonl and workers.jsonl omit | at the start |
 | `workers.jsonl` | per-worker metrics, one line per evaluation | during the run |
@@ -36,8 +36,9 @@ from typing import IO, TYPE_CHECKING, Any
 
 import numpy as np
 import psutil
+from pydantic import BaseModel
 
-from decentral.compat import clipping
+from decentral.compat import clipping, code_copies
 from decentral.compat.module_paths import with_current_paths
 from decentral.compat.runs import is_launched, launched_config
 from decentral.config import own_code
@@ -45,12 +46,10 @@ from decentral.config.defaults import with_earlier_defaults
 from decentral.config.paths import expand_home
 from decentral.config.reading import dump, load, open_config
 from decentral.config.schema import Config, as_name
-from decentral.config.storing import masks_of
 from decentral.errors import RunError, UserError
 from decentral.records.directions import Directions, metric_of
 from decentral.records.disk_space import DISK_FULL, note_if_full
 from decentral.utils.files import atomic
-from decentral.utils.masking import masked_source, without
 from decentral.utils.messages import warn, warn_once
 from decentral.utils.quoting import shell_words
 from decentral.utils.version import VERSION
@@ -82,9 +81,8 @@ INCIDENTS = "incidents.json"
 # releases 5bfc166 and da9c37b wrote no format number.
 FORMAT = 1
 LOCK = ".lock"
-CODE = "code"
+CODE = "code.json"
 OUTDATED = ".outdated"  # the folder in which a sweep keeps the runs that it has repeated
-MAX_FILES = 1000  # files of user code that are read
 # Every run writes or replaces these, besides config.yaml and metrics.jsonl.
 ALWAYS_WRITTEN = ("format.json", "workers.jsonl", INCIDENTS, "summary.json", CODE)
 MAX_BYTES = 2**26  # for one record, and for small files such as summary.json
@@ -364,7 +362,7 @@ class RunDirectory:
         files: Mapping[str, str] | None = None,
         directions: Directions | None = None,
     ) -> list[Record]:
-        """Write the config, the data split and the user code, and open metrics.jsonl.
+        """Write the config, the data split and the hashes of the code, and open metrics.jsonl.
 
         Existing records after `step` are dropped, because a resumed run produces them again.
 
@@ -437,28 +435,21 @@ class RunDirectory:
             np.savez(file, **split)
 
     def _save_code(self, config: Config, step: int) -> None:
-        """Copy the user code that `config` refers to into the folder `code/`.
-
-        If the run resumes (`step` > 0) with changed code, warn and keep the old copy in another
-        folder.
-        """
-        folder = self.path / CODE
-        texts = own_code.read(own_code.functions(config), as_imported=True)
+        """Write code.json for the user's code in `config`. Warn if a resumed run's has changed."""
+        functions = own_code.functions(config)
+        texts = own_code.read(functions, as_imported=True)
         if not texts:
             return
         if step and (changed := changed_code(self.path, config)):
-            old = folder.with_name(f"{CODE}_before_step_{step}")
-            if not os.path.lexists(old):  # otherwise, it has the code that led to this step
-                folder.rename(old)
             warn(
                 f"the code of {', '.join(changed)} has changed since this run began; it"
-                f" continues at step {step} with the new code, and {old} keeps the old"
+                f" continues at step {step} with the new code"
             )
-        remove(folder)
-        for name, text in without_secrets(texts, config).items():
-            path = folder / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(path, text.encode())
+        elif step and (self.path / CODE).exists():
+            return  # it has the commit with which the run began
+        code = Code.of(functions, texts)
+        code.git_commit = own_code.git_commit(functions[0])
+        write_atomically(self.path / CODE, code.model_dump_json(indent=2).encode())
 
     def append(self, record: Record, worker_metrics: Mapping[str, Any] | None = None) -> None:
         """Append a record to metrics.jsonl, and any per-worker metrics to workers.jsonl.
@@ -522,38 +513,51 @@ class RunDirectory:
             raise RunError(f"cannot write to {self.path}: {problem}. {remedy}") from error
 
 
-def changed_code(directory: Path, config: Config) -> list[str]:
-    """Return the user's functions in `config` whose code differs from the copy in `directory`."""
-    functions = own_code.functions(config)
-    if not (before := read_code(directory)):
-        return []
-    now = own_code.read(functions, as_imported=True)
-    before, now = own_code.until_run(without_secrets(before, config)), without_secrets(now, config)
-    calls = now.get(f"{own_code.MAIN}.py", "").count("auto_resume")  # the script may have new runs
-    versions = (own_code.until_run(now, later_runs) for later_runs in range(max(1, calls)))
-    return min((own_code.changed(functions, before, each) for each in versions), key=len)
+class Code(BaseModel):
+    """The content of code.json.
 
-
-def without_secrets(texts: Mapping[str, str], config: Config) -> dict[str, str]:
-    """Mask secrets in source files: those of `config`, and those that the files name as such."""
-    masks = masks_of(config)
-    return {name: masked_source(without(masks, text)) for name, text in texts.items()}
-
-
-def read_code(directory: Path) -> dict[str, str]:
-    """Read the copy of the user code in a run directory, skipping unreadable files.
-
-    Returns:
-        The text of each file by relative path, in the format of `own_code.read`.
+    Attributes:
+        hashes: The `own_code.hashes` of the user's functions in the config.
+        hashes_until_run: The same, without the end of a script. See `own_code.until_run`.
+        git_commit: The commit that was checked out in the user's folder.
     """
-    top = directory / CODE
-    texts = {}
-    for folder, _, files in () if top.is_symlink() else os.walk(top):
-        for name in sorted(files)[: MAX_FILES - len(texts)]:
-            path = Path(folder, name)
-            with suppress(OSError, ValueError), open_file(path) as file:
-                texts[path.relative_to(top).as_posix()] = file.read().decode()
-    return texts
+
+    hashes: dict[str, str]
+    hashes_until_run: dict[str, str]
+    git_commit: str | None = None
+
+    @classmethod
+    def of(cls, functions: Sequence[str], texts: Mapping[str, str]) -> Code:
+        """Hash the `functions` in the source files `texts`."""
+        return cls(
+            hashes=own_code.hashes(functions, texts),
+            hashes_until_run=own_code.hashes(functions, own_code.until_run(texts)),
+        )
+
+
+def changed_code(directory: Path, config: Config) -> list[str]:
+    """Return the user's functions in `config` that differ from those of the run in `directory`."""
+    functions = own_code.functions(config)
+    texts = own_code.read(functions, as_imported=True)
+    if (before := read_code(directory, functions, texts)) is None:
+        return []
+    calls = texts.get(f"{own_code.MAIN}.py", "").count("auto_resume")  # it may have new runs
+    scripts = (own_code.until_run(texts, later_runs) for later_runs in range(max(1, calls)))
+    versions = (own_code.hashes(functions, each) for each in scripts)
+    return min((own_code.changed(before.hashes_until_run, now) for now in versions), key=len)
+
+
+def read_code(
+    directory: Path, functions: Sequence[str], sources: Mapping[str, str] = {}
+) -> Code | None:
+    """Read the hashes of a run's `functions`. Return None if they are missing or damaged.
+
+    `sources` are today's files. They supply the secrets that an earlier release has masked.
+    """
+    with suppress(OSError, ValueError), open_file(directory / CODE) as file:
+        return Code.model_validate_json(file.read())
+    copies = code_copies.read(directory, open_file) if functions else {}
+    return Code.of(functions, code_copies.unmasked(copies, sources)) if copies else None
 
 
 def read(metrics: Path) -> list[dict[str, Any]]:

@@ -3,10 +3,8 @@
 A secret is the password in a URL, or a text whose name marks it, such as `hf_token` or `api_key`.
 """
 
-import ast
 import re
-from collections.abc import Iterator, Mapping
-from functools import lru_cache
+from collections.abc import Mapping
 from typing import Any
 
 MASK = "***"
@@ -75,35 +73,3 @@ def without(secrets: Mapping[str, str], text: str) -> str:
         if len(secret) >= MIN_LENGTH:
             text = text.replace(secret, replacement)
     return text
-
-
-@lru_cache(maxsize=256)  # a sweep compares the same files for each of its runs
-def masked_source(source: str) -> str:
-    """Return Python code with `masked` applied to each text that it assigns to a name."""
-    try:
-        tree = ast.parse(source)
-    except SyntaxError, ValueError, RecursionError, MemoryError:
-        return source
-    for name, node in _named_values(tree):
-        if isinstance(node, ast.Constant) and isinstance(text := node.value, str):
-            mask = masked(text, name)
-            for quote in "'\"" if mask != text and len(text) >= MIN_LENGTH else ():
-                source = source.replace(quote + text + quote, quote + mask + quote)
-    return source
-
-
-def _named_values(tree: ast.AST) -> Iterator[tuple[str, ast.expr | None]]:
-    """Yield each assignment, keyword argument, parameter default and dict entry, with its name."""
-    for node in ast.walk(tree):
-        if isinstance(node, ast.Assign | ast.AnnAssign):
-            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
-            yield re.sub(r"\W+", "_", ast.unparse(target)).rstrip("_"), node.value
-        elif isinstance(node, ast.keyword):
-            yield node.arg or "", node.value
-        elif isinstance(node, ast.arguments):
-            parameters = [each.arg for each in (*node.args, *node.kwonlyargs)]
-            defaults = [*node.defaults, *node.kw_defaults]  # the first parameters may have none
-            yield from zip(parameters[::-1], defaults[::-1], strict=False)
-        elif isinstance(node, ast.Dict):
-            for key, value in zip(node.keys, node.values, strict=True):
-                yield str(getattr(key, "value", "")), value

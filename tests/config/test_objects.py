@@ -17,7 +17,6 @@ from decentral.algorithms import PRESETS, StepRule
 from decentral.config import own_code
 from decentral.config.reading import load
 from decentral.config.schema import Config
-from decentral.records.run_directory import read_code
 
 NOISE = 0.1
 
@@ -116,7 +115,7 @@ def test_a_run_with_objects_says_what_ran_and_resumes_only_with_them(quick, tmp_
     assert stored["task"]["name"] == "test_objects:line"
     assert stored["algorithm"]["name"] == "__main__:<Damped scale=0.7>"
     assert stored["topology"]["name"].startswith("__main__:<Graph, ")
-    assert "class Damped" in read_code(tmp_path)["test_objects.py"]
+    assert "test_objects:line" in (tmp_path / "code.json").read_text()
 
     objects: dict[str, Any] = {"algorithm": Damped(0.7), "topology": nx.cycle_graph(4)}
     with pytest.raises(decentral.UserError, match=r"algorithm.name: .*give it again"):
@@ -193,7 +192,9 @@ def test_the_code_of_a_notebook_is_what_its_functions_use(quick, monkeypatch):
     assert text == "\n\n".join(expected) + "\n"
     main.In.append("WIDTH = 3")
     later = own_code.read(["__main__:task"], as_imported=True)
-    assert own_code.changed(["__main__:task"], {"__main__.py": text}, later) == ["__main__:task"]
+    assert own_code.hashes(["__main__:task"], {"__main__.py": text}) != own_code.hashes(
+        ["__main__:task"], later
+    )
 
 
 def test_the_code_of_a_script_is_its_file(tmp_path, monkeypatch):

@@ -1,7 +1,9 @@
 """Copies of the user's own code, and whether it has changed in a way that matters."""
 
+import hashlib
 import importlib
 import json
+import subprocess
 import sys
 
 import pytest
@@ -11,7 +13,7 @@ from decentral.analysis.sweeps import driver
 from decentral.analysis.sweeps.job import Outcome, run
 from decentral.config import own_code
 from decentral.config.reading import load
-from decentral.records.run_directory import read_code
+from decentral.records.run_directory import changed_code
 
 RULES = '''
 """Rules."""
@@ -61,6 +63,10 @@ def folder(tmp_path, monkeypatch):
         del sys.modules[name]
 
 
+def changed(before, now):
+    return own_code.changed(own_code.hashes(OURS, before), own_code.hashes(OURS, now))
+
+
 def test_own_code_is_the_module_and_its_imports_from_the_same_folder(folder):
     assert own_code.read(OURS) == FILES
     assert own_code.read(["nowhere:f", "decentral.tasks:Task"]) == {}
@@ -86,7 +92,7 @@ def test_functions_are_found_at_any_depth_of_a_config(quick):
 def test_a_change_of_what_the_function_uses_counts(path, old, new):
     now = FILES | {path: FILES[path].replace(old, new)}
     assert now != FILES
-    assert own_code.changed(OURS, FILES, now) == OURS
+    assert changed(FILES, now) == OURS
 
 
 @pytest.mark.parametrize(
@@ -103,13 +109,13 @@ def test_a_change_of_what_the_function_uses_counts(path, old, new):
 def test_other_changes_do_not_count(path, old, new):
     now = FILES | {path: FILES[path].replace(old, new)}
     assert now != FILES
-    assert own_code.changed(OURS, FILES, now) == []
+    assert changed(FILES, now) == []
 
 
 def test_text_that_is_no_python_has_changed():
     broken = FILES | {"own_rules.py": RULES + "def :"}
-    assert own_code.changed(OURS, FILES, broken) == OURS
-    assert own_code.changed(OURS, broken, dict(broken)) == []
+    assert changed(FILES, broken) == OURS
+    assert changed(broken, dict(broken)) == []
 
 
 def test_the_code_of_a_process_is_what_it_has_imported(folder):
@@ -177,26 +183,55 @@ def test_a_sweep_runs_points_again_whose_code_has_changed(folder, quick, monkeyp
     (folder / "own_method.py").write_text(changed)
     told = ["the code of own_method:ours has changed: 1 finished runs start again"]
     assert labels() == (["ours seed=0"], told)
-    (saved,) = folder.glob("out/points/ours*/code/own_method.py")
-    assert saved.read_text() == changed
+    (saved,) = folder.glob("out/points/ours*/code.json")
     assert labels() == ([], [])
     saved.unlink()
     assert labels()[0] == []
-    assert "1 finished runs have no copy of your code" in caplog.messages[-1]
+    assert "1 finished runs have no record of your code" in caplog.messages[-1]
 
 
 @pytest.mark.slow
-def test_a_resumed_run_warns_of_changed_code_and_keeps_the_old(folder, quick):
+def test_a_resumed_run_warns_of_changed_code(folder, quick):
     (folder / "own_method.py").write_text(METHOD)
     method = {"name": "own_method:ours", "period": 2}
     changes = {"steps": 4, "algorithm": method, "checkpoint.every": 2}
     decentral.run(quick, out="out", **changes)
-    assert read_code(folder / "out") == {"own_method.py": METHOD}
     changed = METHOD.replace('"](period=period)', '"](period=2 * period)', 1)
     (folder / "own_method.py").write_text(changed)
     del sys.modules["own_method"]
     (warning,) = decentral.resume("out", steps=6).summary["warnings"]
     assert "the code of own_method:ours has changed since this run began" in warning
-    assert read_code(folder / "out") == {"own_method.py": changed}
-    assert (folder / "out/code_before_step_4/own_method.py").read_text() == METHOD
+    assert changed_code(folder / "out", load(quick, changes)) == []
     assert json.loads((folder / "out/summary.json").read_text())["status"] == "done"
+
+
+@pytest.mark.slow
+def test_a_run_records_the_git_commit_of_its_code(folder, quick):
+    (folder / "own_method.py").write_text(METHOD)
+    git = ["git", "-c", "user.name=me", "-c", "user.email=me@example.org"]
+    for words in "init", "commit --allow-empty -m first":
+        subprocess.run([*git, *words.split()], check=True, capture_output=True)
+    decentral.run(quick, out="out", steps=2, algorithm={"name": "own_method:ours", "period": 2})
+    commit = subprocess.check_output([*git, "rev-parse", "HEAD"], text=True).strip()
+    assert json.loads((folder / "out/code.json").read_text())["git_commit"] == commit
+
+
+@pytest.mark.slow
+def test_the_masked_copy_of_an_earlier_release_is_compared_and_stays(folder, quick):
+    source = METHOD + "print(end='', file=dict(token='{}').get('file'))\n"
+    (folder / "own_method.py").write_text(source.format("made-up-token-of-24-bytes"))
+    config = load(quick, {"steps": 2, "algorithm": {"name": "own_method:ours", "period": 2}})
+    decentral.run(config, out="out", checkpoint={"every": 2})
+    (folder / "out/code.json").unlink()
+    (copy := folder / "out/code/own_method.py").parent.mkdir()
+    copy.write_text(source.format("***").replace("local_sgd", "slowmo"))
+    assert changed_code(folder / "out", config) == ["own_method:ours"]
+    copy.write_text(source.format("***"))
+    assert not decentral.resume("out", steps=4).summary.get("warnings")
+    assert copy.read_text() == source.format("***")
+
+
+def test_a_hash_stays_the_same_in_later_releases():
+    hashes = own_code.hashes(["a:f"], {"a.py": "import os\ndef f(x=1):  return os.sep"})
+    statements = [("a", "def f(x=1):\n    return os.sep"), ("a", "import os")]
+    assert hashes == {"a:f": hashlib.sha256(repr(statements).encode()).hexdigest()}

@@ -11,7 +11,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 
 import decentral
 from decentral import UserError
-from decentral.utils.masking import masked, masked_source
+from decentral.utils.masking import masked
 from tests.helpers.runs import Diary, command, contents, stop_at
 
 SECRET = "hf_madeUpForThisTest123"
@@ -80,7 +80,7 @@ def test_a_secret_is_in_no_file_and_no_message(tmp_path):
     decentral.write_report([out], tmp_path / "report", figures=False, say=told.say)
     assert f"continue with: decentral run --resume {out} task.hf_token=..." in told.said
     assert SECRET not in "".join(told.said)
-    assert (out / "code").exists()  # with this file, which has the secret
+    assert (out / "code.json").exists()  # of this file, which has the secret
     assert leaks(tmp_path) == []
 
 
@@ -94,7 +94,7 @@ def test_a_secret_is_in_no_file_and_no_message(tmp_path):
 def test_the_name_of_an_object_has_no_secret(given, tmp_path):
     decentral.run(CONFIG | given, out=tmp_path, callbacks=stop_at(10))
     assert decentral.run(CONFIG | given, out=tmp_path, auto_resume=True).metrics.step.size == 2
-    assert [path for path in leaks(tmp_path) if path.suffix != ".py"] == []
+    assert leaks(tmp_path) == []
 
 
 def test_a_resume_asks_for_a_secret_and_accepts_a_new_one(tmp_path):
@@ -154,28 +154,12 @@ def test_a_launched_run_asks_for_its_secret(tmp_path):
         decentral.launch(partial(train, hf_token="***"), workers=2, out=tmp_path)
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        "HF_TOKEN = '{}'",
-        'os.environ["HF_TOKEN"] = "{}"',
-        "def make(seed, api_key: str = '{}', size=1): ...",
-        "def make(*, seed, password='{}'): ...",
-        "login(token='{}')",
-        "keys = {{'task.hf_token': '{}', **more}}",
-        "url = 'https://me:{}@host/data'",
-    ],
-)
-def test_a_named_secret_in_source_code_is_masked(line):
-    rest = "\npad_token = '<|endoftext|>'\npassword = os.environ['PASSWORD']\n"
-    assert masked_source(line.format(SECRET) + rest) == line.format("***") + rest
-
-
 @pytest.mark.slow
 def test_a_secret_in_the_code_is_not_copied_and_repeats_no_run(tmp_path, monkeypatch):
     (tmp_path / "with_secret.py").write_text(
         "import decentral, torch\n"
-        f"def make(workers, seed, hf_token={SECRET!r}):\n"
+        "def make(workers, seed):\n"
+        f"    str({SECRET!r})\n"
         "    data = torch.ones(64, 2), torch.ones(64, 2)\n"
         "    return decentral.Task(torch.nn.Linear(2, 2), torch.nn.MSELoss(), data)\n"
     )

@@ -55,7 +55,7 @@ class Run:
             inf.
         status: `done`, `stopped` or `failed` from summary.json, or `unfinished` without that file.
         labels: The classes [classes] and the sample counts [workers, classes], if known.
-        code: An eight-character hash of the user's code, if the run has a copy of the code.
+        code: An eight-character hash of the user's code, if the run has recorded it.
         asked: Optional columns, which are shown only on request.
         workers: Per-worker metrics at the last evaluation, float64 [workers].
         url: The URL of the bucket, for a run of sites.
@@ -243,14 +243,15 @@ def read(path: Path) -> Run:
     optional = derived.keys() - columns.keys()
     if has_changed:
         optional |= {records.PASSES} & columns.keys()  # otherwise it is a user's column
-    task = config.task.name
+    code = records.read_code(path, own_code.functions(config))
+    hashes = code.hashes if code else {}
     run = Run(
         path,
         config,
         derived | columns,
         status,
         labels,
-        _code(path, own_code.functions(config)),
+        hashlib.sha256(repr(hashes).encode()).hexdigest()[:8] if hashes else None,
         frozenset(optional),
         workers.per_worker_metrics(worker_rows[-1]) if worker_rows else {},
         data=data,
@@ -260,7 +261,7 @@ def read(path: Path) -> Run:
         directions=directions,
         worker_test=_worker_test(summary),
         has_doubtful_accuracy=summary.get(records.DOUBTFUL_ACCURACY) is True,
-        task_code=_code(path, [name for name in own_code.functions(config) if name == task]),
+        task_code=hashes.get(config.task.name),
         release=records.read_version(path),
     )
     steps = config.steps
@@ -355,14 +356,6 @@ def read_sites(url: str) -> Run:
 
     config, rows, rounds, table = sites.read(url)
     return Run(Path(url), config, _columns(rows), "done", None, url=url, rounds=rounds, sites=table)
-
-
-def _code(path: Path, functions: Sequence[str]) -> str | None:
-    """Return a short hash of the code of the user's `functions`, or None if there is no copy."""
-    texts = records.read_code(path) if functions else {}
-    if not texts:
-        return None
-    return hashlib.sha256(repr(own_code.used(functions, texts)).encode()).hexdigest()[:8]
 
 
 def _columns(rows: Sequence[dict[str, Any]]) -> dict[str, np.ndarray]:

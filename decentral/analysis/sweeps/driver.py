@@ -67,7 +67,6 @@ from decentral.records.run_directory import (
     locked,
     read_code,
     read_version,
-    without_secrets,
     write_atomically,
 )
 from decentral.tasks import Stream, length
@@ -291,18 +290,18 @@ def _can_resume(job: Job) -> bool:
         return False
     if differences(directory, [job.point]) or not is_run(directory):
         return False
-    functions = own_code.functions(config)
-    if _changed_functions(config, read_code(directory), own_code.read(functions)):
+    if _changed_functions(job):
         return False
     return Checkpoints.of(config.checkpoint, directory).has_any()
 
 
-def _changed_functions(
-    config: Config, before: Mapping[str, str], now: Mapping[str, str]
-) -> list[str]:
-    """Compare a run's copy of the user code with the source files, apart from their secrets."""
-    before, now = without_secrets(before, config), without_secrets(now, config)
-    return own_code.changed(own_code.functions(config), before, now)
+def _changed_functions(job: Job) -> list[str] | None:
+    """Return the user's functions that have changed since `job` ran, or None if that is unknown."""
+    functions = own_code.functions(job.point.config)
+    if not (texts := own_code.read(functions)):
+        return []
+    before = read_code(job.directory, functions, texts)
+    return before and own_code.changed(before.hashes, own_code.hashes(functions, texts))
 
 
 def _collect(
@@ -408,28 +407,25 @@ def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> 
 def _unfinished(jobs: Sequence[Job]) -> list[Job]:
     """Return the jobs that have no result yet, or whose user code has changed since they ran.
 
-    A finished run that saved no copy of its user code cannot be checked, and counts as finished.
+    A finished run that stored no hashes of its user code cannot be checked, and counts as finished.
     """
-    read = cache(own_code.read)
     waiting = []
     num_changed = num_without_code = 0
     names: dict[str, None] = {}
     for job in jobs:
         if not is_finished(job.directory):
             waiting.append(job)
-        elif functions := tuple(own_code.functions(job.point.config)):
-            before, now = read_code(job.directory), read(functions)
-            if now and not before:
-                num_without_code += 1
-            elif now and (changed := _changed_functions(job.point.config, before, now)):
-                waiting.append(job)
-                num_changed += 1
-                names |= dict.fromkeys(changed)
+        elif (changed := _changed_functions(job)) is None:
+            num_without_code += 1
+        elif changed:
+            waiting.append(job)
+            num_changed += 1
+            names |= dict.fromkeys(changed)
     if num_changed:
         say(f"the code of {', '.join(names)} has changed: {num_changed} finished runs start again")
     if num_without_code:
         warn(
-            f"{num_without_code} finished runs have no copy of your code, so it may"
+            f"{num_without_code} finished runs have no record of your code, so it may"
             " have changed since; to run them again, delete their folders in points/"
         )
     return waiting

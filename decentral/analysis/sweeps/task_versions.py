@@ -19,6 +19,7 @@ from pydantic import BaseModel, TypeAdapter
 
 from decentral.analysis.sweeps.same_task import task_key
 from decentral.analysis.sweeps.spec import Point
+from decentral.compat import code_copies
 from decentral.config import own_code
 from decentral.config.schema import Config
 from decentral.engines.checks.lost_settings import fingerprint_of
@@ -27,7 +28,6 @@ from decentral.errors import UserError
 from decentral.records.run_directory import (
     open_file,
     read_config,
-    without_secrets,
     write_atomically,
 )
 from decentral.tasks import Stream, Task
@@ -47,17 +47,19 @@ class Version(BaseModel, ser_json_inf_nan="constants"):
     Attributes:
         seed: The seed for which the task was built.
         fingerprint: The summary of its data and of its initial model.
-        definitions: The user's classes, functions and modules (`module:*`) that the task uses,
-            and whose files a run does not copy.
-        code: The source files of the `definitions`.
+        hashes: Those of the user's classes and functions that the task uses, and that the
+            code.json of a run does not cover.
+        definitions: Up to 0.15, their names.
+        code: Up to 0.15, their source files.
         loader_size: The `batch_size` of the training DataLoader. None if it has a batch sampler.
         runs: The identities of the points that have this version.
     """
 
     seed: int
     fingerprint: dict[str, Any]
-    definitions: list[str]
-    code: dict[str, str]
+    hashes: dict[str, str] = {}
+    definitions: list[str] = []
+    code: dict[str, str] = {}
     loader_size: int | None = None
     runs: list[str] = []
 
@@ -165,9 +167,7 @@ def _review_task(
             changes[point.identity] = "its batch size"
     for version in before:
         data = differences(version.fingerprint | dict.fromkeys(random), now.fingerprint)
-        modules = [each for each in version.definitions if each.endswith(":*")]
-        texts = without_secrets(own_code.read(modules), config) | now.code
-        code = own_code.changed(version.definitions, without_secrets(version.code, config), texts)
+        code = _changed_definitions(version)
         if data or code:
             names = ", ".join(each.removesuffix(":*") for each in code)
             changes |= dict.fromkeys(version.runs, f"the code of {names}" if code else data)
@@ -178,6 +178,14 @@ def _review_task(
     now.runs = [point.identity for point in points if point.identity not in kept]
     result.loaded |= dict.fromkeys(now.runs, _label(config, now))
     result.versions.append(now)
+
+
+def _changed_definitions(version: Version) -> list[str]:
+    """Return the classes and functions of a `version` whose source files now have other code."""
+    names = [*version.hashes, *version.definitions]
+    texts = own_code.read(names)
+    copied = own_code.hashes(version.definitions, code_copies.unmasked(version.code, texts))
+    return own_code.changed(version.hashes | copied, own_code.hashes(names, texts))
 
 
 def _has_other_batch_size(run: Path, config: Config, loader_size: int | None) -> bool:
@@ -215,14 +223,12 @@ def _version_of(config: Config) -> Version:
                 fingerprint |= stream_fingerprint(task.train)
     copied = own_code.read(own_code.functions(config))
     definitions = [name for name in _own_definitions(task) if own_code.read([name]).keys() - copied]
-    definitions += _named_modules(config, definitions)
     loader = loaders_of(task).get("train")
     size = experiment.config.task.batch_size
     return Version(
         seed=config.seed,
         fingerprint=fingerprint,
-        definitions=definitions,
-        code=without_secrets(own_code.read(definitions), config),
+        hashes=own_code.hashes(definitions, own_code.read(definitions)),
         loader_size=None if loader is None or loader.batch_size is None else size,
     )
 
@@ -238,44 +244,6 @@ def _own_definitions(task: Task) -> list[str]:
         if _is_own_module(module):
             names.add(f"{module}:{definition.__qualname__.partition('.')[0]}")
     return sorted(names)
-
-
-def _named_modules(config: Config, definitions: Sequence[str]) -> list[str]:
-    """Return `module:*` for each other loaded module that the task's code or options name.
-
-    Such a module is in another folder than the task, or is imported through `importlib`. In the
-    second case its name may be computed, so all loaded modules of a named package count.
-    """
-    unseen = [*filter(_is_own_module, sorted(sys.modules))]
-    modules: list[str] = []
-    while True:
-        functions = [config.task.name, *definitions, *modules]
-        texts = own_code.read(functions)
-        statements = [statement for _, statement in own_code.used(functions, texts)]
-        code = " ".join(statements)
-        quoted = re.findall(r"'([\w.:]+)'", f"{config.task.options!r} {code}")
-        words = {*re.findall(r"\w+", " ".join([*functions, *quoted]))}
-        if words & {"import_module", "__import__"}:
-            named = [module for module in unseen if module.partition(".")[0] in words]
-        else:  # `torch.utils.data` must not count as the user's utils.py or data.py
-            packages = _packages_in([*functions, repr(config.task.options)], code)
-            named = [module for module in unseen if module.partition(".")[0] in packages]
-            named = [module for module in named if words.issuperset(module.split("."))]
-        unseen = [module for module in unseen if module not in named]
-        new = [f"{m}:*" for m in named if own_code.read([f"{m}:*"]).keys() - texts.keys()]
-        if not new:
-            return modules
-        modules += new
-
-
-def _packages_in(names: Sequence[str], code: str) -> set[str]:
-    """Return the first part of each dotted name in `names`, and in the imports of `code`.
-
-    `code` is the result of `ast.dump`. A string such as "models:Net" counts as an import.
-    """
-    imports = re.findall(r"\bImport\(names=\[.*?\]|module='[\w.]+'|value='\w+[.:][\w.:]*'", code)
-    quoted = re.findall(r"'(\w+)[\w.:]*'", " ".join([*imports, *names]))
-    return {*quoted, *(re.split(r"[.:]", name)[0] for name in names)}
 
 
 def _is_own_module(name: str) -> bool:

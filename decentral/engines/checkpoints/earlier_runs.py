@@ -14,6 +14,8 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
+from decentral.compat import code_copies
+from decentral.config import own_code
 from decentral.config.reading import load
 from decentral.engines.checkpoints import best_model, frozen_file, run_archive, task_file
 from decentral.engines.checkpoints.checkpoints import CHECKSUMS, DEFAULT_FOLDER
@@ -32,8 +34,8 @@ RUN_FILES = (
     "summary.json",
     "split.npz",
     "timeline.json",
-    run_directory.CODE,
-    f"{run_directory.CODE}_before_step_*",
+    code_copies.FOLDER,
+    f"{code_copies.FOLDER}_before_step_*",
     "config.yaml",
 )
 
@@ -112,6 +114,8 @@ def _paths_of_run(directory: Path) -> list[Path]:
         others.add("timeline.json")
     if ":" not in config.task.name:
         others.update([task_file.NAME, frozen_file.NAME])
+    if (directory / run_directory.CODE).exists() or not own_code.functions(config):
+        others.add(code_copies.FOLDER)
     if not (directory / best_model.INFO).exists():  # a run writes this before its best model
         others.update(run_archive.BEST_MODELS)
     elif not holds_attributes(directory / run_archive.BEST_ATTRIBUTES):

@@ -2,8 +2,7 @@
 
 Each checkpoint has the records in run.zip. The files of the best model and of the frozen tensors
 are named by their hash and stored beside the checkpoints, so that each is uploaded once. No config
-is restored from a bucket, because it could name any code. The copy of the user's code is only
-compared, and never imported.
+is restored from a bucket, because it could name any code.
 """
 
 import hashlib
@@ -17,6 +16,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
+from decentral.compat import code_copies
 from decentral.engines.checkpoints import best_model, frozen_file, task_file
 from decentral.errors import UserError
 from decentral.records import run_directory
@@ -30,6 +30,7 @@ ARCHIVE, METRICS = "run.zip", "metrics.jsonl"
 RECORDS = (
     *ID_FILES,
     "format.json",
+    CODE,
     task_file.NAME,
     INITIAL,
     INCIDENTS,
@@ -42,7 +43,6 @@ BEST_MODELS = "best_model.pt", "best_loss.pt", BEST_ATTRIBUTES
 MODELS = (*BEST_MODELS, frozen_file.NAME)
 STORED_MODEL = re.compile(r"(best|frozen)-[0-9a-f]{64}\.pt")
 STORED_BEST_MODEL = re.compile(r"best-[0-9a-f]{64}\.pt")
-CODE_FILE = re.compile(rf"{CODE}(/\w[\w .-]*)+")
 
 
 class RunFiles:
@@ -50,8 +50,7 @@ class RunFiles:
 
     def __init__(self, directory: Path):
         self._name = directory.resolve().name
-        code = run_directory.read_code(directory)
-        self._contents = {f"{CODE}/{name}": text.encode() for name, text in code.items()}
+        self._contents = {}
         for name in RECORDS:
             if (directory / name).is_symlink():  # it may lead to any file of this user
                 continue
@@ -102,7 +101,8 @@ def read_archive(storage: Storage, folder: str, written: Written) -> dict[str, b
     content = storage.read(f"{folder}/{ARCHIVE}", written, min(written.size, MAX_METRICS))
     with suppress(Exception), zipfile.ZipFile(io.BytesIO(content)) as archive:  # any may be raised
         sizes = {entry.filename: entry.file_size for entry in archive.infolist()}
-        names = [*filter(CODE_FILE.fullmatch, sizes), *(name for name in RECORDS if name in sizes)]
+        names = [*filter(code_copies.ARCHIVED_FILE.fullmatch, sizes)]
+        names += [name for name in RECORDS if name in sizes]
         if METRICS in names and sum(sizes.values()) <= 2 * MAX_METRICS:
             return {name: archive.open(name).read(sizes[name]) for name in names}
     raise StorageError(f"{ARCHIVE} is unreadable")
@@ -149,7 +149,6 @@ def restore(
     for name, written in models.items():
         with run_directory.atomic(directory / name) as file:
             storage.download(written.name, written, file)
-    run_directory.remove(directory / CODE)
     for name in {*RECORDS, "summary.json"} - {*ID_FILES}:  # archives up to 0.14 lack the ids
         (directory / name).unlink(missing_ok=True)
     for name, content in contents.items():

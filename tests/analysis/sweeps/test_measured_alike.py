@@ -86,17 +86,6 @@ def unstable(workers, seed):
     return decentral.Task(nn.Sequential(nn.Linear(3, 8), nn.Linear(8, 3)), likelihood, (x, x))
 
 
-JOB = """
-import importlib, torch, decentral
-import model_library
-def task(workers, seed, kind: str):
-    file = model_library if kind == "sibling" else importlib.import_module(f"model_zoo.{kind}_net")
-    x = torch.randn(61, 3)
-    return decentral.Task(file.network(), torch.nn.functional.mse_loss, (x, x), (x, x))
-"""
-NETWORK = "from torch import nn\ndef network(): return nn.Sequential(nn.Linear(3, 3), nn.{}())"
-
-
 def matching(model, batch):
     scores = model(batch[0]) @ batch[1].T
     return nn.functional.cross_entropy(scores, torch.arange(len(scores)))
@@ -203,53 +192,6 @@ def test_a_run_that_fails_before_its_first_record_ends_neither_the_sweep_nor_its
 
 
 class TestLoadedTask:
-    @pytest.mark.parametrize(
-        ("kind", "file"),
-        [("sibling", "library/model_library.py"), ("small", "model_zoo/small_net.py")],
-    )
-    def test_runs_start_again_if_a_file_that_builds_the_model_has_changed(self, runner, kind, file):
-        Path("model_job.py").write_text(JOB)
-        for path in map(Path, ["library/model_library.py", "library/model_plots.py", file]):
-            path.parent.mkdir(exist_ok=True)
-            path.write_text(NETWORK.format("Sigmoid"))
-        sys.path[:0] = str(Path.cwd()), str(Path("library").absolute())
-
-        def loss_after_editing(path):
-            Path(path).write_text(NETWORK.format("Tanh"))
-            importlib.invalidate_caches()
-            importlib.import_module("model_plots")
-            table = sweep(
-                fixed, rates(0.1), **{"task.name": "model_job:task", "task.kind": kind}
-            ).table
-            for name in [name for name in sys.modules if name.startswith("model_")]:
-                del sys.modules[name]
-            return table.eval_loss[0]
-
-        old = loss_after_editing("notes.txt")
-        assert (loss_after_editing("library/model_plots.py"), len(runner.jobs)) == (old, 1)
-        assert loss_after_editing(file) != old
-        loss_after_editing(file)
-        assert len(runner.jobs) == 2
-
-    def test_a_module_is_not_used_just_because_an_attribute_has_its_name(self, runner):
-        Path("model_job.py").write_text(JOB.replace("importlib.import_module", "str"))
-        Path("library").mkdir()
-        sys.path[:0] = str(Path.cwd()), str(Path("library").absolute())
-
-        def runs_after_editing(path, activation):
-            Path(path).write_text(NETWORK.format(activation))
-            importlib.invalidate_caches()
-            importlib.import_module("functional")  # as in torch.nn.functional
-            sweep(fixed, rates(0.1), **{"task.name": "model_job:task", "task.kind": "sibling"})
-            for name in "model_job", "model_library", "functional":
-                del sys.modules[name]
-            return len(runner.jobs)
-
-        Path("functional.py").touch()
-        assert runs_after_editing("library/model_library.py", "Tanh") == 1
-        assert runs_after_editing("functional.py", "Sigmoid") == 1
-        assert runs_after_editing("library/model_library.py", "Sigmoid") == 2
-
     @pytest.mark.parametrize("budget", [None, {"seconds": 0.05}])
     def test_the_batch_size_of_a_loader_is_not_that_of_the_default(self, runner, budget):
         for size, trained, jobs in (

@@ -50,12 +50,11 @@ def counting(workers, seed, option=None, batch_size_of_loader=None):
     return decentral.Task(model, loss, train, validation=data, metrics={"error": error})
 
 
-@pytest.mark.parametrize("name", ["model.pt", "best_model.pt", "summary.json", "code/prepare.py"])
+@pytest.mark.parametrize("name", ["model.pt", "best_model.pt", "summary.json", "code.json"])
 @pytest.mark.parametrize("auto_resume", [False, True])
 def test_a_new_run_refuses_to_replace_a_file(name, auto_resume, tmp_path):
-    (tmp_path / name).parent.mkdir(exist_ok=True)
     (tmp_path / name).write_text("mine")
-    with pytest.raises(UserError, match=f"would write its own {name.split('/')[0]} in"):
+    with pytest.raises(UserError, match=f"would write its own {name} in"):
         decentral.run(CONFIG, record=BEST, out=tmp_path, auto_resume=auto_resume)
     assert contents(tmp_path) == {tmp_path / name: b"mine"}
 
@@ -163,7 +162,10 @@ def test_only_a_scripts_code_up_to_its_run_counts(old, new, is_changed, has_main
     if has_main:
         script = f"def main():\n{textwrap.indent(script, '    ')}main()\n"
     texts = [own_code.until_run({"__main__.py": s}) for s in (script, script.replace(old, new))]
-    assert bool(own_code.changed(["__main__:Task"], *texts)) == is_changed
+    assert (
+        bool(own_code.changed(*(own_code.hashes(["__main__:Task"], each) for each in texts)))
+        == is_changed
+    )
 
 
 def test_large_data_are_compared_by_samples(tmp_path, monkeypatch):

@@ -721,7 +721,7 @@ def test_a_launched_run_is_a_run(launch, tmp_path, capsys, monkeypatch):
     assert run.columns["loss"].tolist() == [3.5, 7.5]
     np.testing.assert_array_equal(run.columns["eval_accuracy"], [np.nan, 0.5])
     assert run.columns["bytes_sent"].tolist() == [8 * 4 * 2, 8 * 8 * 2]
-    assert Path("run/code/own.py").read_text() == LOOP
+    assert "own:" in Path("run/code.json").read_text()
     assert [*Path("run/tensorboard").iterdir()]
 
     code, said = call("run", "--resume=run")
