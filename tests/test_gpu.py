@@ -240,10 +240,10 @@ def test_a_cuda_graph_gives_the_same_run_to_the_bit(kind, caplog):
         with_or_without = config | {"sim": {"device": "cuda", "cuda_graph": by_graph}}
         seen.append(simulated(with_or_without, "cuda"))
     (records, replica), (expected, launched) = seen
-    graphs = gradient_of(replica)._graphs
+    graphs = gradient_of(replica).passes._graphs
     assert graphs is not None
     assert len(graphs._graphs) == (2 if kind == "micro-batches" else 1)
-    assert gradient_of(launched)._graphs is None
+    assert gradient_of(launched).passes._graphs is None
     assert "CUDA graph" not in caplog.text
     assert torch.equal(replica.x, launched.x)
     assert torch.equal(replica.buffers, launched.buffers)
@@ -255,8 +255,8 @@ def test_a_cuda_graph_gives_the_same_run_to_the_bit(kind, caplog):
 def test_a_cuda_graph_draws_anew_at_each_step(monkeypatch):
     _, replica = simulated(config_of("gossip_pga") | BY_GRAPH["dropout"], "cuda")
     gradient = gradient_of(replica)
-    batch = gradient._loader.load(gradient._everyone(3))
-    monkeypatch.setattr(gradient._loader, "load", lambda *_: batch)
+    batch = gradient.loader.load(gradient._everyone(3))
+    monkeypatch.setattr(gradient.loader, "load", lambda *_: batch)
     one, again, other = (gradient(step) for step in (3, 3, 5))
     assert torch.equal(one, again)
     assert not torch.equal(one, other)
@@ -282,7 +282,7 @@ def test_a_model_that_a_cuda_graph_cannot_repeat_goes_without(how, reason, caplo
         with_or_without = config | {"sim": {"device": "cuda", "cuda_graph": by_graph}}
         seen.append(simulated(with_or_without, "cuda"))
     (_, replica), (_, launched) = seen
-    graphs = gradient_of(replica)._graphs
+    graphs = gradient_of(replica).passes._graphs
     assert graphs is not None
     assert not graphs._graphs
     (said,) = [r.getMessage() for r in caplog.records if "CUDA graph" in r.getMessage()]

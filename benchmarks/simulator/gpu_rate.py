@@ -299,23 +299,23 @@ def ways(experiment: Experiment, seconds: float) -> list[dict[str, Any]]:
     gradient = replica.passes.gradient
     assert isinstance(gradient, StackedGradient)
     n = experiment.config.workers
-    batch = gradient._loader.load(gradient._everyone(0))
+    batch = gradient.loader.load(gradient._everyone(0))
     convolves = any(isinstance(m, nn.Conv2d) for m in experiment.task.model.modules())
     found: dict[str, Any] = {}
     for chunk in [c for c in (4, 16, 64, 256) if c < n] + [n] if convolves else [n]:
-        gradient.chunk = chunk
-        found[f"by {chunk}"] = best_pass(lambda: gradient._passes(batch, "set"))
+        gradient.passes.size = chunk
+        found[f"by {chunk}"] = best_pass(lambda: gradient.passes._passes(batch, "set"))
         if DEVICE == "cuda":
             graphs = CudaGraphs(experiment.task.model)
             found[f"by {chunk}, graph"] = best_pass(
-                lambda: graphs(lambda b: gradient._passes(b, "set"), batch, "set")  # noqa: B023
+                lambda: graphs(lambda b: gradient.passes._passes(b, "set"), batch, "set")  # noqa: B023
             )
             del graphs
     if DEVICE == "cuda" and seconds > 60 and experiment.config.task.options["model"] == "mlp":
-        stacked = gradient._stacked
+        stacked = gradient.passes._stacked
         stacked.vmapped = torch.compile(stacked.vmapped)
         try:
-            found["compiled"] = best_pass(lambda: gradient._passes(batch, "set"))
+            found["compiled"] = best_pass(lambda: gradient.passes._passes(batch, "set"))
         except Exception as error:  # torch raises what it likes
             found["compiled"] = f"{type(error).__name__}: {error}"[:200]
     return [{"way": way, "ms": ms} for way, ms in found.items()]

@@ -33,7 +33,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed import distributed_c10d
 
-from decentral.engines.simulator import stacked_gradient
+from decentral.engines.simulator import chunked_passes
 from decentral.network import copy_queue, stacked
 from decentral.network.tcp import waiter
 from tests.helpers import processes
@@ -233,7 +233,7 @@ def pretend() -> None:
     """Prepare a process that has preloaded the emulator. This does not start CUDA."""
     os.environ["LOCAL_RANK"] = "0"  # its GPU
     _library().disable_fused_attention()
-    stacked_gradient.CudaGraphs = lambda module, loss: None
+    chunked_passes.CudaGraphs = lambda module, loss: None
     stacked._sparse = lambda ends, columns, weights: None
     torch.cuda.reset_peak_memory_stats = _reset_and_remember_peak
     for name in copy_queue.THREAD_NAME, waiter.THREAD_NAME:  # these threads launch no kernels

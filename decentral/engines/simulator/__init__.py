@@ -1,5 +1,6 @@
 """The simulator, which runs all workers in one process. The entry point is engine.py.
 
 The workers' models are the rows of one tensor, and stacked_gradient.py computes all their
-gradients. fast/ has optimizations, and sites/ has workers that exchange through a bucket.
+gradients: in chunked_passes.py or worker_modules.py, as choice_of_path.py decides.
+fast/ has optimizations, and sites/ has workers that exchange through a bucket.
 """

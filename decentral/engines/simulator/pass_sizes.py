@@ -1,4 +1,4 @@
-"""Chooses the number of workers in one forward and backward pass, for stacked_gradient.py."""
+"""Chooses the number of workers in one forward and backward pass, for choice_of_path.py."""
 
 import math
 import sys

@@ -249,8 +249,8 @@ def test_gradients_do_not_depend_on_how_workers_are_grouped(name, chunk):
     """They differ by rounding. So the grouping must not depend on the machine: see PASS_BYTES."""
     together, _ = gradient_of(name, list(range(5)), accumulate=2)
     apart, _ = gradient_of(name, list(range(5)), accumulate=2)
-    assert together.chunk == 5
-    apart.chunk = chunk
+    assert together.passes.size == 5
+    apart.passes.size = chunk
     for step in (0, 3):
         assert_close(apart(step), together(step))
         assert_close(apart.value, together.value)
@@ -286,7 +286,7 @@ def test_dropout_depends_on_how_workers_are_grouped(monkeypatch):
     """So the grouping must not depend on timings, or the same seed would give different runs."""
     monkeypatch.setitem(MODELS, "dropping", (dropping, (6,), True))
     first, again, apart = (gradient_of("dropping", list(range(5)))[0] for _ in range(3))
-    apart.chunk = 2
+    apart.passes.size = 2
     losses = first(0)
     assert torch.equal(again(0), losses)
     assert not torch.allclose(apart(0), losses)

@@ -172,7 +172,7 @@ def test_random_models_losses_and_optimizers_train_as_in_a_plain_loop(seed):
 @pytest.mark.parametrize("name", ["activation checkpointing", "assigned buffers", "padding row"])
 def test_a_model_that_is_too_large_to_stack_is_checked_too(name, monkeypatch):
     monkeypatch.setattr(
-        "decentral.engines.simulator.stacked_gradient.workers_at_once", lambda *given: 1
+        "decentral.engines.simulator.choice_of_path.workers_at_once", lambda *given: 1
     )
     assert_as_a_plain_loop([name])
 

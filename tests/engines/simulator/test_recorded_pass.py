@@ -50,13 +50,13 @@ def gradients(task, monkeypatch, records=True, chunk=WORKERS, rows=None, **optio
     gradient = StackedGradient(
         FlatModel(task.model, torch.float32), task, sampler, WORKERS, **options
     )
-    seen, gradient.chunk = [], chunk
+    seen, gradient.passes.size = [], chunk
     for step in range(STEPS):
         losses = gradient(step) if rows is None else gradient.for_workers(rows, [step] * len(rows))
         seen += [losses, gradient.value.clone(), gradient.buffers.clone()]
         gradient.parameters -= 0.1 * gradient.value
     seen += gradient.counters.values()
-    recorded = gradient._recorded
+    recorded = getattr(gradient.passes, "_recorded", None)
     return seen, None if recorded is None else list(recorded._recorded.values())
 
 
