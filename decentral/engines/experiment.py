@@ -59,6 +59,7 @@ from decentral.tasks import (
 from decentral.tasks.build import build_task, split_data
 from decentral.tasks.checks.data_edits import DataEdits
 from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
+from decentral.tasks.checks.settings import attributes_fingerprint, variables_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_
 from decentral.tasks.data import in_memory
 from decentral.tasks.snapshot import DataSnapshot
@@ -119,6 +120,8 @@ class Experiment:
         unread_data: The state of the data sets before any trial read. Training starts from it.
         was_compiled: Whether the user has compiled the model. `task` has the plain model.
         has_common_data: Whether an index names the same sample here and in the driver.
+        variables: The numbers in the global variables of the task's code, before any training.
+        settings: The `variables`, and the floats that the layers and the loss hold.
         fingerprints: Returns summaries of the task's `model` and `data`. The first call computes
             them, and must precede training.
         initial_workers: The number of workers with which the run begins, or has begun if it is
@@ -145,6 +148,8 @@ class Experiment:
     was_compiled: bool
     has_common_data: bool
     fingerprints: Callable[[], dict[str, Fingerprint]]
+    variables: Fingerprint
+    settings: Fingerprint
     initial_workers: int
     trial: Trial | None = None
     is_resumed: bool = False
@@ -583,6 +588,10 @@ def build(
         data = data_fingerprint(task, config.task.batch_size)
         return {"model": model_fingerprint(task), "data": data}
 
+    variables, settings = {}, {}
+    if ":" in config.task.name and task.check_data is not False:
+        variables = variables_fingerprint(task)
+        settings = variables | attributes_fingerprint(task)
     return Experiment(
         config,
         algorithm,
@@ -600,5 +609,7 @@ def build(
         was_compiled,
         has_common_data=task.check_data is not False,
         fingerprints=fingerprints,
+        variables=variables,
+        settings=settings,
         initial_workers=initial_workers,
     )

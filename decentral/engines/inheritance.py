@@ -1,7 +1,7 @@
 """What a new process inherits from the user's program, in `run`, `launch` and sweeps.
 
 That is what `multiprocessing` passes to a spawned process, and torch's settings. Any other global
-state is lost, because the process imports the user's modules afresh. lost_settings.py detects that.
+state is lost, because the process imports the user's modules afresh. See tasks/checks/settings.py.
 """
 
 import multiprocessing

@@ -252,9 +252,14 @@ def is_library_class(kind: type) -> bool:
 
     Snapshots skip such objects, such as loggers and files. A namespace does not count.
     """
-    if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
-        return kind not in (SimpleNamespace, Namespace)
-    return "-packages" in (getattr(sys.modules.get(kind.__module__), "__file__", None) or "")
+    return kind not in (SimpleNamespace, Namespace) and is_library_module(kind.__module__)
+
+
+def is_library_module(name: str) -> bool:
+    """Return whether the module `name` belongs to the standard library or an installed package."""
+    if name.partition(".")[0] in sys.stdlib_module_names:
+        return True
+    return "-packages" in (getattr(sys.modules.get(name), "__file__", None) or "")
 
 
 def mark_of(tensor: Tensor) -> object:

@@ -170,8 +170,8 @@ class Task:
         warnings: warnings about the data, which a run prints and records, and reports show.
         collate: a function that combines a list of samples into any nest of tensors, as for a
             DataLoader. By default, samples are stacked.
-        check_data: False allows the data to differ between workers and after a resume, and allows
-            all workers to read the same batches.
+        check_data: False allows the data and the global variables to differ between workers and
+            after a resume, and allows all workers to read the same batches.
         test_collate: the function that evaluations use in place of `collate`, for example without
             Mixup. It gets samples of both `test` and `train`. It is required if `collate` augments
             and a held-out set has no `collate_fn`.

@@ -102,15 +102,19 @@ def is_users_code(code: CodeType, module: str) -> bool:
 @lru_cache(maxsize=1024)
 def global_names(code: CodeType) -> tuple[set[str], set[str]]:
     """Return the global variables that `code` and its inner functions read, and assign."""
-    instructions = list(dis.get_instructions(code))
+    instructions = instructions_of(code)
     read = {each.argval for each in instructions if each.opname == "LOAD_GLOBAL"}
     assigned = {each.argval for each in instructions if each.opname == "STORE_GLOBAL"}
+    return read, assigned
+
+
+def instructions_of(code: CodeType) -> list[dis.Instruction]:
+    """Return the instructions of `code` and of its inner functions."""
+    instructions = list(dis.get_instructions(code))
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            inner_read, inner_assigned = global_names(constant)
-            read |= inner_read
-            assigned |= inner_assigned
-    return read, assigned
+            instructions += instructions_of(constant)
+    return instructions
 
 
 def names_in(code: CodeType) -> set[str]:

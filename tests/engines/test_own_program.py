@@ -9,7 +9,6 @@ import sys
 from collections.abc import MutableMapping, MutableSequence
 from contextlib import nullcontext
 from pathlib import Path
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -20,16 +19,10 @@ from torch.utils.data import Dataset, default_collate
 import decentral
 from decentral import UserError, WorkerError
 from decentral.config.reading import load
-from decentral.engines.checks import lost_settings, trial_loss
 from decentral.engines.choice_of_engine import describe_place, load_run
 from decentral.engines.cluster.processes import capacity
-from decentral.engines.cluster.worker_start import verify_settings
-from decentral.engines.experiment import build
 from decentral.engines.inheritance import Inheritance
 from decentral.engines.runner import result_rows
-from decentral.errors import NodeError
-from decentral.training.model import trials
-from decentral.utils.messages import muted
 from tests.helpers.runs import Diary, command, same_model
 
 pytestmark = pytest.mark.slow
@@ -129,7 +122,6 @@ def project(write_module, monkeypatch, request):
     name = f"project_{re.sub(r'[^a-z]', '_', request.node.name)}"
     write_module(name, PROJECT)
     monkeypatch.setattr(sys, "argv", ["train.py", "--scale", "3"])
-    monkeypatch.setattr(lost_settings, "WITNESSES", 1)  # each takes seconds
     torch.set_default_dtype(torch.float64)
     yield __import__(name)
     torch.set_default_dtype(torch.float32)
@@ -141,7 +133,7 @@ def test_workers_inherit_the_arguments_and_report_a_lost_setting(cluster, projec
     on_ray = decentral.run(config, engine="ray").summary["final"]["loss"]
     assert on_ray == pytest.approx(simulated, abs=1e-9)
     project.smoothing = 0.1
-    with pytest.raises(WorkerError, match=r"on a trial batch.*Pass them as options of the task"):
+    with pytest.raises(WorkerError, match=r"loss.label_smoothing .*Pass them as options"):
         decentral.run(config, engine="ray")
 
 
@@ -178,86 +170,6 @@ def test_the_programs_own_folders_come_before_the_libraries(tmp_path):
     )
     with multiprocessing.get_context("fork").Pool(1) as pool:
         assert pool.apply(inherit, [inheritance]) == (str(tmp_path), "forkserver", True)
-
-
-class Noisy(nn.Linear):
-    """A model whose results differ in each process, although nothing is wrong."""
-
-    def __init__(self):
-        super().__init__(4, 4)
-        self.generator = np.random.default_rng()
-
-    def forward(self, x):
-        return super().forward(x) + torch.tensor(self.generator.normal(size=4), dtype=x.dtype)
-
-
-class NeedsGpu(nn.Linear):
-    def forward(self, x):
-        return super().forward(x.cuda())
-
-
-SETTINGS = {"dropout": 0.1, "gradient": 1.0}
-
-
-class Configured(nn.Linear):
-    def forward(self, x):
-        y = super().forward(nn.functional.dropout(x, SETTINGS["dropout"]))
-        return y.detach() + SETTINGS["gradient"] * (y - y.detach())
-
-
-MODELS = {"noisy": Noisy, "gpu": lambda: NeedsGpu(4, 4), "configured": lambda: Configured(4, 4)}
-
-
-def of_model(workers, seed, model: str):
-    return decentral.Task(MODELS[model](), nn.functional.cross_entropy, (X, X.argmax(1)))
-
-
-def difference(model, change=lambda: None, witness=lambda observe, *_: observe()):
-    config = load(with_task(of_model, model=model))
-    expected = lost_settings.expected_of(build(config), {})
-    change()
-    with muted() as received, patch.object(lost_settings, "in_fresh_process", witness):
-        verify_settings(expected, build(config), is_first=True)
-    return received.warnings
-
-
-@pytest.mark.parametrize("model", MODELS)
-def test_the_trial_is_silent_about_a_right_program(model):
-    assert [difference(model) for _ in range(5)] == [[]] * 5
-
-
-@pytest.mark.parametrize(("setting", "name"), [("dropout", "loss"), ("gradient", "gradient norm")])
-def test_the_trial_finds_another_setting(monkeypatch, setting, name):
-    with pytest.raises(NodeError, match=f"in the {name} on a trial batch"):
-        difference("configured", lambda: monkeypatch.setitem(SETTINGS, setting, 0.5))
-
-
-@pytest.mark.parametrize(("gradient", "warnings"), [(1.01, 0), (0.5, 1)])
-def test_a_worker_with_another_device_at_most_warns(monkeypatch, gradient, warnings):
-    other = not trial_loss.has_gpu()
-
-    def change():
-        monkeypatch.setitem(SETTINGS, "gradient", gradient)
-        monkeypatch.setattr(trial_loss, "has_gpu", lambda: other)
-
-    assert len(difference("configured", change)) == warnings
-
-
-def test_a_worker_only_warns_if_any_fresh_process_disagrees(monkeypatch):
-    def witness(observe, hash_seed, timeout_s):
-        if hash_seed == lost_settings.WITNESSES - 1:
-            SETTINGS["dropout"] = 0.1
-        return observe()
-
-    [warning] = difference(
-        "configured", lambda: monkeypatch.setitem(SETTINGS, "dropout", 0.5), witness
-    )
-    assert "sort sets" in warning
-
-
-def test_the_trial_gives_up_on_a_slow_model(monkeypatch):
-    monkeypatch.setattr(trials, "MAX_FORWARD_S", -1)
-    assert trial_loss.trial_loss(build(load(with_task(of_model, model="configured")))) is None
 
 
 class Windows(Dataset):
@@ -400,7 +312,7 @@ class Sizes:
 
 def of_sizes(workers, seed, sizes: Sizes):
     assert sizes == Sizes((5, 6))
-    return of_model(workers, seed, "configured")
+    return decentral.Task(nn.Linear(4, 4), nn.functional.cross_entropy, (X, X.argmax(1)))
 
 
 def test_a_dataclass_option_is_read_back(tmp_path):

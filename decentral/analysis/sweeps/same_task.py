@@ -5,29 +5,30 @@ from typing import NamedTuple
 
 from decentral.config.schema import Config
 from decentral.engines.build_lock import build_in_turn, lock_name
-from decentral.engines.checks.lost_settings import (
-    Expected,
-    Finding,
-    expected_of,
-    find_lost_setting,
-    fingerprint_of,
-)
 from decentral.engines.experiment import Experiment, build
 from decentral.errors import RunError
-from decentral.tasks.checks.fingerprint import differing
+from decentral.tasks.checks.fingerprint import (
+    CAUSES,
+    FROZEN,
+    INITIAL,
+    Fingerprint,
+    differences,
+    differing,
+)
+from decentral.tasks.checks.settings import REMEDY
 from decentral.utils.messages import muted
 
 SUBJECT = "the sweep's process"  # begins each message
 
-# The finding for each task that this process has verified. Ray may reuse it for a later sweep.
-_findings: dict[str, Finding | None] = {}
+# The fingerprint of each task that this process has built. Ray may reuse it for a later sweep.
+_found: dict[str, Fingerprint] = {}
 
 
 class DriverTask(NamedTuple):
-    """The `config` of a run, what the driver has built from it, and the driver's `lock_name`."""
+    """The `config` of a run, the fingerprint of the driver's task, and the driver's `lock_name`."""
 
     config: Config
-    expected: Expected
+    expected: Fingerprint
     lock: str
 
 
@@ -36,40 +37,48 @@ def task_key(config: Config) -> str:
     return repr((config.task, config.workers))
 
 
+def fingerprint_of(experiment: Experiment) -> Fingerprint:
+    """Return the fingerprint of the model and of the data."""
+    fingerprints = experiment.fingerprints()
+    return fingerprints["model"] | fingerprints["data"]
+
+
+def _with_settings(experiment: Experiment) -> Fingerprint:
+    return fingerprint_of(experiment) | experiment.settings
+
+
 def driver_task(experiment: Experiment) -> DriverTask | None:
-    """Describe a user's task for `verify`. Return None for a built-in task."""
+    """Describe a user's task for `verify`. Return None if there is nothing to compare."""
     config = experiment.config
-    if ":" not in config.task.name:
+    if ":" not in config.task.name or experiment.task.check_data is False:
         return None
-    fingerprint = {}
-    if experiment.task.check_data is not False:
-        fingerprint = fingerprint_of(experiment)
-        # A second build shows which parts are random, and so cannot be compared.
-        with muted():
-            again = fingerprint_of(build(config, experiment.topology, check=False))
-        fingerprint |= dict.fromkeys(differing(fingerprint, again))
-    return DriverTask(config, expected_of(experiment, fingerprint), lock_name())
+    fingerprint = _with_settings(experiment)
+    # A second build shows which parts are random, and so cannot be compared.
+    with muted():
+        again = _with_settings(build(config, experiment.topology, check=False))
+    fingerprint |= dict.fromkeys(differing(fingerprint, again))
+    return DriverTask(config, fingerprint, lock_name())
 
 
 def verify(task: DriverTask) -> list[str]:
-    """Raise RunError if this process has lost a setting, or else return warnings for the run."""
+    """Raise RunError if this process builds another task. Return warnings about its weights."""
     config, expected, lock = task
-    key = repr((task_key(config), expected.fingerprint, expected.trial and expected.trial.values))
-    if key not in _findings:
-        build_again = partial(build, config, check=False)
-        find = partial(find_lost_setting, build=build_again, is_worker=False)
-        quick = expected._replace(witnesses=0)
+    key = repr((task_key(config), expected))
+    if key not in _found:
+        build_again = partial(build_in_turn, lock, partial(build, config, check=False))
         with muted():
-            experiment = build_in_turn(lock, build_again)
+            _found[key] = _with_settings(build_again())
             # A task that caches its data may draw other weights in its first call, and the driver
             # has described a later one.
-            is_same = not find(quick, experiment) or not find(
-                quick, build_in_turn(lock, build_again)
-            )
-        _findings[key] = None if is_same else find(expected, experiment)
-    if (finding := _findings[key]) is None:
-        return []
-    message = f"{SUBJECT} {finding.message}"
-    if finding.is_shown:
-        raise RunError(message)
-    return [message]
+            if differences(expected, _found[key]):
+                _found[key] = _with_settings(build_again())
+    # A model that is built at import has other random weights in each process.
+    weights = [name for name in expected if name.startswith((INITIAL, FROZEN))]
+    if names := differences(expected | dict.fromkeys(weights), _found[key]):
+        raise RunError(f"{SUBJECT} differs from the driver in {names}. {REMEDY}. {CAUSES}")
+    if names := differences(expected, _found[key]):
+        return [
+            f"{SUBJECT} differs from the driver in {names}. Build the model and load its weights"
+            " inside the task's function"
+        ]
+    return []

@@ -17,12 +17,11 @@ from typing import Any
 
 from pydantic import BaseModel, TypeAdapter
 
-from decentral.analysis.sweeps.same_task import task_key
+from decentral.analysis.sweeps.same_task import fingerprint_of, task_key
 from decentral.analysis.sweeps.spec import Point
 from decentral.compat import code_copies
 from decentral.config import own_code
 from decentral.config.schema import Config
-from decentral.engines.checks.lost_settings import fingerprint_of
 from decentral.engines.experiment import build
 from decentral.errors import UserError
 from decentral.records.run_directory import (

@@ -11,6 +11,8 @@ from pathlib import Path
 from torch.utils.data import Subset
 
 from decentral.compat import task_files
+from decentral.config import own_code
+from decentral.config.schema import Config
 from decentral.engines.checkpoints import frozen_file
 from decentral.engines.data.batch_size import default_batch_size
 from decentral.engines.experiment import Experiment
@@ -45,10 +47,21 @@ def content(experiment: Experiment) -> bytes | None:
     # A checkpoint replaces the trained parameters.
     model = {name: value for name, value in model.items() if not name.startswith(INITIAL)}
     known = {"workers": config.workers, "model": model, "data": data, **task_files.MARKS}
+    known["variables"] = {_version_of(config): experiment.variables}
     known["batch_size"] = config.task.batch_size
     if (size := default_batch_size(config, experiment.task)) is not None:
         known[LOADER_BATCH_SIZE] = size
     return json.dumps(known).encode()
+
+
+def _version_of(config: Config) -> str:
+    """Return a text that is equal for runs whose global variables must be equal.
+
+    Edited code may have other constants, and a task may set variables from the number of workers.
+    """
+    names = own_code.functions(config)
+    hashes = own_code.hashes(names, own_code.read(names, as_imported=True))
+    return repr((config.workers, *hashes.values()))
 
 
 def loader_batch_size(directory: Path) -> int | None:
@@ -118,6 +131,8 @@ def _check_unchanged(
         model = model | dict.fromkeys(ignored)
         frozen = {name: value for name, value in model.items() if name.startswith(FROZEN)}
         other_weights = differences(frozen, found["model"])
+        variables = stored.get("variables", {}).get(_version_of(config), {})
+        other_numbers = differences(variables, experiment.variables)
         names = differences(model | data, found["model"] | found["data"])
     except FileNotFoundError:
         if ":" in experiment.config.task.name:
@@ -130,6 +145,12 @@ def _check_unchanged(
             f"the task differs from that of the checkpoint in {other_weights:.300}, which the run"
             " has not stored. The trained parameters work only with the original values. Load the"
             " same pretrained weights, or build the model with the same seed",
+            "--resume",
+        )
+    if other_numbers is not None:
+        raise UserError(
+            f"the task differs from that of the checkpoint in {other_numbers:.300}. Set the same"
+            f" values before you resume. To continue with the new ones, delete {directory / NAME}",
             "--resume",
         )
     if names is not None:

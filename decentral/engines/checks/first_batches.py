@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
-from decentral.engines.checks.same_samples import Sample, count_same_readers, samples_of
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
 from decentral.network.checksums import digest
@@ -23,14 +22,10 @@ MIN_DISTINCT = 0.75  # if a smaller share of these samples is distinct, the data
 
 
 class FirstBatches(NamedTuple):
-    """Hashes of the `indices` and of the `contents` of a worker's first batches.
-
-    `samples` summarizes the batches in a way that random augmentation changes little.
-    """
+    """Hashes of the `indices` and of the `contents` of a worker's first batches."""
 
     indices: str
     contents: str
-    samples: tuple[Sample, ...]
 
 
 def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstBatches]:
@@ -50,14 +45,13 @@ def first_batches(experiment: Experiment, workers: Sequence[int]) -> list[FirstB
             with suppress(Exception):  # training reports the error, with its step
                 sampler = experiment.data.sampler([worker])
                 read = Reader(data, sampler)
-                rows, samples = [], []
+                rows = []
                 for step in range(max(BATCHES, math.ceil(MIN_SAMPLES / size))):
                     batch = experiment.task.unpacked([part[0] for part in read(step)])
                     rows += _row_digests(batch, size)
-                    samples += samples_of(batch)
                 indices = sampler.indices(0).sort().values.tolist()
                 if len({*rows}) > MIN_DISTINCT * len(rows):
-                    found.append(FirstBatches(_hash(indices), _hash(rows), tuple(samples)))
+                    found.append(FirstBatches(_hash(indices), _hash(rows)))
     if isinstance(data, Stream):
         data.begin(config.seed)
     return found
@@ -80,8 +74,7 @@ def check_distinct_batches(experiment: Experiment, batches: Sequence[FirstBatche
     """Raise UserError if most workers of a new run have the same samples at different indices."""
     counts = Counter(each.contents for each in set(batches))
     equal = sum(count for count in counts.values() if count > 1)
-    alike = count_same_readers([*{each.indices: each.samples for each in batches}.values()])
-    if 2 * max(equal, alike) <= len(batches):
+    if 2 * equal <= len(batches):
         return
     if isinstance(experiment.task.train, Stream):
         remedy = (
@@ -93,8 +86,8 @@ def check_distinct_batches(experiment: Experiment, batches: Sequence[FirstBatche
             "The Dataset seems to ignore its index. Let the index or a random generator choose"
             " the sample, and not an iterator or a counter"
         )
-    if experiment.is_resumed or 2 * equal <= len(batches):  # similar samples may be distinct
-        warn(f"workers seem to read the same batches, apart from random augmentation. {remedy}")
+    if experiment.is_resumed:
+        warn(f"workers read the same batches. {remedy}")
         return
     raise UserError(
         "workers must read different samples, but they read the same batches, and would learn no"

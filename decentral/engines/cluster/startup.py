@@ -13,7 +13,6 @@ import ray
 
 from decentral.algorithms.early_sending import LEAVE_LATE, SendingPlan, recipe_sends_early
 from decentral.engines.checks.first_batches import check_distinct_batches
-from decentral.engines.checks.lost_settings import expected_of
 from decentral.engines.cluster import placement
 from decentral.engines.cluster.processes.worker_group import WorkerGroup
 from decentral.engines.cluster.processes.worker_handle import WorkerHandle
@@ -72,7 +71,6 @@ class Startup:
         for worker in workers:
             group.start(worker)
         self._try_on_driver()
-        expected = ray.put(expected_of(self._experiment, {}))  # `Parts` has the fingerprints
         group.wait_for(workers)
 
         weights = self._weights_to_send(group)
@@ -82,7 +80,7 @@ class Startup:
         trial = self._experiment.trial or _try_on_first_worker(group)
         self._experiment = replace(self._experiment, trial=trial)
 
-        self._start = Start(trial, weights, len({*nodes}), expected)
+        self._start = Start(trial, weights, len({*nodes}))
         for handle in group.workers.values():
             self.send_first_call(handle, is_late=False)
         group.wait_for(workers)

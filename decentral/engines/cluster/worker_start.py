@@ -6,11 +6,9 @@ startup.py is the driver's side.
 import gc
 from collections.abc import Callable, Mapping
 from dataclasses import replace
-from functools import partial
 from socket import gethostname
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-import ray
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -21,7 +19,6 @@ from decentral.config.user_code import user_traceback
 from decentral.engines.build_lock import build_in_turn, lock_name
 from decentral.engines.checkpoints.frozen_file import load_restored
 from decentral.engines.checks.first_batches import FirstBatches, first_batches
-from decentral.engines.checks.lost_settings import Expected, find_lost_setting
 from decentral.engines.cluster.processes.actor import ProcessActor
 from decentral.engines.cluster.processes.call_errors import missing_module
 from decentral.engines.cluster.shipping import Shipped, StoredTensors
@@ -39,6 +36,7 @@ from decentral.tasks.checks.fingerprint import (
     differences,
     gaps,
 )
+from decentral.tasks.checks.settings import REMEDY
 from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
 from decentral.training.model.module_copies import copy_module
@@ -56,6 +54,7 @@ class Parts(NamedTuple):
     config: Config
     topology: Topology | None
     fingerprints: dict[str, Fingerprint]
+    settings: Fingerprint
     code: dict[str, str]
     initial_workers: int
     restored_tensors: Mapping[str, Tensor]
@@ -74,6 +73,7 @@ def parts_of(experiment: Experiment) -> Parts:
         config,
         experiment.topology,
         experiment.fingerprints(),
+        experiment.settings,
         code,
         experiment.initial_workers,
         experiment.restored_tensors,
@@ -98,13 +98,11 @@ class Start(NamedTuple):
         trial: The result of trying the task.
         weights: The driver's `weights_of`, if any worker had other weights.
         nodes: The number of machines of the first workers.
-        expected: Ray's reference to the driver's `Expected`.
     """
 
     trial: Trial
     weights: StoredTensors | None
     nodes: int
-    expected: Any
 
 
 def weights_of(experiment: Experiment) -> list[Tensor]:
@@ -197,11 +195,8 @@ def join(
             raise NodeError(OTHER_TASK.format(needed[0]))
         start.weights.copy_to(weights_of(experiment))
     batches = []
-    if not is_late:
-        is_first = number == 0 and process.place.process == 0
-        verify_settings(ray.get(start.expected), experiment, is_first)
-        if process.place.process == 0 and config.workers > 1:
-            batches = first_batches(experiment, [number])
+    if not is_late and process.place.process == 0 and config.workers > 1:
+        batches = first_batches(experiment, [number])
     local_rank = process.place.process, process.place.processes
     worker = process.state = ClusterWorker(
         experiment, number, rendezvous, process.device, local_rank
@@ -217,20 +212,6 @@ def join(
                 f" (record.batch_size): {user_traceback(error)}"
             ) from None
     return batches
-
-
-def verify_settings(expected: Expected, experiment: Experiment, is_first: bool) -> None:
-    """Raise NodeError if a setting of the main program is lost, and warn of other differences."""
-    if not is_first:  # all processes lose the same settings, and each witness loads the data
-        expected = expected._replace(witnesses=0)
-    workers = experiment.initial_workers
-    again = partial(
-        build, experiment.config, experiment.topology, check=False, count_workers=lambda _: workers
-    )
-    if finding := find_lost_setting(expected, experiment, again, is_worker=True):
-        if finding.is_shown:
-            raise NodeError(finding.message)
-        warn(f"a worker {finding.message}")
 
 
 def join_rendezvous(process: ProcessActor) -> None:
@@ -264,6 +245,11 @@ def build_again(parts: Parts) -> Loaded:
         raise NodeError(
             f"would run other code than the driver, because {files[0]} has changed or differs on"
             " this node. Restore the file, or restart the program to use the new code"
+        )
+    if names := differences(parts.settings, experiment.settings):
+        raise NodeError(
+            f"differs from the driver in {names}. {REMEDY}. If they differ on purpose, pass"
+            " check_data=False to the Task"
         )
     experiment = replace(
         experiment, restored_tensors=parts.restored_tensors, is_resumed=parts.is_resumed

@@ -6,19 +6,13 @@ no batch is read twice, and no worker waits for another.
 
 import hashlib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from itertools import islice
 from typing import Any
 
 from torch import Tensor
 
-from decentral.engines.checks.same_samples import (
-    MAX_SAMPLES,
-    Sample,
-    count_same_readers,
-    samples_of,
-)
 from decentral.network.checksums import digest
 from decentral.tasks.batches.nests import is_container, nodes, tensors_in
 from decentral.utils.messages import warn_once
@@ -27,17 +21,14 @@ BATCHES = 8  # fewer tiny batches of a small data set could be equal by chance
 
 
 def describing(batches: Iterator[Any], send: Callable[..., None]) -> Iterator[Any]:
-    """Yield `batches`, and `send` the `contents` and `samples` of the first ones."""
+    """Yield `batches`, and `send` the `contents` of the first ones."""
     hashes: list[str | None] = []
-    samples: list[Sample] = []
     for batch in islice(batches, BATCHES):
         hashes.append(_hash(batch))
-        if len(samples) < MAX_SAMPLES:
-            samples += samples_of(batch)
         if len(hashes) == BATCHES:
             # A loop may repeat one batch on purpose, and draw its random numbers itself.
             varies = None not in hashes and 2 * len({*hashes}) > BATCHES
-            send(contents=repr(hashes) if varies else None, samples=samples[:MAX_SAMPLES])
+            send(contents=repr(hashes) if varies else None)
         yield batch
     yield from batches
 
@@ -64,20 +55,19 @@ class EqualBatches:
 
     def __init__(self, workers: int):
         self._workers = workers
-        self._reports: dict[int, dict[int, tuple[str | None, list[Sample]]]] = defaultdict(dict)
+        self._reports: dict[int, dict[int, str | None]] = defaultdict(dict)
 
-    def add(self, worker: int, drawn: int, contents: str | None, samples: Sequence[Any]) -> None:
+    def add(self, worker: int, drawn: int, contents: str | None) -> None:
         """Store the report of a loop that began after `drawn` batches. Warn if most are equal."""
         reports = self._reports[drawn]
-        reports[worker] = contents, [Sample(*sample) for sample in samples]
-        counts = Counter(each for each, _ in reports.values() if each is not None)
+        reports[worker] = contents
+        counts = Counter(each for each in reports.values() if each is not None)
         equal = sum(count for count in counts.values() if count > 1)
-        alike = count_same_readers([each for _, each in reports.values()])
-        if 2 * max(equal, alike) > self._workers:
+        if 2 * equal > self._workers:
             warn_once(
-                "workers read the same batches, apart from any random augmentation, so they learn"
-                " little more than one worker. Let the function that you pass to worker.steps"
-                " choose the samples by its argument, and a Dataset by its index"
+                "workers read the same batches, so they learn no more than one worker. Let the"
+                " function that you pass to worker.steps choose the samples by its argument, and a"
+                " Dataset by its index"
             )
         if len(reports) == self._workers:
             del self._reports[drawn]

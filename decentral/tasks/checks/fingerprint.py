@@ -34,7 +34,7 @@ from decentral.tasks.task import Task, loaders_of, order_of
 from decentral.utils.generators import forked_generators, seed_generators
 from decentral.utils.units import first_few
 
-# Maps a description to a count, a hash, projections (see `_summary`) or a list of such values.
+# Maps a description to a number, a hash, projections (see `_summary`) or a list of such values.
 Fingerprint = dict[str, Any]
 
 MAX_DATA_VALUES = 2**24  # of a tensor; in a larger one, evenly spaced rows are compared
@@ -45,6 +45,7 @@ SAMPLES = 16  # that are read from a Dataset
 MAX_TAGGED_SAMPLES, MAX_TAGGED_S = 512, 0.25
 MORE = ", in more samples"
 IN_BATCHES = " in batches"
+ON_GPU = " with a GPU"
 ROUNDING = 1e-4  # relative to the norm
 PIXEL_ROUNDING = 0.02  # decoding or resizing an image elsewhere changes some pixels by one level
 FIRST_EPOCH = "the first epoch of the sampler"
@@ -108,7 +109,9 @@ def stream_fingerprint(stream: Stream) -> Fingerprint:
 def differences(expected: Mapping[str, Any], found: Mapping[str, Any]) -> str | None:
     """Describe in which entries two fingerprints differ, or return None if they agree."""
     names = [
-        f"{name} ({found[name]:,} instead of {value:,})" if isinstance(value, int) else name
+        f"{name.removesuffix(ON_GPU)} ({found[name]:,} instead of {value:,})"
+        if isinstance(value, int | float)
+        else name
         for name, value in expected.items()
         if value is not None and found.get(name) is not None and not _agree(value, found[name])
     ]
@@ -248,4 +251,6 @@ def _agree(a: Any, b: Any) -> bool:
         return not distance > a["tolerance"]
     if isinstance(a, str) and isinstance(b, str):  # one side may have read more tags
         return a.startswith(b) or b.startswith(a)
+    if isinstance(a, float) and isinstance(b, float):
+        return bool(np.isclose(a, b, rtol=1e-6, atol=0, equal_nan=True))
     return a == b

@@ -78,6 +78,22 @@ def _value_at(place: Place) -> Any:
 def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
     """Return the variables that the user's code in `functions` names, each under a unique name."""
     places: dict[str, Place] = {}
+    for function in users_functions(functions):
+        for name, place in _own_places(function).items():
+            places[f"{name}{len(places)}" if name in places else name] = place
+    return places
+
+
+def _own_places(function: FunctionType) -> dict[str, Place]:
+    code = function.__code__
+    cells = dict[str, Place](zip(code.co_freevars, function.__closure__ or (), strict=True))
+    read, assigned = global_names(code)
+    names = sorted((read | assigned) & function.__globals__.keys() - cells.keys())
+    return cells | {name: (function.__globals__, name) for name in names}
+
+
+def users_functions(functions: Iterable[Any]) -> Iterator[FunctionType]:
+    """Yield the user's functions and methods among `functions`, and those that they name."""
     pending, seen = [*functions], {}
     while pending:
         if id(value := pending.pop()) in seen:
@@ -91,13 +107,7 @@ def _places_of(functions: Iterable[Any]) -> dict[str, Place]:
             kinds = [kind for kind in type(value).__mro__ if not is_library_class(kind)]
             pending += [f for k in kinds for f in vars(k).values() if isinstance(f, FunctionType)]
         elif is_users(value):
-            found = dict[str, Place](
-                zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
-            )
-            read, assigned = global_names(value.__code__)
-            names = sorted((read | assigned) & value.__globals__.keys() - found.keys())
-            for name, place in (found | {n: (value.__globals__, n) for n in names}).items():
-                places[f"{name}{len(places)}" if name in places else name] = place
+            yield value
+            for place in _own_places(value).values():
                 with suppress(ValueError, KeyError):
                     pending.append(_value_at(place))
-    return places

@@ -6,7 +6,6 @@ or if its result is shown to be wrong. Other trials use `optional`, which ignore
 
 import math
 import threading
-import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from functools import partial
@@ -31,7 +30,6 @@ from decentral.utils.messages import muted
 
 MIN_SAMPLES = 2  # BatchNorm needs two
 STEP = 0.01  # added to the trained parameters, in place of a step of the optimizer
-MAX_FORWARD_S = 3.0
 MAX_PART_BYTES = 2**30  # of the activations of `first_losses` on the host of a GPU
 
 
@@ -109,9 +107,8 @@ def as_if_trained(module: nn.Module) -> Iterator[None]:
 
 
 @contextmanager
-def bounded(max_bytes: float, max_s: float = math.inf) -> Iterator[None]:
-    """Abort an optional pass after `max_s`, or once layers have returned `max_bytes`."""
-    deadline = time.monotonic() + max_s
+def _bounded(max_bytes: float) -> Iterator[None]:
+    """Abort an optional pass once layers have returned `max_bytes`."""
     thread = threading.get_ident()
     total = 0
 
@@ -119,15 +116,15 @@ def bounded(max_bytes: float, max_s: float = math.inf) -> Iterator[None]:
         nonlocal total
         if threading.get_ident() == thread:  # the hook applies to all modules of the process
             total += sum(tensor.numel() * tensor.element_size() for tensor in tensors_in(output))
-            if total > max_bytes or time.monotonic() > deadline:
-                raise RuntimeError("the trial needs too much time or memory")
+            if total > max_bytes:
+                raise RuntimeError("the trial needs too much memory")
 
     with register_module_forward_hook(check):
         yield
 
 
 def cpu_copy(module: nn.Module, dtype: torch.dtype, autocast: str | None = None) -> FlatModel:
-    """Return a copy of `module` for `seeded_loss`."""
+    """Return a copy of `module` for `first_losses`."""
     return FlatModel(copy_module(module), dtype, autocast=autocast, with_x=False)
 
 
@@ -136,22 +133,21 @@ def first_losses(
 ) -> list[Callable[[], Tensor]]:
     """Return forward passes that cover the first `count` samples of `shard`, or of a stream.
 
-    A GPU's batch may not fit into its host, so it is split into parts with bounded memory. Time
-    is not bounded, because all processes must get the same result.
+    A GPU's batch may not fit into its host, so it is split into parts with _bounded memory.
     """
     indices = torch.arange(count)
     if len(shard):
         indices = shard[indices % len(shard)]
 
     def forward(part: Tensor) -> Tensor:
-        with bounded(MAX_PART_BYTES if config.has_gpu_actors else math.inf):
-            return seeded_loss(task, model, partial(fetch, task.train, part))
+        with _bounded(MAX_PART_BYTES if config.has_gpu_actors else math.inf):
+            return _seeded_loss(task, model, partial(fetch, task.train, part))
 
     parts = max(1, count // MIN_SAMPLES) if config.has_gpu_actors else 1
     return [partial(forward, part) for part in indices.tensor_split(parts)]
 
 
-def seeded_loss(task: Task, model: FlatModel, read: Callable[[], Batch]) -> Tensor:
+def _seeded_loss(task: Task, model: FlatModel, read: Callable[[], Batch]) -> Tensor:
     """Return the loss of the batch `read()`, with fixed random numbers."""
     seed_generators(0)
     batch = model.cast(read())

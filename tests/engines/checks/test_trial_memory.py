@@ -7,7 +7,6 @@ from torch import nn
 import decentral
 from decentral.config.reading import load
 from decentral.engines import experiment as experiments
-from decentral.engines.checks.trial_loss import differing_values, trial_loss
 from decentral.engines.experiment import build
 from decentral.engines.preflight import with_trial
 from decentral.training.model import trials
@@ -46,9 +45,6 @@ def test_the_start_holds_two_models(monkeypatch):
     monkeypatch.setattr(experiments, "MIN_LARGE_PARAMETERS", 0)
     with PeakBytes() as memory:
         experiment = with_trial(build(load(CONFIG)))
-        expected = trial_loss(experiment)
-        assert expected is not None
-        assert not differing_values(expected, experiment)
     assert 2 < memory.peak / MODEL_BYTES < 2.15
     assert experiment.parameters == MODEL_BYTES // 4 + 1, "the loss's parameter is trained"
 
@@ -76,22 +72,6 @@ def test_each_gradient_is_measured_and_a_users_hook_sees_the_others(has_hook):
     assert last.grad is not None, "the hooks are removed"
 
 
-def test_the_host_of_a_gpu_run_computes_few_samples_within_a_bound(monkeypatch):
-    def wide(workers, seed):
-        model = nn.Sequential(nn.Embedding(8, 2), nn.Linear(2, 1024))
-        tokens = torch.zeros(64, 64, dtype=torch.int64)
-        return decentral.Task(model, lambda output, _: output.square().mean(), (tokens, tokens))
-
-    keys = {"task": {"name": wide, "batch_size": 32}, "engine": "ray", "ray.gpus_per_worker": 1}
-    experiment = build(load(CONFIG, keys))
-    sample_bytes = 4 * 64 * 1024
-    with PeakBytes() as memory:
-        assert trial_loss(experiment) is not None
-    assert memory.peak < 16 * sample_bytes
-    monkeypatch.setattr(f"{trial_loss.__module__}.MAX_ACTIVATION_BYTES", sample_bytes)
-    assert trial_loss(experiment) is None
-
-
 class Branches(nn.Module):
     def __init__(self):
         super().__init__()
@@ -109,7 +89,6 @@ def test_the_host_of_a_gpu_finds_the_parameters_of_a_loss_within_a_bound(monkeyp
     wide = decentral.Task(model, Branches(), (tokens, tokens))
     config = load(CONFIG, {"task.batch_size": 33, "engine": "ray", "ray.gpus_per_worker": 1})
     sample_bytes = 4 * 64 * 1024
-    monkeypatch.setattr(trials, "MAX_FORWARD_S", -1)  # a slow node must build the same model
     with PeakBytes() as memory:
         loss = with_trained_loss(wide, torch.arange(33), config).model.loss
     assert memory.peak < 24 * sample_bytes

@@ -1,4 +1,4 @@
-"""Workers that read the same samples are noticed, also with augmentation. Others are not."""
+"""Workers that read the same samples are noticed. Others are not."""
 
 import pytest
 import torch
@@ -34,28 +34,15 @@ def clusters(worker):  # own samples of well separated classes, shuffled with a 
     return 10 * inputs(9)[classes(0)] + inputs(worker), classes(0)
 
 
-def groups(worker):
-    labels = classes(0)[: SAMPLES // 4].repeat_interleave(4)
-    return 10 * inputs(9)[labels] + inputs(worker), labels
+def equal(worker):
+    return inputs(0), classes(0)
 
 
-WRONG = {
-    "equal": lambda worker: (inputs(0), classes(0)),
-    "augmented": lambda worker: (inputs(0) + 0.1 * inputs(worker + 1), classes(0)),
-    "many classes": lambda worker: (inputs(0) + 0.1 * inputs(worker + 1), classes(1, 100)),
-}
 RIGHT = {
     "different": lambda worker: (inputs(worker), classes(worker)),
     "common shuffle": clusters,
-    "class groups": groups,
     "constant": lambda worker: (frames(worker), POSITIONS * 0),
-    "sorted": lambda worker: (frames(worker), POSITIONS // 5 % 10),
-    "cyclic": lambda worker: (frames(worker), POSITIONS * 7 % 10),
-    "contrastive": lambda worker: (frames(worker), POSITIONS % SIZE),
-    "rare class": lambda worker: (frames(worker), (POSITIONS == 11).long()),
 }
-
-
 INTENDED = {
     "full batch": lambda worker: (inputs(0)[:SIZE], classes(0)[:SIZE]),
     "tiny": lambda worker: (inputs(0)[:10], classes(0)[:10]),
@@ -77,18 +64,13 @@ def run(data, size=SIZE, loss=nn.functional.cross_entropy, **arguments):
 
 def test_a_run_refuses_the_same_samples_unless_they_are_confirmed():
     with pytest.raises(decentral.UserError, match="same batches"):
-        run(WRONG["equal"])
-    run(WRONG["equal"], check_data=False)
-
-
-@pytest.mark.parametrize("name", ["augmented", "many classes"])
-def test_a_run_only_warns_of_similar_samples_which_may_be_the_frames_of_a_clip(name):
-    assert "same batches" in run(WRONG[name]).summary["warnings"][0]
+        run(equal)
+    run(equal, check_data=False)
 
 
 def test_a_run_refuses_the_same_samples_in_batches_of_one():
     with pytest.raises(decentral.UserError, match="same batches"):
-        run(WRONG["equal"], size=1)
+        run(equal, size=1)
     run(INTENDED["tiny"], size=1)
 
 
@@ -112,13 +94,13 @@ def launch_warns(batches_of, monkeypatch):
     return bool(warnings)
 
 
-@pytest.mark.parametrize("name", WRONG | RIGHT)
+@pytest.mark.parametrize("name", ["equal", *RIGHT])
 def test_a_launch_warns_only_of_the_same_samples(name, monkeypatch):
     def batches_of(worker):
-        x, y = (WRONG | RIGHT)[name](worker)
+        x, y = ({"equal": equal} | RIGHT)[name](worker)
         return [*zip(x.split(SIZE), y.split(SIZE), strict=True)]
 
-    assert launch_warns(batches_of, monkeypatch) == (name in WRONG)
+    assert launch_warns(batches_of, monkeypatch) == (name == "equal")
 
 
 BATCHES = {
