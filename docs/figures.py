@@ -73,7 +73,7 @@ def draw_comparison(folder: Path) -> None:
 def draw_transient_stage(folder: Path) -> None:
     """Run the first sweep of paper.md, and copy a figure of its report."""
     run(["decentral", "compare", "paper/transient"], folder)
-    figure = folder / "runs/paper-transient/report/figures/transient_stage-step.png"
+    figure = max(folder.glob("runs/paper-transient-*/report/figures/transient_stage-step.png"))
     (HERE / "figures/transient.png").write_bytes(figure.read_bytes())
 
 

@@ -119,7 +119,8 @@ def test_the_race_prints_the_table_on_its_page(tmp_path, monkeypatch):
     (tmp_path / "race.yaml").write_text(one_block(DOCS / "compare.md", "yaml", "name: race"))
     (tmp_path / "mine.py").write_text(one_block(DOCS / "tutorial.md", "python", "def digits"))
     monkeypatch.setenv("COLUMNS", "80")
-    printed = python("-m", "decentral", "compare", "race.yaml", "--no-figures", cwd=tmp_path)
+    words = "compare", "race.yaml", "--out", "runs/race", "--no-figures"
+    printed = python("-m", "decentral", *words, cwd=tmp_path)
     assert_prints_table("docs/compare.md", "race", printed[printed.index("race: mean") :])
 
 

@@ -1,7 +1,6 @@
-"""Reads the copies of the user's code that runs and sweeps have stored up to release 0.15.
+"""Reads the folder `code/`, in which a run kept a copy of the user's code up to release 0.15.
 
-A run has them in the folder `code/`, and a sweep has further files in tasks.json. They are only
-hashed, and never imported.
+Its files are only hashed, and never imported.
 """
 
 import fnmatch

@@ -101,7 +101,8 @@ def test_a_stored_sweep_keeps_its_runs_and_gives_added_runs_the_same_rule(runner
     assert read_sweep(sweep, out=tmp_path / "new").points[0].name != stored.name
 
     before = (stored / "summary.json").read_bytes()
-    decentral.compare(sweep, out=tmp_path, **{"compare.seeds": 2})
+    (tmp_path / "compare.yaml").write_text(yaml.safe_dump(sweep))
+    decentral.compare(sweep, out=tmp_path, resume=True, **{"compare.seeds": 2})
     assert (stored / "summary.json").read_bytes() == before
     [found] = group(read_all([tmp_path]))
     assert [run.config.gradient.clip_before_average for run in found.runs] == [True, True]

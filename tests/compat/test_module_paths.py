@@ -59,7 +59,9 @@ def test_a_sweep_keeps_its_finished_run_as_it_is(runner, tmp_path):
     (run,) = tmp_path.glob("points/*")
     run = run.rename(run.with_name("ours-seed=0-e682a62189e6"))  # the hash that 0.14 gives it
     before = [(run / name).read_bytes() for name in ("config.yaml", "summary.json")]
-    comparison = decentral.compare(tmp_path / "compare.yaml", out=tmp_path, **{"compare.seeds": 2})
+    comparison = decentral.compare(
+        tmp_path / "compare.yaml", out=tmp_path, resume=True, **{"compare.seeds": 2}
+    )
     assert [*comparison.table.status] == ["done", "done"]
     assert [(run / name).read_bytes() for name in ("config.yaml", "summary.json")] == before
 

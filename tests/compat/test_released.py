@@ -199,7 +199,11 @@ def test_a_sweep_repeats_and_keeps_runs_for_which_an_earlier_release_derived_oth
     before = contents(tmp_path / "points")
     for seeds in (1, 2):
         assert (
-            len(decentral.compare(sweep, out=tmp_path, **{"compare.seeds": seeds}).table)
+            len(
+                decentral.compare(
+                    sweep, out=tmp_path, resume=True, **{"compare.seeds": seeds}
+                ).table
+            )
             == 2 * seeds
         )
         kept = contents(tmp_path / "points") | contents(tmp_path / ".outdated")

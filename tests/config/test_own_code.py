@@ -162,7 +162,7 @@ class InProcess:
 
 
 @pytest.mark.slow
-def test_a_sweep_runs_points_again_whose_code_has_changed(folder, quick, monkeypatch, caplog):
+def test_a_sweep_stops_if_its_code_has_changed(folder, quick, monkeypatch, caplog):
     (folder / "own_method.py").write_text(METHOD)
     methods = {
         name: {"algorithm": {"name": f"own_method:{name}", "period": 2}}
@@ -174,15 +174,17 @@ def test_a_sweep_runs_points_again_whose_code_has_changed(folder, quick, monkeyp
 
     def labels():
         runner.labels, before = [], len(caplog.messages)
-        assert not len(decentral.compare(sweep, out="out").failed)
+        assert not len(decentral.compare(sweep, out="out", resume=(folder / "out").exists()).failed)
         return runner.labels, caplog.messages[before:]
 
     assert labels() == (["ours seed=0", "theirs seed=0"], [])
     assert labels() == ([], [])
     changed = METHOD.replace('"](period=period)', '"](period=2 * period)', 1)
     (folder / "own_method.py").write_text(changed)
-    told = ["the code of own_method:ours has changed: 1 finished runs start again"]
-    assert labels() == (["ours seed=0"], told)
+    with pytest.raises(decentral.UserError, match=r"code of own_method:ours has .* made 1 of"):
+        labels()
+    next(folder.glob("out/points/ours*")).rename("old")
+    assert labels() == (["ours seed=0"], [])
     (saved,) = folder.glob("out/points/ours*/code.json")
     assert labels() == ([], [])
     saved.unlink()

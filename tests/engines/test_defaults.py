@@ -16,7 +16,6 @@ from decentral.analysis.sweeps.spec import read_sweep
 from decentral.config.storing import to_json
 from decentral.engines.checkpoints import checkpoint_writer
 from decentral.errors import RunError, UserError
-from decentral.records.run_directory import OUTDATED
 
 RUN = {
     "workers": 2,
@@ -117,7 +116,7 @@ def test_a_sweep_of_an_earlier_release_adds_runs_with_its_defaults(tmp_path):
     remove_option(first, "algorithm", "momentum")
     stored = json.loads((first / "format.json").read_text())
     (first / "format.json").write_text(json.dumps(stored | {"version": "0.14.0"}))
-    decentral.compare(sweep | {"compare": {"seeds": [0, 1]}}, out=tmp_path)
+    decentral.compare(sweep | {"compare": {"seeds": [0, 1]}}, out=tmp_path, resume=True)
     (second,) = {*(tmp_path / "points").iterdir()} - {first}
     assert yaml.safe_load((second / "config.yaml").read_text())["algorithm"]["momentum"] == 0.9
     assert differences(second, read_sweep(sweep | {"compare": {"seeds": [1]}}).points) == []
@@ -140,12 +139,12 @@ def test_a_sweep_recognizes_the_runs_of_a_float64_model(tmp_path, runner):
 def test_a_sweep_recognizes_its_runs_after_their_data_have_changed(tmp_path):
     table = tmp_path / "table.csv"
     task = {"name": "table", "file": str(table), "batch_size": 2}
-    for shift in 0, 1:
-        table.write_text(
-            "a,label\n" + "".join(f"{(n * 7 + shift) % 5},{n % 2}\n" for n in range(20))
-        )
-        decentral.compare(RUN | {"task": task, "compare": {"seeds": [0]}}, out=tmp_path / "sweep")
-    assert len([*(tmp_path / "sweep" / OUTDATED).iterdir()]) == 1
+    sweep = RUN | {"task": task, "compare": {"seeds": [0]}}
+    table.write_text("a,label\n" + "".join(f"{n * 7 % 5},{n % 2}\n" for n in range(20)))
+    decentral.compare(sweep, out=tmp_path / "sweep")
+    table.write_text(table.read_text() + "1,1\n")
+    with pytest.raises(decentral.UserError, match=r"table\.csv has changed"):
+        decentral.compare(sweep, out=tmp_path / "sweep", resume=True)
 
 
 def regression(dtype):
@@ -195,7 +194,7 @@ def test_a_sweep_of_an_earlier_release_keeps_its_links_undirected(tmp_path):
     decentral.compare(keys | {"compare": {"seeds": [0]}}, out=tmp_path / "sweep")
     (path,) = tmp_path.glob("sweep/points/*/format.json")
     path.write_text(json.dumps(json.loads(path.read_text()) | {"version": "0.14.0"}))
-    decentral.compare(keys | {"compare": {"seeds": [0, 1]}}, out=tmp_path / "sweep")
+    decentral.compare(keys | {"compare": {"seeds": [0, 1]}}, out=tmp_path / "sweep", resume=True)
     runs = read_all([tmp_path / "sweep"])
     assert [run.config.topology.options for run in runs] == [{}, {"both_ways": True}]
     assert len(groups.group(runs)) == 1

@@ -141,7 +141,7 @@ def test_a_sweep_stores_no_secret_and_keeps_its_runs(tmp_path):
     decentral.compare(sweep, out=tmp_path)
     assert leaks(tmp_path) == []
     before = contents(tmp_path / "points")
-    decentral.compare(sweep, out=tmp_path)
+    decentral.compare(sweep, out=tmp_path, resume=True)
     assert contents(tmp_path / "points") == before
 
 
@@ -155,7 +155,7 @@ def test_a_launched_run_asks_for_its_secret(tmp_path):
 
 
 @pytest.mark.slow
-def test_a_secret_in_the_code_is_not_copied_and_repeats_no_run(tmp_path, monkeypatch):
+def test_a_secret_in_the_code_is_not_copied(tmp_path, monkeypatch):
     (tmp_path / "with_secret.py").write_text(
         "import decentral, torch\n"
         "def make(workers, seed):\n"
@@ -167,7 +167,6 @@ def test_a_secret_in_the_code_is_not_copied_and_repeats_no_run(tmp_path, monkeyp
     config, out = CONFIG | {"task": {"name": "with_secret:make"}}, tmp_path / "out"
     decentral.run(config, out=out / "run", callbacks=stop_at(10))
     assert "has changed" not in str(decentral.resume(out / "run").summary.get("warnings"))
-    for _ in range(2):
-        decentral.compare(config | {"compare": {"seeds": 1}}, out=out / "sweep")
-    assert not (out / "sweep/.outdated").exists()
+    for resume in False, True:
+        decentral.compare(config | {"compare": {"seeds": 1}}, out=out / "sweep", resume=resume)
     assert not leaks(out)

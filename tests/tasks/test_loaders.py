@@ -157,8 +157,8 @@ def test_a_sweep_uses_the_loaders_batch_size_unless_it_sets_one(tmp_path):
         task, compare={"methods": methods, "processes": 1}, network={"compute_ms": 1}
     )
     del config["seed"]
-    for _ in range(2):
-        groups = decentral.compare(config, out=tmp_path).results.groups
+    for resume in False, True:
+        groups = decentral.compare(config, out=tmp_path, resume=resume).results.groups
         sizes = {group.method: group.runs[0].config.task.batch_size for group in groups}
         assert sizes == {"own": 4, "other": 32}
 

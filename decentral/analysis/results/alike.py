@@ -1,4 +1,4 @@
-"""Finds whether runs that are ranked together differ in data, code, release or evaluation."""
+"""Finds whether runs that are ranked together differ in code, release or evaluation."""
 
 from collections import defaultdict
 from collections.abc import Sequence
@@ -9,16 +9,11 @@ from decentral.utils.units import first_few
 
 def differences(runs: Sequence[Run]) -> list[str]:
     """Describe how the measurements of `runs` differ, in phrases that follow "the runs"."""
-    data = defaultdict(set)
     code = defaultdict(set)
     for run in runs:
         if run.finished:
-            if run.point.loaded is not None:
-                data[run.point.loaded.partition(":")[0]].add(run.point.loaded)
             code[run.config.task.name].add(run.task_code)
     found = []
-    if any(len(versions) > 1 for versions in data.values()):
-        found.append("have loaded different data or weights")
     for task, versions in code.items():
         if len(versions - {None}) > 1:
             found.append(f"have used different versions of the code of {task}")

@@ -26,8 +26,6 @@ class StoredPoint(BaseModel, frozen=True):
         reference: A key that a run shares with the one-machine runs that it is compared with.
         initial_loss: For a one-machine run, the loss of the untrained model, if known.
         data_hash: A hash of the data's fingerprint, if the sweep varies options of a user's task.
-        loaded: For a user's task, `KEY:HASH`. Runs of one KEY should have loaded the same data and
-            weights, and have done so if their HASH is equal too.
         evaluation_batch: The size of its evaluation batches, if the sweep's runs differ in that
             size and their loss depends on it.
     """
@@ -37,7 +35,6 @@ class StoredPoint(BaseModel, frozen=True):
     reference: str = ""
     initial_loss: float | None = None
     data_hash: str | None = None
-    loaded: str | None = None
     evaluation_batch: int | None = None
 
     def __setstate__(self, state: dict[Any, Any]) -> None:

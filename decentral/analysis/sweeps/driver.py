@@ -3,9 +3,8 @@
 The sweep's directory contains compare.yaml (its config), points/ (one run directory per point),
 points.json (their roles), tasks.json (what a user's task has loaded), table.csv (their results),
 picked.yaml (the best values), winner.yaml (the best config), warnings.yaml (if there are warnings),
-progress.json (for `decentral watch`) and report/. A finished point runs again only if the user code
-or data that it uses have changed, so repeating the command continues a sweep that was interrupted
-or extended.
+progress.json (for `decentral watch`) and report/. Finished runs are kept only if the user
+resumes the sweep, or repeats an interrupted command: no check can show that all data are unchanged.
 """
 
 import hashlib
@@ -16,20 +15,34 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import yaml
+
 from decentral.analysis.results.ranking import loss_column
 from decentral.analysis.results.runs import Run
 from decentral.analysis.results.runs import read as read_run
-from decentral.analysis.results.stored_sweep import StoredPoint, StoredSweep, write_points
-from decentral.analysis.results.sweep_config import VALIDATION, PickConfig
+from decentral.analysis.results.stored_sweep import (
+    StoredPoint,
+    StoredSweep,
+    read_stored_sweep,
+    write_points,
+)
+from decentral.analysis.results.sweep_config import VALIDATION, CompareConfig, PickConfig
 from decentral.analysis.results.worth import worths_of
 from decentral.analysis.sweeps import task_versions
 from decentral.analysis.sweeps.comparison import Comparison, results_of
 from decentral.analysis.sweeps.evaluation_batch import batch_size_of
 from decentral.analysis.sweeps.finalists import deciding_runs, with_finalists
 from decentral.analysis.sweeps.job import ERROR, Job, run_jobs
-from decentral.analysis.sweeps.observer import Observer, Recording
+from decentral.analysis.sweeps.observer import Observer, Recording, was_interrupted
 from decentral.analysis.sweeps.pick import pick
-from decentral.analysis.sweeps.places import differences, find, is_finished, set_aside, update
+from decentral.analysis.sweeps.places import (
+    ChangedSweepError,
+    differences,
+    find,
+    is_finished,
+    set_aside,
+    update,
+)
 from decentral.analysis.sweeps.processes import Processes, visible_gpus
 from decentral.analysis.sweeps.same_task import DriverTask, driver_task, task_key
 from decentral.analysis.sweeps.show_sweep import Notebook
@@ -46,6 +59,7 @@ from decentral.compat.sweeps import OLD_CLIPPING, has_earlier_defaults
 from decentral.config import own_code
 from decentral.config.defaults import with_earlier_defaults
 from decentral.config.options import allowed
+from decentral.config.paths import expand_home
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
 from decentral.engines.checkpoints.checkpoints import Checkpoints
@@ -74,6 +88,7 @@ from decentral.tasks.build import build_task
 from decentral.tasks.checks.fingerprint import data_fingerprint
 from decentral.utils.generators import forked_generators
 from decentral.utils.messages import muted, receiver, say, sent_to, warn
+from decentral.utils.quoting import shell_words
 
 if TYPE_CHECKING:
     from decentral.analysis.sweeps.on_ray import Cluster
@@ -85,14 +100,17 @@ def compare(
     config: Source,
     *,
     out: str | Path | None = None,
+    resume: bool = False,
     observer: Observer | None = None,
     **overrides: Any,
 ) -> Comparison:
-    """Run a sweep, skipping the runs that have already finished in its directory.
+    """Run a sweep. If it is interrupted, the same call with the same `out` continues it.
 
     Args:
         config: A config with a `compare` section, such as the path of a YAML file or a mapping.
-        out: The directory of the sweep. Defaults to `runs/NAME`.
+        out: The directory of the sweep. Defaults to a new one, `runs/NAME-TIME`.
+        resume: Keep the runs of the sweep in `out`, and add those that are missing or have failed.
+            `config` may have further values, methods and seeds.
         observer: Receives progress updates. By default, a notebook shows a progress bar and a
             script shows nothing.
         **overrides: Config keys to override.
@@ -101,7 +119,8 @@ def compare(
         The results. A failed run raises no exception and is listed in `Comparison.failed`.
 
     Raises:
-        UserError: If the input is invalid. This is checked before any run starts.
+        UserError: If the input is invalid, if `out` holds a finished sweep and `resume` is false,
+            or if the code or data of kept runs have changed. This is checked before any run starts.
 
     Examples:
         The sweep's processes import your script, so it needs a `__main__` guard:
@@ -122,16 +141,19 @@ def compare(
         ...     print(comparison.table.groupby("algorithm.name").size().to_dict())
         {'gossip_pga': 2, 'local_sgd': 2}
     """
+    if resume and (out is None or not (expand_home(out) / "compare.yaml").is_file()):
+        raise UserError(f"requires the directory of a sweep as `out`; got {out}", "resume")
     sweep = read_sweep(config, overrides, out)
-    return conduct(sweep, observer or (Notebook() if is_notebook() else Observer()))
+    return conduct(sweep, observer or (Notebook() if is_notebook() else Observer()), resume)
 
 
-def conduct(sweep: Sweep, observer: Observer) -> Comparison:
+def conduct(sweep: Sweep, observer: Observer, resume: bool = False) -> Comparison:
     """Validate and execute the unfinished runs of a sweep, and write the results.
 
     If an input file changes meanwhile, the runs that use it are repeated. That happens only once,
-    because the task itself may write to the file.
+    because the task itself may write to the file. `resume` is that of `compare`.
     """
+    _check_stored_runs(sweep, resume)
     comparison = _conduct(sweep, observer, may_repeat=True)
     if comparison is None:
         sweep = read_sweep(sweep.as_mapping(), out=sweep.directory)
@@ -140,26 +162,60 @@ def conduct(sweep: Sweep, observer: Observer) -> Comparison:
     return comparison
 
 
+def _check_stored_runs(sweep: Sweep, resume: bool) -> None:
+    """Raise UserError unless the sweep may keep the finished runs in its directory."""
+    directory = sweep.directory
+    run_dirs, outdated, _ = find(sweep, directory)
+    if not resume and any(map(is_finished, directory.glob("points/*"))):
+        remedy = (
+            f"To keep its runs, replace --out by --resume {shell_words(directory)}, or in Python"
+            " add resume=True. To train again, use a new directory"
+        )
+        if not was_interrupted(directory):
+            raise UserError(f"{directory} holds a finished sweep. {remedy}")
+        stored = read_stored_sweep(directory).compare
+        now = CompareConfig.model_validate(yaml.safe_load(sweep.dump())["compare"])
+        if (stored.grid, stored.methods, stored.seeds) != (now.grid, now.methods, now.seeds):
+            raise UserError(f"{directory} holds a sweep with other values or seeds. {remedy}")
+    if outdated := [job for job in outdated if is_finished(job.directory)]:
+        raise ChangedSweepError(_files_of(outdated), [job.directory for job in outdated])
+    finished = [job for job in _jobs(sweep.points, run_dirs) if is_finished(job.directory)]
+    changes = {job.directory: _changed_functions(job) for job in finished}
+    if changed := {run: names for run, names in changes.items() if names}:
+        names = sorted(set().union(*changed.values()))
+        raise ChangedSweepError(f"the code of {', '.join(names)}", [*changed])
+    if unknown := [*changes.values()].count(None):
+        warn(
+            f"{unknown} finished runs have no record of your code, so it may"
+            " have changed since; to run them again, delete their folders in points/"
+        )
+
+
+def _files_of(jobs: Sequence[Job]) -> str:
+    """Name the input files of `jobs`, for a message."""
+    paths = [path for job in jobs for path in data_files.paths(job.point.config)]
+    return " or ".join(sorted({Path(path).name for path in paths})) or "an input"
+
+
 def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison | None:
     """Run the sweep. If it `may_repeat`, return None instead of results of an outdated file."""
     directory = sweep.directory
     run_dirs, outdated, earlier = find(sweep, directory)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
-    with muted():  # `_run_unfinished` gives the reasons
-        waiting = {job.point.identity for job in _unfinished(_jobs(sweep.points, run_dirs))}
-    starting = waiting & {point.identity for point in first_round}
-    kept_runs = {identity: path for identity, path in run_dirs.items() if identity not in waiting}
-    for job in _jobs(sweep.points, run_dirs) if sweep.resumes_runs else ():
-        if _can_resume(job):
-            kept_runs[job.point.identity] = job.directory
-    review = task_versions.review(sweep.points, kept_runs, starting, directory)
-    waiting |= {point.identity for point in review.outdated}
+    waiting = {identity for identity, path in run_dirs.items() if not is_finished(path)}
+    kept_runs = {
+        job.point.identity: job.directory
+        for job in _jobs(sweep.points, run_dirs)
+        if is_finished(job.directory) or (sweep.resumes_runs and _can_resume(job))
+    }
+    outer = receiver()
+    with sent_to(outer.say, outer.warn) as verified:
+        versions = task_versions.verify(sweep.points, kept_runs, directory)
     unfinished = [point for point in first_round if point.identity in waiting]
     _check_one_machine(first_round, unfinished)
     tasks = _check(unfinished, sweep.compare.pick)
     if may_repeat and _has_changed_files(unfinished):  # a task may download into its data folder
         return None
-    outer = receiver()
     with locked(directory), sent_to(outer.say, outer.warn) as received:
         write_atomically(directory / "compare.yaml", sweep.dump().encode())
         if sweep.keeps_clipping:
@@ -177,25 +233,17 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
                 " results"
             )
         if outdated:
-            paths = [path for job in outdated for path in data_files.paths(job.point.config)]
-            files = " or ".join(sorted({Path(path).name for path in paths})) or "an input"
             say(
-                f"{files} has changed: {len(outdated)} runs start again, and"
+                f"{_files_of(outdated)} has changed: {len(outdated)} runs start again, and"
                 f" {directory / OUTDATED} keeps their old results"
             )
-        for line in review.notes:
-            say(f"{line}, and {directory / OUTDATED} keeps their old results")
-        for warning in dict.fromkeys(review.warnings):
-            warn(warning)
-        for point in review.outdated:
-            set_aside(run_dirs[point.identity])
-        review.write(directory)
+        task_versions.write(directory, versions)
         observer = Recording(observer, directory)
         current = replace(sweep, points=first_round)
         _run_unfinished(current, run_dirs, observer, tasks)
         if sweep.compare.finalists is not None:
             with muted():  # the final results repeat these warnings
-                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs, review.loaded)
+                so_far = _collect(deciding_runs(sweep, run_dirs), run_dirs)
             current = with_finalists(sweep, so_far, run_dirs)
             _run_unfinished(current, run_dirs, observer, tasks, skipped=first_round)
         for job in (*outdated, *earlier):
@@ -205,10 +253,10 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
             if may_repeat:
                 return None
             warn("a file of this sweep has changed again while it ran, so its runs may differ")
-        comparison = _collect(current, run_dirs, review.loaded)
+        comparison = _collect(current, run_dirs)
         for warning in (*validity_warnings(comparison), *budget_warnings(comparison)):
             warn(warning)
-        warnings = [*received.warnings, *result_warnings(comparison)]
+        warnings = [*verified.warnings, *received.warnings, *result_warnings(comparison)]
         (directory / "warnings.yaml").unlink(missing_ok=True)
         if warnings:
             write_atomically(directory / "warnings.yaml", to_yaml({"warnings": warnings}).encode())
@@ -238,14 +286,14 @@ def _run_unfinished(
     tasks: DriverTasks,
     skipped: Sequence[Point] = (),
 ) -> None:
-    """Run the points of `sweep` that have no valid result, and update their `run_dirs`.
+    """Run the points of `sweep` that have no result, and update their `run_dirs`.
 
     `tasks` is the result of `_check`. The `skipped` points have just been run, and are not retried
     if they have failed.
     """
     identities = {point.identity for point in skipped}
     points = [point for point in sweep.points if point.identity not in identities]
-    jobs = _unfinished(_jobs(points, run_dirs))
+    jobs = [job for job in _jobs(points, run_dirs) if not is_finished(job.directory)]
     if not jobs:
         return
     jobs = [job._replace(resumes=sweep.resumes_runs and _can_resume(job)) for job in jobs]
@@ -304,13 +352,8 @@ def _changed_functions(job: Job) -> list[str] | None:
     return before and own_code.changed(before.hashes, own_code.hashes(functions, texts))
 
 
-def _collect(
-    sweep: Sweep, run_dirs: Mapping[str, Path], loaded: Mapping[str, str] | None = None
-) -> Comparison:
-    """Read the results of the sweep's points, and write points.json, table.csv and picked.yaml.
-
-    `loaded` has the `StoredPoint.loaded` of runs, by identity.
-    """
+def _collect(sweep: Sweep, run_dirs: Mapping[str, Path]) -> Comparison:
+    """Read the results of the sweep's points, and write points.json, table.csv and picked.yaml."""
     settings, directory = sweep.compare, sweep.directory
     runs = _read_runs(sweep.points, run_dirs)
     picked = pick(sweep.points, settings, runs)
@@ -327,7 +370,6 @@ def _collect(
             reference=point.reference,
             initial_loss=initial_loss(point) if point.length and point.identity in runs else None,
             data_hash=data_hashes.get(point.identity),
-            loaded=loaded.get(point.identity) if loaded else None,
             evaluation_batch=batch_size_of(point.config) if sweep.has_unequal_batches else None,
         )
     write_points(directory, points)
@@ -402,33 +444,6 @@ def _initial_loss(point: Point, column: str, known: dict[str, float | None]) -> 
                 Coordinator(experiment, engine).evaluator.evaluate(0, record)
             known[point.reference] = record.get(column) or record.get(TRAIN_LOSS)
     return known[point.reference]
-
-
-def _unfinished(jobs: Sequence[Job]) -> list[Job]:
-    """Return the jobs that have no result yet, or whose user code has changed since they ran.
-
-    A finished run that stored no hashes of its user code cannot be checked, and counts as finished.
-    """
-    waiting = []
-    num_changed = num_without_code = 0
-    names: dict[str, None] = {}
-    for job in jobs:
-        if not is_finished(job.directory):
-            waiting.append(job)
-        elif (changed := _changed_functions(job)) is None:
-            num_without_code += 1
-        elif changed:
-            waiting.append(job)
-            num_changed += 1
-            names |= dict.fromkeys(changed)
-    if num_changed:
-        say(f"the code of {', '.join(names)} has changed: {num_changed} finished runs start again")
-    if num_without_code:
-        warn(
-            f"{num_without_code} finished runs have no record of your code, so it may"
-            " have changed since; to run them again, delete their folders in points/"
-        )
-    return waiting
 
 
 def _check(points: Iterable[Point], chosen: PickConfig | None) -> DriverTasks:

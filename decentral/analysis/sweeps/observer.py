@@ -5,7 +5,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from decentral.records.run_directory import write_atomically
+from decentral.records.run_directory import open_file, write_atomically
 
 if TYPE_CHECKING:  # `decentral watch` imports no torch
     from decentral.analysis.sweeps.spec import Point
@@ -59,3 +59,15 @@ class Recording(Observer):
 
     def end(self) -> None:
         self._observer.end()
+
+
+def was_interrupted(directory: Path) -> bool:
+    """Return whether the sweep in `directory` has ended early. One with failed runs has not."""
+    with (
+        suppress(OSError, ValueError, KeyError, TypeError),
+        open_file(directory / PROGRESS) as file,
+    ):
+        progress = json.loads(file.read())
+        if progress["done"] + progress["failed"] < progress["points"]:
+            return True
+    return not (directory / "table.csv").exists()

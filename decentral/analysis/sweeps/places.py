@@ -53,6 +53,18 @@ class OtherSweepError(UserError):
     """The directory of a sweep holds runs that are not part of that sweep."""
 
 
+class ChangedSweepError(UserError):
+    """The code or the data of a sweep's runs have changed, so that the sweep cannot keep them."""
+
+    def __init__(self, what: str, runs: Sequence[Path], *remedies: str):
+        problem = (
+            f"{what} has changed since the sweep made {len(runs)} of its runs, such as {runs[0]}."
+            " Restore it, or use a new directory. To repeat only these runs, move their folders"
+            " out of points/"
+        )
+        super().__init__(". ".join([problem, *remedies]))
+
+
 def find(sweep: Sweep, directory: Path) -> tuple[dict[str, Path], list[Job], list[Job]]:
     """Assign a directory to each run of a sweep, reusing the existing ones in `directory`.
 

@@ -11,6 +11,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from datetime import datetime
 from functools import cache
 from itertools import product
 from pathlib import Path
@@ -176,7 +177,7 @@ def read_sweep(
         source: A YAML file, a mapping or a Config.
         overrides: Values by dotted key. Keys such as `compare.grid.optimizer.lr` and
             `compare.methods.local_sgd.algorithm.period` are allowed too.
-        out: The directory of the sweep. Defaults to `runs/NAME`.
+        out: The directory of the sweep. Defaults to a new one, `runs/NAME-TIME`.
 
     Raises:
         UserError: If the sweep is invalid. The error names the key, and the run if applicable.
@@ -204,7 +205,7 @@ def read_sweep(
     compare = _with_absolute_files(compare, folder)
     forget_samples()
     name = str(raw.get("name", "compare"))
-    directory = Path("runs", name) if out is None else expand_home(out)
+    directory = expand_home(out or f"runs/{name}-{datetime.now():%Y%m%d-%H%M%S-%f}")
     raw = _with_evaluations(raw, directory)
     asked_seeds = compare.all_seeds
     compare = _with_stored_seeds(compare, directory)
@@ -215,6 +216,8 @@ def read_sweep(
     _check_points(points, compare)
     _check_step_times(points, compare)
     notes = [*shared.messages()]
+    if out is None:
+        notes.append(f"sweep directory: {directory}")
     is_unequal = evaluation_batch.batches_matter([point.config for point in points])
     size = evaluation_batch.shared_batch_size([p.config for p in points], directory, is_unequal)
     if size is not None:

@@ -33,8 +33,10 @@ app = typer.Typer()
 @ignoring_closed_output()
 def compare(
     words: Words = None,
-    out: Annotated[Path | None, Option(help="Directory of the sweep; default: runs/NAME.")] = None,
-    resume: Annotated[Path | None, Option(help="Directory of a sweep to continue.")] = None,
+    out: Annotated[Path | None, Option(help="New directory; default: runs/NAME-TIME.")] = None,
+    resume: Annotated[
+        Path | None, Option(help="Directory of a sweep to continue or extend. Its runs are kept.")
+    ] = None,
     ray: Annotated[
         str | None,
         Option(
@@ -47,13 +49,13 @@ def compare(
 ) -> None:
     """Run a config with each combination of keys and seeds, and report which was best.
 
-    Repeat the command to continue a stopped sweep. The exit code is 1 if any run has failed.
+    The exit code is 1 if any run has failed.
     """
     from decentral.config.reading import check_cluster, open_config
     from decentral.config.sweep_keys import override_sweep
 
     config, changes = parse(words or [])
-    if (config is None) == (resume is None):
+    if config is None and resume is None:
         raise UserError(
             "name a config, or a sweep to continue: decentral compare"
             " compare/digits, or decentral compare --resume DIR"
@@ -64,34 +66,44 @@ def compare(
             raise UserError("already identifies the directory; remove --out", "--resume")
         if not (resume / "compare.yaml").is_file():
             raise UserError(f"{resume} holds no sweep: it has no compare.yaml", "--resume")
-        config, out = str(resume / "compare.yaml"), resume
+        out = resume
+    arguments = words or []
+    is_stored = config is None
+    if config is None:
+        config = f"{resume}/compare.yaml"
+        arguments = [config, *arguments]
     if ray is not None:
         changes |= {"compare.on": "ray", "ray.address": None if ray == "local" else ray}
-    assert config is not None
     path = expand_home(config)
     if path.is_file() or not path.exists():  # a pipe can be read only once
         with muted():  # refuse an oversized sweep before the slow imports; `read_sweep` warns
             override_sweep(open_config(config)[0], changes)
     with without_garbage_collection():
         from decentral.analysis.sweeps import driver, show_sweep
-        from decentral.analysis.sweeps.places import OtherSweepError
+        from decentral.analysis.sweeps.follow_up import compare_command
+        from decentral.analysis.sweeps.places import ChangedSweepError, OtherSweepError
         from decentral.analysis.sweeps.spec import read_sweep
 
     sweep = read_sweep(config, changes, out)
-    if resume is not None and sweep.compare.on == "ray":
+    if is_stored and sweep.compare.on == "ray":
         check_cluster(sweep.points[0].config.ray.address, changes)
+    resuming = compare_command(sweep, "--resume", sweep.directory, figures=figures)
     try:
         with sent_to(receiver().say, receiver().warn) as received:
-            comparison = driver.conduct(sweep, show_sweep.Terminal(console))
-    except OtherSweepError as error:
-        arguments = [*(words or [])] if resume is None else [config, *(words or [])]
-        remedies = _remedies(sweep, arguments, figures, is_resumed=resume is not None)
-        raise UserError(f"{error.message}.\n{remedies}") from None
+            comparison = driver.conduct(sweep, show_sweep.Terminal(console), resume is not None)
+    except (OtherSweepError, ChangedSweepError) as error:
+        lines = [f"{error.message}."]
+        has_sweep = (sweep.directory / "compare.yaml").is_file()
+        if resume is None and has_sweep and isinstance(error, OtherSweepError):
+            lines += ["To continue the stored sweep:", resuming]
+        lines += ["To run these settings in a new directory:", _anew(sweep, arguments, figures)]
+        raise UserError("\n".join(lines)) from None
     except KeyboardInterrupt:
-        print_line(console, "stopped; the same command continues, and keeps the finished runs")
+        if (sweep.directory / "compare.yaml").is_file():
+            print_line(console, f"stopped; continue with: {resuming.strip()}")
         raise typer.Exit(130) from None
     if len(comparison.failed):
-        heading = f"{len(comparison.failed)} runs failed; the same command runs them again"
+        heading = f"{len(comparison.failed)} runs failed; --resume runs them again"
         table = Table("run", "error", title=heading)
         for place, reason in comparison.failed.error.items():  # it is indexed by point
             table.add_row(comparison.sweep.points[place].label, str(reason))
@@ -112,21 +124,16 @@ def compare(
         raise typer.Exit(1)
 
 
-def _remedies(sweep: Sweep, arguments: list[str], figures: bool, is_resumed: bool) -> str:
-    """Return the commands that work if the directory of `sweep` holds another sweep.
+def _anew(sweep: Sweep, arguments: list[str], figures: bool) -> str:
+    """Return the command that runs `sweep` in a new directory.
 
     `arguments` are those of the refused command, with a config and without a directory.
     """
     from decentral.analysis.sweeps.follow_up import beside, compare_command
 
-    lines = []
-    if not is_resumed and (sweep.directory / "compare.yaml").is_file():
-        lines.append("To continue the stored sweep:")
-        lines.append(compare_command(sweep, "--resume", sweep.directory, figures=figures))
     candidates = (beside(sweep.directory, str(number)) for number in count(2))
     out = next(path for path in candidates if not path.exists())
-    command = compare_command(sweep, *arguments, "--out", out, figures=figures)
-    return "\n".join([*lines, "To run these settings in a new directory:", command])
+    return compare_command(sweep, *arguments, "--out", out, figures=figures)
 
 
 @app.command(epilog="Example: decentral watch runs/quickstart")

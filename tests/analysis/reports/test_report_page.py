@@ -237,7 +237,7 @@ def test_every_chart_of_a_comparison_of_the_tutorials_model_shows_every_method(
     monkeypatch.setattr(sys, "path", [*sys.path])
     monkeypatch.delitem(sys.modules, "mine", raising=False)
     grid = "compare.grid.algorithm.name=[gossip_pga, local_sgd, gossip_sgd, parallel_sgd]"
-    words = "compare", "mine.yaml", grid, "compare.seeds=3", "--no-figures"
+    words = "compare", "mine.yaml", grid, "compare.seeds=3", "--no-figures", "--out", "runs/mine"
     call(capsys, *words, *["record.evaluations=1"] * evaluates_once)
     del sys.modules["mine"]
     browser.get((tmp_path / "runs/mine/report/report.html").as_uri())

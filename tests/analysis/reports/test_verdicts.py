@@ -287,10 +287,10 @@ class TestLongSweeps:
         whole = decentral.compare(config, out="whole").table
         with monkeypatch.context() as failing, contextlib.suppress(KeyboardInterrupt):
             failing.setattr(job.Watcher, "advance", fail)
-            decentral.compare(config)
+            decentral.compare(config, out="out")
         starts = []
         monkeypatch.setattr(job.Watcher, "begin", lambda _, steps, step: starts.append(step))
-        assert decentral.compare(config).table.eval_loss.equals(whole.eval_loss)
+        assert decentral.compare(config, out="out").table.eval_loss.equals(whole.eval_loss)
         assert starts == [first]
 
     def test_the_remaining_time_is_known_before_the_first_run_ends(self, quick, monkeypatch):

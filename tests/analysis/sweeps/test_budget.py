@@ -318,7 +318,7 @@ def test_a_moved_file_keeps_its_runs_and_a_changed_one_does_not(tmp_path, runner
         changes = {"task": task, "lr_schedule": {"name": "cosine", "T_max": 8}}
         keys = sweep_of(changes, budget={"seconds": 0.02}, one_machine=[1, 2])
         before = len(runner.jobs)
-        assert decentral.compare(keys, out=tmp_path / "out").failed.empty
+        assert decentral.compare(keys, out=tmp_path / "out", resume=before > 0).failed.empty
         return len(runner.jobs) - before
 
     rows = "x,y\n" + "".join(f"{row % 7},{row % 3 % 2}\n" for row in range(40))
@@ -331,7 +331,8 @@ def test_a_moved_file_keeps_its_runs_and_a_changed_one_does_not(tmp_path, runner
     assert sorted(run.config.lr_schedule.options["T_max"] for run in stored) == [5, 20, 40]
     assert {run.config.task.options["file"] for run in stored} == {str(moved / "t.csv")}
     (moved / "t.csv").write_text(rows + "3,1\n")
-    assert compare(moved) == 3
+    with pytest.raises(UserError, match=r"t\.csv has changed since the sweep made 3"):
+        compare(moved)
     assert len(list((tmp_path / "out/points").iterdir())) == 3
 
 
@@ -358,8 +359,8 @@ def race(tmp_path_factory):
 
 
 class TestReport:
-    def test_the_same_command_runs_nothing(self, race, runner):
-        again = decentral.compare(race.directory / "compare.yaml", out=race.directory)
+    def test_a_resume_runs_nothing(self, race, runner):
+        again = decentral.compare(race.directory / "compare.yaml", out=race.directory, resume=True)
         assert runner.jobs == []
         pandas.testing.assert_frame_equal(again.table, race.table)
 

@@ -163,10 +163,10 @@ class TestExpansion:
         sweep["compare"]["methods"]["pga"] = {"topology": {"file": "mine.gml"}}
         sweep["compare"]["methods"]["gossip"]["topology.file"] = "mine.gml"
         (tmp_path / "configs/sweep.yaml").write_text(yaml.safe_dump(sweep))
-        made = read_sweep(tmp_path / "configs/sweep.yaml")
+        made = read_sweep(tmp_path / "configs/sweep.yaml", out="out")
         (tmp_path / "compare.yaml").write_text(made.dump())
         monkeypatch.chdir("/")
-        again = read_sweep(tmp_path / "compare.yaml")
+        again = read_sweep(tmp_path / "compare.yaml", out="out")
         assert again == made
         files = {p.config.topology.file for p in again.points if p.config.topology}
         assert files == {str(tmp_path / "configs/mine.gml")}
@@ -335,10 +335,10 @@ class TestSweep:
         sweep["steps"] = 2
         first = compared(sweep, tmp_path, {"compare.seeds": 1})
         assert len(runner.jobs) == 10
-        again = decentral.compare(tmp_path / "compare.yaml", out=tmp_path)
+        again = decentral.compare(tmp_path / "compare.yaml", out=tmp_path, resume=True)
         assert len(runner.jobs) == 10
         assert again.table.equals(first.table)
-        compared(sweep, tmp_path, {"compare.grid.gradient.clip_norm": [None, 1.0]})
+        compared(sweep, tmp_path, {"compare.grid.gradient.clip_norm": [None, 1.0], "resume": True})
         assert len(runner.jobs) == 2 * 2 * 10
         with pytest.raises(UserError, match="not part of this sweep"):
             compared(sweep, tmp_path, {"compare.seeds": [7]})
@@ -378,7 +378,9 @@ class TestSweep:
         assert "worker 1 died before step 4" in row["error"]
         assert row["step"] == 6  # the survivors continue to the next record
         assert "Traceback" in (Path(row["directory"]) / "error.txt").read_text()
-        decentral.compare(sweep, out=tmp_path)
+        with pytest.raises(UserError, match="holds a finished sweep"):
+            decentral.compare(sweep, out=tmp_path)
+        decentral.compare(sweep, out=tmp_path, resume=True)
         assert len(runner.jobs) == 3
 
     @pytest.mark.slow
@@ -477,6 +479,11 @@ class Finishing:
 
 
 @pytest.mark.slow
+def resumed(sweep):
+    """Run `sweep` in the directory `out`, and keep the runs that are there."""
+    return decentral.compare(sweep, out="out", resume=Path("out").exists())
+
+
 class TestFiles:
     """A sweep in `here`. Its points use a/net.edgelist and b/net.edgelist, or one data.txt."""
 
@@ -510,34 +517,33 @@ class TestFiles:
         quick["task"] = {"name": "own_files_task:mine", "data": "data.txt"}
         return quick, "data.txt"
 
-    def test_points_run_again_if_a_file_has_changed(self, here, began, case, caplog):
+    def test_a_resume_stops_if_a_file_has_changed(self, here, began, case):
         sweep, file = case
-        first = decentral.compare(sweep, out="out").table.directory
-        assert len(began) == len(first)
-        old = (here / file).read_text()
+        first = resumed(sweep).table.directory
         (here / file).write_text("0 1\n0 2\n")
-        again = decentral.compare(sweep, out="out").table.directory
+        with pytest.raises(
+            UserError, match=f"{Path(file).name} has changed since the sweep made 1"
+        ):
+            resumed(sweep)
+        assert {*Path("out/points").iterdir()} == {*map(Path, first)}
+        Path(first[0]).rename("old")
+        resumed(sweep)
         assert len(began) == len(first) + 1
-        assert f"{Path(file).name} has changed: 1 runs start again" in caplog.text
-        assert {path.name for path in Path("out/points").iterdir()} == {Path(d).name for d in again}
-        assert len([*Path("out/.outdated").glob("*/summary.json")]) == 1
-        (here / file).write_text(old)
-        assert list(decentral.compare(sweep, out="out").table.directory) == list(first)
 
     def test_other_files_of_the_same_name_do_not_replace_runs(self, here, began, quick):
         quick |= {"workers": 3, "topology": {"file": "a/net.edgelist"}, "compare": {}}
-        decentral.compare(quick, out="out")
+        resumed(quick)
         quick["topology"] = {"file": "b/net.edgelist"}
         with pytest.raises(UserError, match="not part of this sweep"):
-            decentral.compare(quick, out="out")
+            resumed(quick)
 
     def test_finished_runs_are_found_after_a_move(self, here, began, case, monkeypatch):
         sweep, _ = case
-        first = decentral.compare(sweep, out="out").table
+        first = resumed(sweep).table
         began.clear()
         there = here.rename(here.with_name("there"))
         monkeypatch.chdir(there)
-        moved = decentral.compare(sweep, out="out")
+        moved = resumed(sweep)
         assert not began
         assert list(moved.table.directory) == list(first.directory)
         configs = [load(f"{directory}/config.yaml") for directory in moved.table.directory]
@@ -551,7 +557,7 @@ class TestFiles:
         sweep, file = case
         if moves and file != "data.txt":
             sweep["compare"]["grid"]["topology.file"].pop()
-        made = decentral.compare(sweep, out="out")
+        made = resumed(sweep)
         for point, directory in zip(made.sweep.points, made.table.directory, strict=True):
             by_path = identify(point.config, str)
             Path(directory).rename(directory.replace(point.identity, by_path))
@@ -561,7 +567,7 @@ class TestFiles:
             monkeypatch.chdir(there)
         told = "did not record the content of their files"
         for count in (1, 1):  # only the first time
-            again = decentral.compare(sweep, out="out").table
+            again = resumed(sweep).table
             assert list(again.directory) == list(made.table.directory)
             assert caplog.text.count(told) == count
         assert not began
@@ -582,42 +588,40 @@ class TestFiles:
         mixed["network"] = {"compute_ms": 2, "file": file}
         with monkeypatch.context() as earlier:
             earlier.setattr(spec, "without_unused_topology", lambda config, _: config)
-            assert len(decentral.compare(mixed, out="out").table) == 4
+            assert len(resumed(mixed).table) == 4
         began.clear()
         for _ in range(2):
-            table = decentral.compare(mixed, out="out").table
+            table = resumed(mixed).table
             assert list(table.method) == ["sgd", "pga", "pga"]
             assert load(f"{table.directory[0]}/config.yaml").topology is None
         assert not began
         assert not caplog.text
 
-    def test_all_runs_start_again_if_a_graph_gets_latencies_or_loses_them(
-        self, here, began, mixed, caplog
+    @pytest.mark.parametrize("had_latencies", [False, True])
+    def test_all_runs_are_outdated_if_a_graph_gets_latencies_or_loses_them(
+        self, here, began, mixed, had_latencies
     ):
-        decentral.compare(mixed, out="out")
-        assert len(began) == 1 + 2
-        old = {path: path.read_text() for path in here.glob("*/net.edgelist")}
-        for path, text in old.items():
-            path.write_text(text.replace("0 1", "0 1 {'latency_ms': 1}"))
-        assert len(decentral.compare(mixed, out="out").table) == 2 + 2
-        assert len(began) == 3 + 4
-        for path, text in old.items():
-            path.write_text(text)
-        table = decentral.compare(mixed, out="out").table
-        assert len(began) == 3 + 4 + 3
-        assert {path.name for path in Path("out/points").iterdir()} == {
-            Path(directory).name for directory in table.directory
-        }
-        assert caplog.text.count("net.edgelist has changed") == 2
+        def write(has_latencies):
+            for path, text in plain.items():
+                link = "0 1 {'latency_ms': 1}" if has_latencies else "0 1"
+                path.write_text(text.replace("0 1", link))
+
+        plain = {path: path.read_text() for path in here.glob("*/net.edgelist")}
+        write(had_latencies)
+        resumed(mixed)
+        assert len(began) == (4 if had_latencies else 3)
+        write(not had_latencies)
+        with pytest.raises(UserError, match=f"edgelist has changed .* made {len(began)} of"):
+            resumed(mixed)
 
     def test_runs_without_a_topology_stay_if_the_graphs_are_missing(self, here, began, mixed):
         files = [(here / f"{name}/net.edgelist").rename(here / f"{name}.txt") for name in "ab"]
         mixed["compare"]["grid"]["topology.file"] = [path.name for path in files]
-        decentral.compare(mixed, out="out")
+        resumed(mixed)
         began.clear()
         for path in files:
             path.unlink()
-        assert set(decentral.compare("out/compare.yaml", out="out").table.status) == {"done"}
+        assert set(resumed("out/compare.yaml").table.status) == {"done"}
         assert not began
 
     def test_a_change_during_the_sweep_is_noticed(self, here, began, case, caplog, monkeypatch):
@@ -625,11 +629,11 @@ class TestFiles:
         change = lambda runner, timeout_s: (here / file).write_text("0 2\n1 2\n")  # noqa: E731
         end = Finishing.wait
         monkeypatch.setattr(Finishing, "wait", lambda *a: [change(*a), end(*a)][1])
-        first = decentral.compare(sweep, out="out").table
+        first = resumed(sweep).table
         assert len(began) == len(first) + 1
         assert len([*Path("out/.outdated").iterdir()]) == 1
         began.clear()
-        assert [*decentral.compare(sweep, out="out").table.directory] == [*first.directory]
+        assert [*resumed(sweep).table.directory] == [*first.directory]
         assert not began
 
     def test_runs_with_settings_that_an_earlier_release_derived_start_again(
@@ -638,18 +642,18 @@ class TestFiles:
         quick["compare"] = {"seeds": 1}
         with monkeypatch.context() as earlier:
             earlier.setattr(spec, "counted_in_steps", lambda config: load(config, {"steps": 3}))
-            (old,) = decentral.compare(quick, out="out").table.directory
-        (new,) = decentral.compare(quick, out="out").table.directory
+            (old,) = resumed(quick).table.directory
+        (new,) = resumed(quick).table.directory
         assert load(f"{new}/config.yaml").steps == quick["steps"]
         assert [*Path("out/points").iterdir()] == [Path(new)]
         assert load(f"out/.outdated/{Path(old).name}.1/config.yaml").steps == 3
 
     def test_finished_runs_stay_if_their_files_are_missing(self, here, began, quick):
         quick |= {"workers": 3, "topology": {"file": "a/net.edgelist"}, "compare": {}}
-        first = decentral.compare(quick, out="out").table
+        first = resumed(quick).table
         began.clear()
         (here / "a").rename(here / "c")
-        assert decentral.compare("out/compare.yaml", out="out").table.equals(first)
+        assert resumed("out/compare.yaml").table.equals(first)
         assert not began
 
 
@@ -679,7 +683,7 @@ class TestCommand:
 
     @pytest.mark.slow
     def test_prints_how_it_goes_and_a_row_a_run(self, place, capsys, runner):
-        said = self.call(capsys, "sweep.yaml")
+        said = self.call(capsys, "sweep.yaml", "--out", "runs/sweep")
         assert "4 runs, 0 finished before" in said
         assert "4/4 runs done  0 running\n" in said
         rows = [line.split() for line in said.splitlines() if line.startswith("lr ")]
@@ -691,6 +695,16 @@ class TestCommand:
         assert len(runner.jobs) == 4
 
     @pytest.mark.slow
+    def test_only_a_resume_keeps_the_runs_of_a_finished_sweep(self, place, capsys, runner):
+        for _ in range(2):
+            self.call(capsys, "sweep.yaml")
+        first, _ = map(str, Path("runs").iterdir())
+        said = self.call(capsys, "sweep.yaml", "--out", first, code=2)
+        assert "holds a finished sweep" in said
+        assert len(runner.jobs) == 8
+        self.call(capsys, "sweep.yaml", "compare.seeds=3", "--resume", first)
+        assert len(runner.jobs) == 10
+
     def test_ends_with_1_and_a_table_where_points_have_failed(self, place, capsys, runner):
         kill = "faults=[{kind: kill, worker: 0, step: 2}]"
         said = self.call(capsys, "sweep.yaml", kill, "on_worker_failure=stop", code=1)
@@ -709,17 +723,19 @@ class TestCommand:
             return wait(timeout_s)
 
         runner.wait = interrupted
-        said = self.call(capsys, "sweep.yaml", code=130)
-        assert "the same command continues" in said
+        words = "sweep.yaml", "--out", "runs/sweep"
+        said = self.call(capsys, *words, code=130)
+        assert "continue with: decentral compare --resume runs/sweep" in said
+        assert "other values or seeds" in self.call(capsys, *words, "compare.seeds=3", code=2)
         runner.wait, before = wait, len(ended(Path("runs/sweep"), "done"))
         assert before == 1
-        assert "4 runs, 1 finished before" in self.call(capsys, "sweep.yaml")
+        assert "4 runs, 1 finished before" in self.call(capsys, *words)
 
     @pytest.mark.parametrize(
         ("words", "message"),
         [
             ((), "name a config"),
-            (("sweep.yaml", "--resume", "x"), "name a config"),
+            (("sweep.yaml", "--resume", "x"), "holds no sweep"),
             (("--resume", "x"), "holds no sweep"),
             (("sweep.yaml", "stesp=3"), "did you mean steps"),
         ],

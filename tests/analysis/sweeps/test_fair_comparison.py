@@ -69,8 +69,8 @@ class TestEvaluations:
     def test_a_stored_sweep_keeps_its_runs_and_their_settings(self, base, runner, monkeypatch):
         with monkeypatch.context() as earlier:
             earlier.setattr(spec, "_with_evaluations", lambda raw, _: raw)
-            decentral.compare(base, compare={})
-        table = decentral.compare(base, compare={"seeds": 2}).table
+            decentral.compare(base, out="out", compare={})
+        table = decentral.compare(base, out="out", resume=True, compare={"seeds": 2}).table
         assert len(runner.jobs) == 2
         assert [*map(evaluated_steps, table.directory)] == [[24], [24]]
 
@@ -78,7 +78,7 @@ class TestEvaluations:
 class TestSharedOptions:
     def test_methods_skip_the_options_that_they_lack(self, base):
         grid = {"algorithm.name": METHODS, "algorithm.period": [2, 4]}
-        sweep = read_sweep(base | {"compare": {"grid": grid}})
+        sweep = read_sweep(base | {"compare": {"grid": grid}}, out="out")
         assert [(p.method, p.config.algorithm.options) for p in sweep.points] == [
             *((name, {"period": period}) for name in METHODS[:2] for period in (2, 4)),
             *((name, {}) for name in METHODS[2:]),
@@ -204,7 +204,7 @@ class TestWinner:
         base |= {"epochs": 1, "record": {"evaluate_every": "epoch"}}
         Path("base.yaml").write_text(yaml.safe_dump(base))
         grid = f"compare.grid.algorithm.name={METHODS}", "compare.grid.optimizer.lr=[0.001, 0.1]"
-        printed = call(capsys, "compare", "base.yaml", *grid, "--no-figures")
+        printed = call(capsys, "compare", "base.yaml", *grid, "--out", "runs/quick", "--no-figures")
         table = pandas.read_csv("runs/quick/table.csv")
         best = table.loc[table.eval_accuracy.idxmax()]
         assert f"\nBest test accuracy in equal epochs: {best.method}, lr 0.1." in printed
@@ -229,14 +229,16 @@ class TestFinalists:
         return base | {"compare": {"grid": grid, "pick": {"keys": ["optimizer.lr"]}, "seeds": 2}}
 
     def test_only_the_picked_runs_get_more_seeds(self, sweep, runner):
-        first = decentral.compare(sweep)
-        again = decentral.compare(sweep, **{"compare.finalists.seeds": 3})
+        first = decentral.compare(sweep, out="out")
+        again = decentral.compare(sweep, out="out", resume=True, **{"compare.finalists.seeds": 3})
         added = [(job.point.values["optimizer.lr"], job.point.config.seed) for job in runner.jobs]
         assert added[12:] == [(0.1, 2)] * 3
         assert [choice.score for choice in again.picked] == [each.score for each in first.picked]
         assert again.best.groupby("method").size().tolist() == [3, 3, 3]
         assert (again.report(figures=False).parent / "table.md").read_text().count("3 seeds") == 3
-        assert decentral.compare("runs/quick/compare.yaml").table.equals(again.table)
+        assert decentral.compare("out/compare.yaml", out="out", resume=True).table.equals(
+            again.table
+        )
         assert len(runner.jobs) == 15
 
     def test_a_group_that_lost_on_the_common_seeds_cannot_win(self, quick):
@@ -386,7 +388,7 @@ def test_watch_follows_a_sweep(base, capsys):
                 watch_sweep(Path("runs/quick"), console, leave)
             seen.append(console.file.getvalue().splitlines()[0])
 
-    decentral.compare(base, steps=2, compare={"seeds": 2}, observer=Watching())
+    decentral.compare(base, steps=2, compare={"seeds": 2}, observer=Watching(), out="runs/quick")
     assert seen == [f"2 runs, {done} finished before" for done in range(3)]
     assert "ended; " in call(capsys, "watch", "runs/quick")
     progress = {"points": 2, "done": 1, "running": 1, "failed": 0, "left_s": math.pi}

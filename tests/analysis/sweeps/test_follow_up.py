@@ -34,6 +34,7 @@ SWEEP = {
     "compare": {"methods": {"Parallel": {}, "Local": LOCAL}, "seeds": 2},
 }
 ORIGINAL = ["sweep.yaml", "--out", "my sweep"]
+RESUMED = ["sweep.yaml", "--resume", "my sweep"]
 LOCAL_LOSES = "compare.methods.Local.optimizer.lr=0.03"  # in equal steps, but it is the fastest
 
 
@@ -175,21 +176,21 @@ class TestSeeds:
             text = compare(*advised)
             assert seeds_by_method() == {"Parallel": seeds, "Noisy": seeds, "Slow": 3}
         runner.jobs.clear()
-        again = compare(*ORIGINAL)
+        again = compare(*RESUMED)
         assert not runner.jobs
         assert again.partition("Best ")[2] == text.partition("Best ")[2]
 
-    def test_the_original_command_keeps_added_seeds(self, compare, runner):
+    def test_the_original_config_keeps_added_seeds(self, compare, runner):
         compare(*ORIGINAL)
         compare("--resume", "my sweep", "compare.seeds=3")
         runner.jobs.clear()
-        compare(*ORIGINAL)
+        compare(*RESUMED)
         assert (seeds_by_method(), runner.jobs) == ({"Parallel": 3, "Local": 3}, [])
 
     def test_seeds_that_never_started_are_not_kept(self, compare):
         compare(*ORIGINAL)
         Path("my sweep/compare.yaml").write_text(read_sweep(SWEEP, {"compare.seeds": 30}).dump())
-        compare(*ORIGINAL)
+        compare(*RESUMED)
         assert seeds_by_method() == {"Parallel": 2, "Local": 2}
 
     def test_the_advice_names_the_cluster_again(self, compare, monkeypatch):

@@ -1,8 +1,6 @@
 """A sweep judges each run by the model that it hands over, and measures all runs alike."""
 
-import importlib
 import itertools
-import json
 import pickle
 import sys
 from pathlib import Path
@@ -15,7 +13,6 @@ from torch import nn
 import decentral
 from decentral import UserError
 from decentral.analysis.reports.answer import paragraph
-from decentral.analysis.results import alike
 from decentral.analysis.results.stored_sweep import StoredPoint
 from decentral.analysis.results.verdicts import Verdict
 from decentral.analysis.sweeps import same_task
@@ -61,12 +58,6 @@ def streamed(workers, seed):
 
 def unseeded(workers, seed):
     return classes(torch.randn(61, 3, generator=torch.Generator().manual_seed(next(CALLS))))
-
-
-def with_plugin(workers, seed):
-    x = torch.randn(61, 3)
-    loss = importlib.import_module("loss_plugin").loss
-    return decentral.Task(nn.Linear(3, 3), loss, (x[:40], x[:40]), (x[40:], x[40:]))
 
 
 def with_loader(workers, seed):
@@ -124,7 +115,7 @@ def sweep(task, compare, **keys):
         "record": {"evaluations": 2},
         "compare": compare,
     }
-    return decentral.compare(config, out="sweep", **keys)
+    return decentral.compare(config, out="sweep", resume=Path("sweep").exists(), **keys)
 
 
 def rates(*values):
@@ -193,59 +184,36 @@ def test_a_run_that_fails_before_its_first_record_ends_neither_the_sweep_nor_its
 
 class TestLoadedTask:
     @pytest.mark.parametrize("budget", [None, {"seconds": 0.05}])
-    def test_the_batch_size_of_a_loader_is_not_that_of_the_default(self, runner, budget):
-        for size, trained, jobs in (
-            (None, 2, 1),
-            (None, 2, 1),
-            (32, 32, 2),
-            (32, 32, 2),
-            (None, 2, 3),
-        ):
-            compare = rates(0.1) | {"budget": budget}
+    @pytest.mark.parametrize(("size", "trained", "other"), [(None, 2, 32), (32, 32, None)])
+    def test_the_batch_size_of_a_loader_is_not_that_of_the_default(
+        self, runner, budget, size, trained, other
+    ):
+        compare = rates(0.1) | {"budget": budget}
+        for _ in range(2):
             (run,) = sweep(with_loader, compare, **{"task.batch_size": size}).runs
-            assert (run.config.task.batch_size, len(runner.jobs)) == (trained, jobs)
+            assert (run.config.task.batch_size, len(runner.jobs)) == (trained, 1)
+        with pytest.raises(UserError, match=r"the batch size of .* has changed"):
+            sweep(with_loader, compare, **{"task.batch_size": other})
 
     @pytest.mark.parametrize("task", [from_file, streamed])
-    def test_runs_start_again_only_if_their_data_have_changed(self, runner, task):
+    def test_a_resume_stops_only_if_the_data_have_changed(self, runner, task):
         write_rows(0)
-        old = sweep(task, rates(0.1)).table.eval_loss[0]
         sweep(task, rates(0.1))
-        assert len(runner.jobs) == 1
-        write_rows(1)
-        assert sweep(task, rates(0.1, 0.3)).table.eval_loss[0] != old
-        (kept,) = Path("sweep/.outdated").glob("*/summary.json")
-        assert json.loads(kept.read_text())["final"]["eval_loss"] == old
+        sweep(task, rates(0.1))
         Path("rows.pt").unlink()
+        sweep(task, rates(0.1))
+        write_rows(1)
+        with pytest.raises(UserError, match=r"loads .* has changed .* delete the sweep's tasks"):
+            sweep(task, rates(0.1, 0.3))
+        write_rows(0)
         sweep(task, rates(0.1, 0.3))
-        assert len(runner.jobs) == 3
-        write_rows(2)
-        sweep(task, rates(0.1, 0.3))
-        assert len(runner.jobs) == 5, "the sweep still knows the data that it could not read"
-
-    def test_runs_start_again_if_a_module_that_the_task_loads_has_changed(self, runner, tmp_path):
-        sys.path.insert(0, str(tmp_path))
-        for power, jobs in (2, 1), (2, 1), (4, 2):
-            code = f"def loss(output, target): return ((output - target) ** {power}).mean() / 99"
-            Path("loss_plugin.py").write_text(code)
-            importlib.invalidate_caches()
-            sweep(with_plugin, rates(0.1))
-            del sys.modules["loss_plugin"]
-            assert len(runner.jobs) == jobs
+        assert len(runner.jobs) == 2
 
     def test_random_data_get_a_warning_and_repeat_no_run(self, runner):
         for _ in range(2):
             sweep(unseeded, rates(0.1))
         assert len(runner.jobs) == 1
         assert "each call of" in text_of("warnings.yaml")
-
-    def test_data_that_change_with_each_command_never_leave_old_results(self, runner):
-        for seed in range(3):
-            write_rows(seed)
-            sweep(from_file, rates(0.1))
-        write_rows(3)
-        comparison = sweep(from_file, rates(0.1, 0.3))
-        assert len(runner.jobs) == 5
-        assert "different data" not in paragraph(comparison.results)
 
     def test_runs_without_a_record_of_their_data_are_kept(self, runner):
         sweep(fixed, rates(0.1))
@@ -269,18 +237,6 @@ class TestLoadedTask:
         task = same_task.driver_task(build(config))
         Path("cache.pt").unlink()
         assert same_task.verify(task) == []
-
-    @pytest.mark.parametrize("seed", [0, 1])
-    def test_a_report_names_different_data_of_two_sweeps(self, seed):
-        write_rows(0)
-        sweep(from_file, rates(0.1))
-        Path("sweep").rename("first")
-        write_rows(seed)
-        sweep(from_file, rates(0.3))
-        runs = [
-            run for group in results_in(Path("first"), Path("sweep")).groups for run in group.runs
-        ]
-        assert bool(alike.differences(runs)) == bool(seed)
 
     def test_a_report_names_different_code_of_one_task(self, quick, tmp_path):
         for period in 2, 3:
@@ -326,7 +282,7 @@ class TestEvaluationBatch:
 
 def test_a_pickled_point_gets_the_fields_that_its_release_lacked():
     point = StoredPoint(method="a")
-    del point.__dict__["loaded"]
+    del point.__dict__["data_hash"]
     assert pickle.loads(pickle.dumps(point)).loaded is None
 
 

@@ -63,7 +63,7 @@ def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(t
     rows = result.table[["method", "optimizer.lr"]].to_numpy().tolist()
     assert rows == [["fixed", 0.2], ["tuned", 0.1], ["tuned", 0.2]]
     assert result.table.eval_loss[0] == result.table.eval_loss[2]
-    assert decentral.compare(config, out=tmp_path).table.equals(result.table)
+    assert decentral.compare(config, out=tmp_path, resume=True).table.equals(result.table)
 
 
 def test_accumulated_batches_take_their_time_and_a_larger_batch_needs_its_own():
