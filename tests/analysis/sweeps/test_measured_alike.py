@@ -283,7 +283,7 @@ class TestEvaluationBatch:
 def test_a_pickled_point_gets_the_fields_that_its_release_lacked():
     point = StoredPoint(method="a")
     del point.__dict__["data_hash"]
-    assert pickle.loads(pickle.dumps(point)).loaded is None
+    assert pickle.loads(pickle.dumps(point)).data_hash is None
 
 
 def test_only_a_method_with_the_recipe_gets_a_shared_warmup(quick):
