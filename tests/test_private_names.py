@@ -56,7 +56,7 @@ ALLOWED = {
     "engines/simulator/fast/recording.py": "a trick for speed, with a fallback",
     "engines/simulator/fast/replay.py": "a trick for speed, with a fallback",
     "tasks/sampling/prepared.py": "what `get_worker_info` returns to a `worker_init_fn`",
-    "tasks/snapshot.py": "notices writes into large tensors",
+    "inspection/snapshot.py": "notices writes into large tensors",
     "wrapper/accelerated.py": "what an Accelerator saves",
     "wrapper/saving/state.py": "pytree",
     "wrapper/core/backward.py": "runs code at the end of a backward pass, as DDP and FSDP do",

@@ -13,7 +13,7 @@ import torch
 import decentral
 from decentral.config.reading import load
 from decentral.engines.experiment import build
-from decentral.tasks.snapshot import Snapshot
+from decentral.inspection.snapshot import Snapshot
 from decentral.utils.generators import seed_generators
 from tests.helpers import as_if_large, programs
 from tests.helpers.pretended_gpu import needs_compiler, run_on_gpu

@@ -45,6 +45,8 @@ from decentral.engines.data.batch_size import processes_of, with_batch_size
 from decentral.engines.data.evaluation_data import EvaluationData
 from decentral.engines.data.training_data import Split, TrainingData
 from decentral.engines.trial import EvaluationPlan, Trial
+from decentral.inspection.data_edits import DataEdits
+from decentral.inspection.snapshot import DataSnapshot
 from decentral.network.comm import Comm, accumulation_dtype
 from decentral.network.faults import Faults
 from decentral.network.matchings import Matchings
@@ -57,12 +59,10 @@ from decentral.tasks import (
     narrowed,
 )
 from decentral.tasks.build import build_task, split_data
-from decentral.tasks.checks.data_edits import DataEdits
 from decentral.tasks.checks.fingerprint import Fingerprint, data_fingerprint, model_fingerprint
 from decentral.tasks.checks.settings import attributes_fingerprint, variables_fingerprint
 from decentral.tasks.compiled import is_compiled, original, unwrap_
 from decentral.tasks.data import in_memory
-from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.task import OWN_FUNCTIONS, loaders_of, model_and_loss, order_of
 from decentral.topology import Topology
 from decentral.training.asynchronous import AsynchronousRule

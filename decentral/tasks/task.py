@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, default_collate
 
 from decentral.errors import UserError
+from decentral.inspection.snapshot import DataSnapshot
 from decentral.tasks.batches.collation import (
     Collate,
     Collated,
@@ -41,7 +42,6 @@ from decentral.tasks.loaders import Loader
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, own_copy, trained_loss
 from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
-from decentral.tasks.snapshot import DataSnapshot
 from decentral.tasks.stream import Stream
 from decentral.tasks.target_counts import TargetCounts
 from decentral.tasks.weights import Alignment

@@ -17,10 +17,10 @@ from torch import nn
 
 from decentral.config.user_code import error_with_frames
 from decentral.errors import RunError, UserError
-from decentral.tasks.checks.data_edits import DataEdits
-from decentral.tasks.checks.outer_state import OuterState, restoring_outer
+from decentral.inspection.data_edits import DataEdits
+from decentral.inspection.outer_state import OuterState, restoring_outer
+from decentral.inspection.snapshot import BoundSnapshot, Snapshot
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Now
-from decentral.tasks.snapshot import BoundSnapshot, Snapshot
 from decentral.tasks.task import Task, WithLoss, model_and_loss, own_functions
 from decentral.training.model import trials
 from decentral.training.model.flat_model import FlatModel, dense_buffers

@@ -17,10 +17,10 @@ from torch import Tensor, nn
 
 from decentral.engines.experiment import Experiment
 from decentral.errors import RunError
-from decentral.tasks.checks.outer_state import OuterState
-from decentral.tasks.snapshot import BoundSnapshot, Change, sample_of
+from decentral.inspection.closures import names_used_by
+from decentral.inspection.outer_state import OuterState
+from decentral.inspection.snapshot import BoundSnapshot, Change, sample_of
 from decentral.tasks.task import Task, model_and_loss
-from decentral.training.model.closures import names_used_by
 from decentral.training.model.flat_model import dense_buffers
 from decentral.utils.signatures import signature
 

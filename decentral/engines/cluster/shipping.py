@@ -20,9 +20,9 @@ from ray import cloudpickle
 from torch import Tensor
 
 from decentral.engines.cluster.pieces import PIECE_BYTES, blocks_of, in_pieces, is_dense
+from decentral.inspection.uncopyable import copy_error
 from decentral.training.freed_memory import release_freed_memory
 from decentral.training.model.module_copies import is_expanded
-from decentral.utils.uncopyable import copy_error
 
 # Ray requests an object again, often from another node, if it has not arrived after 10 seconds. On
 # a slow link a large piece would arrive several times, so a value is cut into `PIECES` small ones.

@@ -42,6 +42,7 @@ from decentral.errors import (
     is_connection_loss,
     is_device_fault,
 )
+from decentral.inspection.snapshot import Snapshot
 from decentral.network.events import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.group import ConnectionPlan, ElasticGroup
@@ -53,7 +54,6 @@ from decentral.network.transport import Transport
 from decentral.records.storage import StorageError, Written
 from decentral.tasks import Sampler, Stream
 from decentral.tasks.sampling.data_order import DataOrder
-from decentral.tasks.snapshot import Snapshot
 from decentral.training.ema import plan_merges
 from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
 from decentral.training.model.module_pass import ModulePass

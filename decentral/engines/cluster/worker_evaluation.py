@@ -19,11 +19,11 @@ from decentral.engines.evaluation.probe import try_batch
 from decentral.engines.evaluation.scoring import Scores, Scoring
 from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationInterrupted
+from decentral.inspection.snapshot import Snapshot
 from decentral.network.checksums import BLOCK_SIZE, digest
 from decentral.network.rendezvous.rendezvous import RendezvousClient
 from decentral.tasks import Data
 from decentral.tasks.data import samples_at, tensors_of
-from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import FlatModel, local, queues_of
 from decentral.training.model.teachers import holding_teacher
 from decentral.utils.activity import note_activity

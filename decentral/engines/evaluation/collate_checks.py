@@ -14,6 +14,7 @@ from decentral.config.user_code import error_with_line
 from decentral.engines.evaluation.own_models import count_test_parts
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError
+from decentral.inspection.object_walk import walk
 from decentral.network.checksums import digest
 from decentral.tasks import Data, Task, fetch, length
 from decentral.tasks.batches.collation import Collator
@@ -22,7 +23,6 @@ from decentral.tasks.data import collator_of, in_memory, is_collated, samples_at
 from decentral.tasks.loaders import batch_sizes
 from decentral.tasks.task import given_test_collate, loaders_of
 from decentral.utils.generators import seed_generators
-from decentral.utils.object_walk import walk
 
 TRIALS = 4  # an augmentation may apply to only some batches
 

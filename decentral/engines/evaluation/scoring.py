@@ -29,12 +29,12 @@ from decentral.engines.evaluation.outputs import (
 )
 from decentral.engines.evaluation.single_process import single_process
 from decentral.engines.trial import EvaluationPlan
+from decentral.inspection.snapshot import restoring
 from decentral.tasks import Data, Task, fetch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.data import is_collated
 from decentral.tasks.loaders import batch_sizes
 from decentral.tasks.metrics import numbers_of, own_copy
-from decentral.tasks.snapshot import restoring
 from decentral.tasks.task import is_stateful, model_loss, scores_of
 from decentral.tasks.weights import Alignment
 from decentral.training.model.flat_model import FlatModel, is_misaligned_pair

@@ -37,8 +37,8 @@ from decentral.engines.simulator.stacking_check import (
     Watch,
     obstacle_from_error,
 )
+from decentral.inspection.snapshot import Snapshot
 from decentral.tasks.data import is_collated, least_target, targets
-from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import FlatModel, Tensors
 from decentral.training.model.module_pass import ModulePass, PassResults
 from decentral.utils.generators import seed_torch

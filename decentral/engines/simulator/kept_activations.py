@@ -11,9 +11,9 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from decentral.inspection.snapshot import Snapshot
 from decentral.tasks import Task
 from decentral.tasks.batches.nests import is_container, nodes
-from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import FlatModel
 
 Activations = dict[str, list[Tensor]]  # by the name that a `Snapshot` gives their attribute

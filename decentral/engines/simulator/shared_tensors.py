@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from torch import Tensor
 
 from decentral.errors import RunError
-from decentral.tasks.checks.outer_state import OuterState
-from decentral.tasks.snapshot import Snapshot, mark_of
+from decentral.inspection.outer_state import OuterState
+from decentral.inspection.snapshot import Snapshot, mark_of
 from decentral.tasks.task import shown_path
 
 

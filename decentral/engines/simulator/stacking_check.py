@@ -35,10 +35,10 @@ from decentral.engines.simulator.kept_activations import (
 from decentral.engines.simulator.pass_sizes import has_convolutions
 from decentral.engines.simulator.stacked_pass import StackedPass
 from decentral.errors import first_line
+from decentral.inspection.snapshot import Snapshot
 from decentral.tasks import Task
 from decentral.tasks.batches.collation import Batch, size_of
 from decentral.tasks.batches.nests import cloned
-from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import shown_path
 from decentral.training.model import trials
 from decentral.training.model.changed_tensors import untrained_tensors

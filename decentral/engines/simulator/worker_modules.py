@@ -7,8 +7,8 @@ from torch import Tensor, nn
 from torch.utils.hooks import RemovableHandle
 
 from decentral.engines.simulator.fast.background_passes import MAX_THREADS, BackgroundPasses
+from decentral.inspection.snapshot import Snapshot
 from decentral.tasks import Task
-from decentral.tasks.snapshot import Snapshot
 from decentral.tasks.task import Metric
 from decentral.training.model.changed_tensors import (
     ChangedTensors,

@@ -13,8 +13,15 @@ from typing import Any
 import numpy as np
 import torch
 
-from decentral.tasks.snapshot import RANDOM_STATES, is_library_class, restoring
-from decentral.utils.object_walk import MAX_ITEMS, PLAIN, global_names, is_users, names_in, walk
+from decentral.inspection.object_walk import (
+    MAX_ITEMS,
+    PLAIN,
+    global_names,
+    is_users,
+    names_in,
+    walk,
+)
+from decentral.inspection.snapshot import RANDOM_STATES, is_library_class, restoring
 
 MIN_TABLE_ROWS = 32
 _DATA = (*PLAIN, dict, list, tuple)

@@ -11,11 +11,11 @@ from typing import Any
 
 import torch
 
+from decentral.inspection.object_walk import instructions_of
+from decentral.inspection.outer_state import users_functions
+from decentral.inspection.snapshot import is_library_class, is_library_module
 from decentral.tasks.checks.fingerprint import ON_GPU, Fingerprint
-from decentral.tasks.checks.outer_state import users_functions
-from decentral.tasks.snapshot import is_library_class, is_library_module
 from decentral.tasks.task import Task
-from decentral.utils.object_walk import instructions_of
 
 MAX_DEPTH = 3  # as in `config.model.dropout`
 REMEDY = (

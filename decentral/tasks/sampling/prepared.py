@@ -12,10 +12,10 @@ from torch.utils.data import ConcatDataset, Subset, get_worker_info
 from torch.utils.data._utils import worker as torch_worker
 
 from decentral.errors import UserError, set_existing
+from decentral.inspection.snapshot import restoring
 from decentral.tasks.batches.collation import Collated
 from decentral.tasks.batches.own_generators import generators_of, seeding
 from decentral.tasks.data import samples_at
-from decentral.tasks.snapshot import restoring
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import forked_generators, seed_generators
 

@@ -20,10 +20,10 @@ from torch import Tensor
 from torch.utils.data import Dataset, DistributedSampler
 
 from decentral.errors import UserError, first_line
+from decentral.inspection.object_walk import walk
 from decentral.tasks.batches.own_generators import generators_among, seed_own
 from decentral.utils.counter_random import hash64
 from decentral.utils.generators import forked_generators, seed_generators
-from decentral.utils.object_walk import walk
 
 _EPOCHS = int.from_bytes(b"sampler", "little")  # separates this from other uses of the seed
 # A sampler is taken to be endless if an epoch exceeds both limits, or else the third.

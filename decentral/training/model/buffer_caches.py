@@ -10,9 +10,9 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from decentral.inspection.object_walk import PLAIN
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.messages import say_once
-from decentral.utils.object_walk import PLAIN
 
 # The attribute of a layer that names its attributes which have changed together with a cache.
 CACHE_KEYS = "_decentral_cache_keys"

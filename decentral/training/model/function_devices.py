@@ -8,9 +8,9 @@ from typing import Any
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from decentral.tasks.snapshot import is_library_class
+from decentral.inspection.object_walk import walk
+from decentral.inspection.snapshot import is_library_class
 from decentral.tasks.task import Task
-from decentral.utils.object_walk import walk
 
 
 def moves_on_worker(task: Task, name: str) -> bool:

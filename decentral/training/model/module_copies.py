@@ -8,10 +8,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from decentral.tasks.snapshot import Snapshot
-from decentral.training.model.closures import Rebinder
+from decentral.inspection.closures import Rebinder
+from decentral.inspection.snapshot import Snapshot
+from decentral.inspection.uncopyable import copy_error
 from decentral.training.model.user_objects import functions_of
-from decentral.utils.uncopyable import copy_error
 
 
 def copy_module(module: nn.Module, shared: Iterable[Tensor] = ()) -> nn.Module:

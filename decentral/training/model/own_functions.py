@@ -13,17 +13,17 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config.schema import Config
+from decentral.inspection.closures import Rebinder
+from decentral.inspection.object_walk import walk
 from decentral.tasks import fetch
 from decentral.tasks.compiled import original
 from decentral.tasks.task import OWN_FUNCTIONS, Metric, Task, is_stateful
 from decentral.training.model import trials
-from decentral.training.model.closures import Rebinder
 from decentral.training.model.flat_model import FlatModel
 from decentral.training.model.function_devices import has_tensors_to_move, moves_on_worker
 from decentral.training.model.module_copies import copy_module, copy_with_memo, hooks_of
 from decentral.training.model.shared_parts import data_parts, uncopyable_parts
 from decentral.training.model.user_objects import OwnFunctions, UserObjects
-from decentral.utils.object_walk import walk
 
 
 def with_own_functions(task: Task, shard: Tensor, config: Config) -> Task:

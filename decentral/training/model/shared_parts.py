@@ -15,9 +15,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from decentral.tasks.snapshot import MAX_BYTES, is_library_class
+from decentral.inspection.object_walk import walk
+from decentral.inspection.snapshot import MAX_BYTES, is_library_class
 from decentral.tasks.task import Task
-from decentral.utils.object_walk import walk
 
 _HOLDERS = (dict, list, tuple, MethodType, partial, Namespace, nn.Module)
 

@@ -17,10 +17,10 @@ from torch.nn.modules.module import register_module_forward_hook
 
 from decentral.config.schema import Config
 from decentral.errors import is_device_fault
+from decentral.inspection.snapshot import DataSnapshot, restoring
 from decentral.tasks import Task, fetch
 from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import tensors_in
-from decentral.tasks.snapshot import DataSnapshot, restoring
 from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
 from decentral.training.model.flat_model import FlatModel, copy_tensors, local
 from decentral.training.model.gradients import autograd_nodes, parameters_of

@@ -17,8 +17,8 @@ from decentral.engines.cluster.worker import ClusterWorker
 from decentral.engines.cluster.worker_evaluation import Mean, WorkerEvaluation
 from decentral.engines.cluster.worker_parts import build_model
 from decentral.engines.experiment import build
+from decentral.inspection.snapshot import Snapshot
 from decentral.tasks.batches.nests import tensors_in
-from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import local
 from tests.helpers.peak_bytes import PeakBytes
 from tests.helpers.processes import run_on_ranks

@@ -8,7 +8,7 @@ import torch.nn.functional as F
 from torch import nn
 
 import decentral
-from decentral.tasks import snapshot
+from decentral.inspection import snapshot
 from tests.helpers.runs import same_model
 
 pytestmark = pytest.mark.slow

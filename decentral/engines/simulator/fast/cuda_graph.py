@@ -13,8 +13,8 @@ import torch
 from torch import Tensor, nn
 
 from decentral.errors import first_line
-from decentral.tasks.checks.outer_state import OuterState
-from decentral.tasks.snapshot import Snapshot
+from decentral.inspection.outer_state import OuterState
+from decentral.inspection.snapshot import Snapshot
 from decentral.utils.generators import drawn_since, generator_states
 from decentral.utils.messages import warn
 

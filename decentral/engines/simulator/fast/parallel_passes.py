@@ -17,12 +17,12 @@ import torch
 from torch import Tensor, nn
 
 from decentral.engines.simulator.fast.recorded_pass import global_hooks, hooks_in
-from decentral.tasks.checks.outer_state import OuterState
-from decentral.tasks.snapshot import is_library_class
-from decentral.training.model.closures import names_used_by
+from decentral.inspection.closures import names_used_by
+from decentral.inspection.object_walk import PLAIN
+from decentral.inspection.outer_state import OuterState
+from decentral.inspection.snapshot import is_library_class
 from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import drawn_since, generator_states
-from decentral.utils.object_walk import PLAIN
 
 log = logging.getLogger(__name__)
 

@@ -16,9 +16,9 @@ import torch
 from torch import nn
 
 from decentral.errors import first_line
+from decentral.inspection.outer_state import OuterState
+from decentral.inspection.snapshot import Snapshot
 from decentral.tasks import Task
-from decentral.tasks.checks.outer_state import OuterState
-from decentral.tasks.snapshot import Snapshot
 from decentral.training.model.flat_model import Tensors, copy_tensors
 
 log = logging.getLogger(__name__)

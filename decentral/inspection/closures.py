@@ -18,8 +18,8 @@ from typing import Any, NamedTuple
 from torch import Tensor, nn
 
 from decentral.errors import UserError
-from decentral.tasks.snapshot import is_library_class
-from decentral.utils.object_walk import MAX_ITEMS, global_names, names_in
+from decentral.inspection.object_walk import MAX_ITEMS, global_names, names_in
+from decentral.inspection.snapshot import is_library_class
 
 # deepcopy leaves these unchanged, or leaves the functions within them unchanged.
 UNCOPIED = (FunctionType, MethodType, BuiltinMethodType, partial, weakref.ref, tuple)

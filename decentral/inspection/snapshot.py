@@ -22,7 +22,13 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import Dataset
 
-from decentral.utils.object_walk import MAX_ITEMS, MODULE_DICTS, PLAIN, TORCH_ATTRIBUTES, slots_of
+from decentral.inspection.object_walk import (
+    MAX_ITEMS,
+    MODULE_DICTS,
+    PLAIN,
+    TORCH_ATTRIBUTES,
+    slots_of,
+)
 
 RANDOM_STATES = (random.Random, np.random.Generator, np.random.RandomState, torch.Generator)
 NOT_STATE = (type, FunctionType, ModuleType)

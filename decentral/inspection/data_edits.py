@@ -9,10 +9,8 @@ from functools import cached_property
 
 from torch.utils.data import DataLoader, Dataset
 
-from decentral.tasks.checks.outer_state import OuterState
-from decentral.tasks.data import Data
-from decentral.tasks.hooks import Hook
-from decentral.tasks.snapshot import BoundSnapshot, Snapshot
+from decentral.inspection.outer_state import OuterState
+from decentral.inspection.snapshot import BoundSnapshot, Snapshot
 
 
 class DataEdits:
@@ -25,7 +23,7 @@ class DataEdits:
         found: Whether the data have been changed, or need no watching because there are no readers.
     """
 
-    def __init__(self, data: Data, has_readers: bool, hooks: Collection[Hook]):
+    def __init__(self, data: object, has_readers: bool, hooks: Collection[object]):
         self._data = data
         self.found = not has_readers
         if hooks and has_readers:

@@ -2,7 +2,7 @@
 
 from torch.utils.data import Dataset
 
-from decentral.utils.object_walk import walk
+from decentral.inspection.object_walk import walk
 
 
 def test_a_class_with_a_type_parameter_is_walked():

@@ -7,8 +7,8 @@ from numbers import Number
 from types import CellType, FunctionType, MethodType
 from typing import Any
 
-from decentral.tasks.snapshot import Snapshot, is_library_class
-from decentral.utils.object_walk import global_names, is_users
+from decentral.inspection.object_walk import global_names, is_users
+from decentral.inspection.snapshot import Snapshot, is_library_class
 
 Place = CellType | tuple[dict[str, Any], str]  # a cell, or global variables and a name
 
