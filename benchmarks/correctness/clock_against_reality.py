@@ -164,10 +164,10 @@ def local_step_ms(config: dict[str, Any]) -> float:
 def run(config: dict[str, Any], compute_ms: float) -> dict[str, Any]:
     """Seconds a step as measured and as predicted, a list over records; and what they hold."""
     from decentral.config.reading import load
-    from decentral.engines.clock.clock import Clock
     from decentral.engines.cluster.engine import RayEngine
     from decentral.engines.coordinator.coordinator import Coordinator
     from decentral.engines.experiment import build
+    from decentral.topology.timing.clock import Clock
 
     experiment = build(load(config, {"network.compute_ms": compute_ms}))
     engine = RayEngine(experiment)

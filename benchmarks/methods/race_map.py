@@ -36,9 +36,9 @@ from decentral.analysis.sweeps.one_machine import NAME
 from decentral.cli.tools.plan.traffic import Traffic
 from decentral.config.reading import load
 from decentral.engines.clock.backward import early_sending
-from decentral.engines.clock.clock import Clock
 from decentral.engines.experiment import Experiment, build
 from decentral.records.budget import Budget
+from decentral.topology.timing.clock import Clock
 from decentral.training.model.gradient_buckets import equal_buckets
 
 RUNS = Path(__file__).parents[1] / "results" / "methods" / "map_runs.json"

@@ -33,9 +33,9 @@ from torch import Tensor, nn
 from benchmarks.common import machine, ranks
 from benchmarks.common.ranks import distance, hosts
 from decentral import topology as topologies
-from decentral.engines.clock.clock import Clock
-from decentral.engines.clock.links import bytes_per_second
-from decentral.network.events import Event
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.events import Event
+from decentral.topology.timing.links import bytes_per_second
 
 POUR_S, CONNECTIONS = 3.0, 5
 OVERHEAD = 0.068  # see network.overhead

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 
 from decentral.errors import PeerError
-from decentral.network.events import Event, Kind
 from decentral.network.mixing import Mixing
+from decentral.topology.timing.events import Event, Kind
 
 # Bytes of a large buffer to process at a time. On a CPU it is a quarter of a core's second-level
 # cache. On a GPU it is large, to keep kernel launches few.

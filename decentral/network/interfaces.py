@@ -6,10 +6,10 @@ from typing import Protocol
 from torch import Tensor
 
 from decentral.errors import PeerError
-from decentral.network.events import Kind
 from decentral.network.headers import Partners
 from decentral.network.mixing import Links, Mixing
 from decentral.network.transport import Exchange, Receive, Transport
+from decentral.topology.timing.events import Kind
 
 
 class Peer(Protocol):

@@ -24,8 +24,8 @@ from decentral.network.comm import (
     nbytes,
     summed_bytes,
 )
-from decentral.network.events import all_reduce_bytes
 from decentral.network.mixing import Mixing, PerMatrix
+from decentral.topology.timing.events import all_reduce_bytes
 
 # The minimum width of a block of columns. Shorter runs of memory, far apart, are slow to read.
 MIN_ROW_BYTES = 2**10

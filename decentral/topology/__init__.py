@@ -1,10 +1,9 @@
 """Graphs and mixing weights: which workers average with each other. The entry point is `build`.
 
 generators.py and files.py give graphs, weights.py their mixing matrices, and check.py verifies
-them. spectrum.py and theory.py compute how fast a topology mixes.
+them. spectrum.py and theory.py compute how fast a topology mixes, and timing/ how long that takes.
 """
 
-from importlib import import_module
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +15,7 @@ from decentral.config.shipped import shipped_graph
 from decentral.errors import UserError
 from decentral.topology.check import check, require, require_damped
 from decentral.topology.core import Topology
+from decentral.topology.description import describe
 from decentral.topology.draw import plot
 from decentral.topology.files import READERS, nodes_in_words, read
 from decentral.topology.generators import GENERATORS
@@ -123,10 +123,3 @@ def _generate(name: str, n: int | None, options: dict[str, Any]) -> list[nx.Grap
         return own_graphs(call_named(GENERATORS, name, options, "topology", (), n=n), n, name)
     graphs = call(GENERATORS, name, options, "topology", "topology", n=n)
     return graphs if isinstance(graphs, list) else [graphs]
-
-
-def __getattr__(name: str) -> Any:
-    """Import `describe` when it is first used, because it needs the simulated clock of engines/."""
-    if name != "describe":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("decentral.engines.clock.topology_costs").describe

@@ -5,9 +5,9 @@ import torch
 from torch import Tensor
 
 from decentral.network.comm import Comm
+from decentral.topology.timing.pace import MIN_PACE, trains
 from decentral.training.interfaces import Gradient
 from decentral.training.measurements import Measurements, squared_norm
-from decentral.training.pace import MIN_PACE, trains
 from decentral.training.segment import Segment
 
 

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from decentral.network.comm import Averaging
-from decentral.network.events import Event
 from decentral.tasks.sampling.data_order import DataOrder
+from decentral.topology.timing.events import Event
 
 TIMES = ("compute_s", "data_s", "wait_s", "busy_s")
 SUMS = (*TIMES, "target_loss", "targets")  # optional arrays that add up over steps
@@ -100,7 +100,7 @@ class Segment:
     measures_drift: bool = False  # only where `record` is set too
     batches: Batches | None = None  # set where the number of batches per step changes
     load: float = 1.0  # batches per step, relative to the number in the config
-    pace: tuple[float, ...] | None = None  # of each worker: see pace.py
+    pace: tuple[float, ...] | None = None  # of each worker: see topology/timing/pace.py
     has_new_lr: bool = False  # whether the config's learning rates replace those of a checkpoint
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
     before_average: bool = False  # measure the consensus distance for a later record, at no traffic

@@ -1,6 +1,6 @@
 """Real time, for code that measures durations or has deadlines. Tests pass a manual clock.
 
-For the simulated time of a run, see clock/.
+For the simulated time of a run, see topology/timing/.
 """
 
 import time

@@ -18,7 +18,6 @@ from torch import Tensor, nn
 from decentral.algorithms import Algorithm
 from decentral.config.choices import Choices
 from decentral.errors import UserError
-from decentral.network.events import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.control_channel import ControlChannel
 from decentral.network.rendezvous.group import ConnectionPlan, ElasticGroup
@@ -27,6 +26,7 @@ from decentral.network.tcp.groups import group_of_one
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
 from decentral.topology import Topology
+from decentral.topology.timing.events import consecutive_groups
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Segment
 from decentral.utils.messages import warn

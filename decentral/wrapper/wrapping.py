@@ -18,10 +18,10 @@ from decentral.compat.runs import earlier_method_defaults
 from decentral.config.choices import Choices
 from decentral.errors import UserError
 from decentral.network.agreement import without_timeout
-from decentral.network.events import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
+from decentral.topology.timing.events import consecutive_groups
 from decentral.wrapper.accelerated import follow_accelerators
 from decentral.wrapper.advice import (
     warn_of_discarded_steps,

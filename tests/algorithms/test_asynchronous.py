@@ -19,10 +19,10 @@ from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.algorithms.rules.a2cid2 import A2CiD2
 from decentral.engines.clock.event_queue import EventQueue
-from decentral.engines.clock.timeline import Timeline
 from decentral.network.matchings import Matchings, acceleration, rounds
 from decentral.network.mixing import Mixing
 from decentral.network.stacked import StackedComm
+from decentral.topology.timing.timeline import Timeline
 from decentral.training.asynchronous import AsynchronousRule, Settings, StackedReplicas
 from decentral.training.model.flat_model import Layout
 from decentral.training.model.gradients import Reduction

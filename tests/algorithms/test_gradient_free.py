@@ -13,7 +13,7 @@ from decentral.config.reading import load
 from decentral.engines import timing
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
-from decentral.network.events import all_reduce_bytes
+from decentral.topology.timing.events import all_reduce_bytes
 from decentral.training.keys import Keys
 from decentral.training.model.module_gradient import ModuleGradient
 from decentral.training.segment import Segment

@@ -13,12 +13,12 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import COMPRESSORS, PRESETS
 from decentral.algorithms.schedules import Every, Hierarchical
-from decentral.network.events import consecutive_groups
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.tcp.groups import open_groups
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
+from decentral.topology.timing.events import consecutive_groups
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer
 from decentral.training.optim.optimizers import optimizer

@@ -8,8 +8,8 @@ import torch
 
 from decentral import UserError
 from decentral import topology as topologies
-from decentral.network.events import consecutive_groups
 from decentral.network.stacked import StackedComm
+from decentral.topology.timing.events import consecutive_groups
 from decentral.training.clipping import Clipping
 from decentral.training.keys import Keys
 from decentral.training.local_optimizer import LocalOptimizer

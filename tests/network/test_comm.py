@@ -12,7 +12,6 @@ from decentral import topology as topologies
 from decentral.network import gossip, stacked
 from decentral.network.agreement import default_store
 from decentral.network.comm import BLOCK_BYTES
-from decentral.network.events import all_reduce_bytes
 from decentral.network.headers import Header
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
@@ -22,6 +21,7 @@ from decentral.network.tcp.groups import open_group
 from decentral.network.tcp.messages import HEADER
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
+from decentral.topology.timing.events import all_reduce_bytes
 from decentral.training.measurements import squared_distance
 from tests.helpers.processes import run_on_ranks
 

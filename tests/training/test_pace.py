@@ -7,7 +7,7 @@ import torch
 import decentral
 from decentral import PeerError, UserError
 from decentral.algorithms import PRESETS
-from decentral.training.pace import pace_of, trains
+from decentral.topology.timing.pace import pace_of, trains
 from decentral.training.segment import Averaging, Segment
 from decentral.wrapper.peers.pace import StepTimer
 from tests.helpers.harness import N, Quadratic, replica_of

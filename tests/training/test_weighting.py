@@ -11,8 +11,8 @@ from decentral.config.reading import load
 from decentral.engines.evaluation.diagnostics import diagnostics_of
 from decentral.engines.experiment import build
 from decentral.network.stacked import StackedComm
+from decentral.topology.timing.pace import trains
 from decentral.training.optim.optimizers import OPTIMIZERS
-from decentral.training.pace import trains
 from decentral.training.weighting import Participation, start_weighted_mean
 from tests.helpers.method_cases import ASYNCHRONOUS, METHODS
 

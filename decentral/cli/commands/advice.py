@@ -90,7 +90,7 @@ def topology(
         if key in given:
             raise UserError(f"is not an option of a topology; write {flag}{given[key]}", key)
     graph = topologies.build(workers, weights=weights, **topologies.name_or_file(source), **given)
-    from decentral.engines.clock.topology_costs import describe
+    from decentral.topology.description import describe
 
     facts = describe(graph, period, round(parameters), **link)
     print_result(as_json, facts, facts_table(facts), methods_table(facts))

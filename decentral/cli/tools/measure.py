@@ -27,8 +27,9 @@ from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare
 from decentral.errors import UserError
 from decentral.network.peer import PeerComm
-from decentral.network.tcp.distance import carried, send_buffer
+from decentral.network.tcp.kernel import send_buffer
 from decentral.topology import Topology
+from decentral.topology.timing.tcp import carried
 from decentral.utils.messages import say
 
 Pair = tuple[int, int]

@@ -1,4 +1,4 @@
-"""Simulated time: how long a run takes on a given network. The entry point is clock.py.
+"""Adapts the simulated clock, topology/timing/clock.py, to a run. Read options.py first.
 
-The clock receives the exchanges of each step, and never touches a model. Both engines use it.
+This folder adds random compute times, sending during the backward pass, and asynchronous workers.
 """

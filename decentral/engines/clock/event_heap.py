@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from decentral.engines.clock.timeline import Slice, Timeline
+from decentral.topology.timing.timeline import Slice, Timeline
 from decentral.training.segment import AsyncEvent
 
 STATE = ("of_each", "started", "finished", "ahead", "planned")

@@ -11,8 +11,8 @@ from collections.abc import Callable, Sequence
 import numpy as np
 
 from decentral.engines.clock.event_heap import EventHeap
-from decentral.engines.clock.timeline import Timeline
 from decentral.network.matchings import Matchings, rounds
+from decentral.topology.timing.timeline import Timeline
 from decentral.training.segment import AsyncEvent
 
 

@@ -14,15 +14,15 @@ from decentral.config.options import call
 from decentral.config.schema import Config, NetworkConfig
 from decentral.engines.clock.backward import backward_share
 from decentral.engines.clock.jitter import JITTERS, Variation
-from decentral.engines.clock.links import AllReduce, Nodes, bytes_per_second, compute_scale
 from decentral.errors import UserError
 from decentral.network.averaging.overlap import MAX_DELAY
 from decentral.network.codecs.encoding import count_pieces
-from decentral.network.events import consecutive_groups
 from decentral.network.faults import Faults
 from decentral.topology import Topology, nodes_in_words, read
 from decentral.topology.facts import warn_of_unknown_columns
 from decentral.topology.files import EDGE_ATTRIBUTES
+from decentral.topology.timing.events import consecutive_groups
+from decentral.topology.timing.links import AllReduce, Nodes, bytes_per_second, compute_scale
 from decentral.utils.messages import warn_once
 
 

@@ -43,7 +43,6 @@ from decentral.errors import (
     is_device_fault,
 )
 from decentral.inspection.snapshot import Snapshot
-from decentral.network.events import consecutive_groups
 from decentral.network.peer import PeerComm
 from decentral.network.rendezvous.group import ConnectionPlan, ElasticGroup
 from decentral.network.rendezvous.rendezvous import Assignment, RendezvousClient
@@ -54,6 +53,7 @@ from decentral.network.transport import Transport
 from decentral.records.storage import StorageError, Written
 from decentral.tasks import Sampler, Stream
 from decentral.tasks.sampling.data_order import DataOrder
+from decentral.topology.timing.events import consecutive_groups
 from decentral.training.ema import plan_merges
 from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
 from decentral.training.model.module_pass import ModulePass

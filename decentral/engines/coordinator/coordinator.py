@@ -17,7 +17,6 @@ from torch import nn
 from decentral.config.schema import Config
 from decentral.config.storing import option_forms
 from decentral.engines.clock.event_heap import EventHeap
-from decentral.engines.clock.timeline import Timeline
 from decentral.engines.coordinator.before_average import BeforeAverage
 from decentral.engines.coordinator.evaluator import Evaluator
 from decentral.engines.coordinator.membership import Membership
@@ -31,9 +30,10 @@ from decentral.engines.experiment import Experiment
 from decentral.records.failures import Failure
 from decentral.records.run_directory import TRAIN_LOSS, Record
 from decentral.records.time_split import TimeSplit
+from decentral.topology.timing.pace import pace_of
+from decentral.topology.timing.timeline import Timeline
 from decentral.training.measurements import deviation_of, mean_of_finite
 from decentral.training.model.flat_model import load_unsaved_buffers
-from decentral.training.pace import pace_of
 from decentral.training.segment import Report, Segment
 from decentral.utils.messages import say, warn
 from decentral.utils.wall_clock import REAL_TIME

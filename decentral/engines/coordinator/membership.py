@@ -3,13 +3,13 @@
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from decentral.engines.clock.clock import Clock
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError, WorkerError
 from decentral.records.storage import StorageError
 from decentral.tasks.sampling.data_order import DataOrder
 from decentral.tasks.task import shown_path
+from decentral.topology.timing.clock import Clock
 from decentral.utils.messages import say
 
 

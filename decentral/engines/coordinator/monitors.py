@@ -7,8 +7,8 @@ import torch
 
 from decentral.engines.experiment import Experiment
 from decentral.records.run_directory import GPU_PEAK, GRADIENT_NORM, SAMPLES, TOKENS, Record
+from decentral.topology.timing.pace import trains
 from decentral.training.measurements import mean_of_finite
-from decentral.training.pace import trains
 from decentral.training.segment import Report, Segment
 
 UNKNOWN_S = -1.0

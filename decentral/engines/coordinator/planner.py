@@ -24,7 +24,7 @@ class Planner:
     and before workers leave or join.
     """
 
-    pace: tuple[float, ...] | None = None  # per worker; see training/pace.py
+    pace: tuple[float, ...] | None = None  # per worker; see topology/timing/pace.py
 
     def __init__(
         self, experiment: Experiment, before_average: BeforeAverage, progress: RunProgress

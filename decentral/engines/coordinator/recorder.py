@@ -6,7 +6,6 @@ from typing import Any
 
 import numpy as np
 
-from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.coordinator.before_average import BeforeAverage
 from decentral.engines.coordinator.monitors import Monitors
@@ -16,6 +15,7 @@ from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
 from decentral.records.run_directory import CONSENSUS, LOSS_PART, PASSES, ROUNDS, Record
 from decentral.records.writer import bytes_of_absent
+from decentral.topology.timing.clock import Clock
 from decentral.training.measurements import consensus_distance, deviation_of, mean_of_finite
 from decentral.training.segment import Report, Segment
 

@@ -3,12 +3,12 @@
 import numpy as np
 
 from decentral.engines.clock.backward import early_sending
-from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.clock.event_queue import EventQueue
-from decentral.engines.clock.timeline import Timeline
 from decentral.engines.engine import Engine
 from decentral.engines.experiment import Experiment
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.timeline import Timeline
 from decentral.training.asynchronous import AsynchronousRule
 from decentral.training.model.flat_model import trained_parts
 

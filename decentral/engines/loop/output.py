@@ -19,7 +19,6 @@ from decentral.engines.checkpoints.model_files import (
     set_other_attributes_aside,
     states_by_file,
 )
-from decentral.engines.clock.timeline import Timeline
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.engine import Engine
 from decentral.engines.evaluation.directions import directions_of
@@ -30,6 +29,7 @@ from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import Record
 from decentral.records.writer import RecordWriter
 from decentral.tasks.task import WithLoss
+from decentral.topology.timing.timeline import Timeline
 from decentral.utils.messages import say, warn, warn_once
 
 

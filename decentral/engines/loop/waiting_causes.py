@@ -10,9 +10,9 @@ from enum import Enum, auto
 
 import numpy as np
 
-from decentral.engines.clock.clock import Clock
 from decentral.engines.experiment import Experiment
-from decentral.network.events import Event, consecutive_groups
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.events import Event, consecutive_groups
 from decentral.training.segment import Report
 
 MAX_WAITING_SHARE = 0.2

@@ -25,7 +25,6 @@ from decentral.engines.checkpoints.state_files import (
     start_writing,
     state_bytes,
 )
-from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.engine import STOP_DELAY_S, Engine
 from decentral.engines.evaluation.averaged_model import (
@@ -44,11 +43,12 @@ from decentral.engines.simulator.stacked_gradient import StackedGradient
 from decentral.engines.simulator.worker_modules import WorkerModules
 from decentral.engines.timing import step_seconds
 from decentral.errors import EvaluationInterrupted
-from decentral.network.events import consecutive_groups
 from decentral.network.stacked import StackedComm
 from decentral.records.storage import Storage, Written
 from decentral.tasks import Reader, Sampler
 from decentral.tasks.sampling.data_order import DataOrder
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.events import consecutive_groups
 from decentral.training.asynchronous import AsynchronousRule, StackedReplicas
 from decentral.training.ema import STATE_KEYS, merged_state, plan_merges
 from decentral.training.model import trials

@@ -17,7 +17,7 @@ from types import TracebackType
 import torch.distributed as dist
 
 from decentral.network.tcp import keepalive
-from decentral.network.tcp.distance import round_trip_s
+from decentral.network.tcp.kernel import round_trip_s
 
 SO_MAX_PACING_RATE = 47  # a socket option of Linux that Python does not define
 WATCH_S = 0.5  # between two checks for silent connections

@@ -14,9 +14,10 @@ import torch.distributed as dist
 from torch.distributed.distributed_c10d import ReconfigureOptions
 
 from decentral.network.tcp import pipelined
-from decentral.network.tcp.distance import connections_for, needs_pipeline, needs_ring, send_buffer
 from decentral.network.tcp.gloo_sockets import OwnSockets
+from decentral.network.tcp.kernel import send_buffer
 from decentral.network.tcp.sockets import LOCAL
+from decentral.topology.timing.tcp import connections_for, needs_pipeline, needs_ring
 from decentral.utils.environment import with_variables
 
 _Gloo: Any = dist.ProcessGroupGloo  # torch's type stubs are incomplete

@@ -17,8 +17,8 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decentral.network.tcp.distance import connections_to_each, pieces_of
 from decentral.network.tcp.messages import first_tag, parts
+from decentral.topology.timing.tcp import connections_to_each, pieces_of
 
 Operation = dist.ReduceOp.RedOpType
 COMBINE = {dist.ReduceOp.SUM: torch.add, dist.ReduceOp.MIN: torch.minimum}

@@ -25,7 +25,6 @@ from decentral.network.agreement import default_store, gather
 from decentral.network.leader_ranks import LeaderRanks, ReshardingComm
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
-from decentral.network.tcp.distance import MAX_RING_LATENCY_S
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import (
     for_distance,
@@ -34,6 +33,7 @@ from decentral.network.tcp.groups import (
     sends_from_host,
 )
 from decentral.network.transport import Transport
+from decentral.topology.timing.tcp import MAX_RING_LATENCY_S
 from decentral.utils.messages import warn
 from decentral.wrapper.core.resharding import Shards
 

@@ -7,7 +7,7 @@ import torch
 
 from decentral.network.comm import PendingMean
 from decentral.network.peer import PeerComm
-from decentral.training.pace import pace_of
+from decentral.topology.timing.pace import pace_of
 from decentral.utils.messages import warn
 from decentral.utils.wall_clock import REAL_TIME, WallClock
 from decentral.wrapper.core.replica_groups import ReplicaGroups
@@ -43,7 +43,7 @@ class StepTimer:
 
 
 class MeasuredPace:
-    """Determines the fraction of steps in which this worker trains. See training/pace.py.
+    """Determines the fraction of steps in which this worker trains. See topology/timing/pace.py.
 
     Attributes:
         fraction: That fraction. It is 1 until the workers have exchanged their step times.

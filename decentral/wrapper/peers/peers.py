@@ -19,9 +19,9 @@ from decentral.errors import UserError
 from decentral.network.comm import all_finite
 from decentral.network.peer import PeerComm
 from decentral.topology import Topology
+from decentral.topology.timing.pace import trains
 from decentral.training.measurements import squared_distance
 from decentral.training.model.flat_model import copy_tensors, local
-from decentral.training.pace import trains
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica

@@ -28,12 +28,12 @@ from decentral.cli.tools.plan.search import ArmProgress, Search, Target, race, u
 from decentral.cli.tools.plan.worth import extra_steps
 from decentral.config.reading import load
 from decentral.engines.clock.backward import BACKWARD
-from decentral.engines.clock.clock import Clock
-from decentral.engines.clock.links import AllReduce
 from decentral.errors import RunError
 from decentral.topology import build as topology
 from decentral.topology import read
 from decentral.topology.theory import Transient
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.links import AllReduce
 from tests.helpers.command_line import ROOT, call
 from tests.helpers.in_process import InProcess
 from tests.helpers.published_times import (

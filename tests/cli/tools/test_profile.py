@@ -30,8 +30,8 @@ from decentral.cli.tools.profile.timing import (
     typical,
 )
 from decentral.cli.tools.profile.verdict import decide
-from decentral.engines.clock.clock import Clock
 from decentral.errors import UserError
+from decentral.topology.timing.clock import Clock
 
 # An average of 5 MB takes 0.2 s between two machines, and one with 2 bits 12.5 ms.
 CODECS = tuple(Codec(bits, 5_000_000 * bits // 32, 0.005) for bits in (8, 4, 2, 1))

@@ -12,14 +12,14 @@ import decentral
 from decentral import topology as topologies
 from decentral.algorithms import PRESETS
 from decentral.config.reading import load
-from decentral.engines.clock.clock import Clock
 from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
-from decentral.network.events import Event
 from decentral.network.mixing import Mixing
 from decentral.network.peer import PeerComm
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.events import Event
 from decentral.training.recovery import change_workers
 from decentral.training.segment import Averaging, Segment
 from decentral.training.synchronous import SynchronousReplica

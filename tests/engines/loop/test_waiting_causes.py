@@ -14,7 +14,7 @@ from decentral import Task
 from decentral.config.reading import load
 from decentral.engines.experiment import build
 from decentral.engines.loop import waiting_advice
-from decentral.network.events import Event
+from decentral.topology.timing.events import Event
 from decentral.training.segment import Report, combine_reports, merge_workers
 from decentral.utils.messages import sent_to
 

@@ -8,7 +8,7 @@ from torch import nn
 import decentral
 from decentral.cli.tools.plan.buckets import distinct, estimate_for_bucket
 from decentral.cli.tools.plan.candidates import Candidate
-from decentral.engines.clock.clock import Clock
+from decentral.topology.timing.clock import Clock
 
 TOGETHER = {"quorum": 4, "grace_s": 0, "delay": 0}
 DILOCO = {"name": "diloco", "period": 10, "momentum": 0.9}

@@ -11,10 +11,11 @@ import torch.distributed as dist
 from decentral.errors import PeerError, UserError
 from decentral.network.agreement import default_store
 from decentral.network.peer import PeerComm
-from decentral.network.tcp import distance, messages, pipelined
+from decentral.network.tcp import messages, pipelined
 from decentral.network.tcp.groups import for_distance
 from decentral.network.timeout import FixedTimeout
 from decentral.network.transport import Transport
+from decentral.topology.timing import tcp
 from tests.helpers.processes import run_on_ranks
 
 pytestmark = pytest.mark.slow
@@ -34,7 +35,7 @@ def numbers(n, size, turn):
 def averages(rank, n, round_trips_s):
     """Means of all sizes, twice, all in flight together. Then a minimum, by another transport."""
     comm = connected(round_trips_s)
-    in_pieces = mock.patch.object(distance, "SHARD_PIECE_BYTES", 100)
+    in_pieces = mock.patch.object(tcp, "SHARD_PIECE_BYTES", 100)
     no_gloo = mock.patch.object(dist.ProcessGroup, "allreduce", None)
     equal_hashes = mock.patch.object(messages, "SLOTS", 1)
     with in_pieces, mock.patch.object(messages, "MIN_BYTES", 8), no_gloo, equal_hashes:

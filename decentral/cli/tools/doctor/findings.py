@@ -10,8 +10,8 @@ from ipaddress import ip_address
 from decentral.cli.tools.doctor.probes import PACKAGES, ProbeResults, ip_of
 from decentral.engines.cluster.processes.call_errors import GET_KERNELS, NO_KERNEL
 from decentral.network.codecs.compilation import GET_COMPILER
-from decentral.network.tcp.distance import LINK_RATE, PAYLOAD_SHARE
 from decentral.network.tcp.sockets import GIVE_ADDRESS, is_loopback, unreachable
+from decentral.topology.timing.tcp import LINK_RATE, PAYLOAD_SHARE
 
 MAX_CLOCK_OFFSET_S = 0.5
 SLOW_LINK_RATIO = 4  # a link is reported if it is this many times slower than the median link

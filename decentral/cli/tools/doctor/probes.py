@@ -25,12 +25,13 @@ from decentral.cli.tools.measure import ROUND_S, link, tournament
 from decentral.config.schema import RayConfig
 from decentral.network.codecs.compilation import has_compiler
 from decentral.network.peer import PeerComm
-from decentral.network.tcp.distance import USUAL_BUFFER, carried, is_far, send_buffer, setting
 from decentral.network.tcp.gloo_sockets import OwnSockets
 from decentral.network.tcp.groups import open_group
+from decentral.network.tcp.kernel import send_buffer, setting
 from decentral.network.tcp.sockets import interface_of, open_store, why_unreachable
 from decentral.network.timeout import AdaptiveTimeout
 from decentral.network.transport import Transport
+from decentral.topology.timing.tcp import USUAL_BUFFER, carried, is_far
 from decentral.utils.messages import say
 
 PACKAGES = ("torch", "ray", "decentral", "numpy", "networkx")

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from decentral.cli.tools.plan.candidates import DELAYS, Candidate
-from decentral.engines.clock.clock import Clock
+from decentral.topology.timing.clock import Clock
 from decentral.wrapper.bucket.closing import merges
 from decentral.wrapper.bucket.costs import dollars_for_requests
 

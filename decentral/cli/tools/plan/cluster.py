@@ -7,9 +7,9 @@ from typing import Any
 import numpy as np
 
 from decentral.cli.tools.plan.options import ClusterOptions
-from decentral.engines.clock.clock import Clock
 from decentral.errors import UserError
 from decentral.topology import read
+from decentral.topology.timing.clock import Clock
 
 # Pairs of options that specify the same quantity.
 EXCLUSIVE_OPTIONS = (

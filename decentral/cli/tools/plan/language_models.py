@@ -21,13 +21,13 @@ from decentral.cli.tools.plan.quality import Reported, reported
 from decentral.cli.tools.plan.traffic import events_of
 from decentral.cli.tools.plan.worth import TIME_TOLERANCE, Range, extra_steps
 from decentral.engines.clock.backward import BACKWARD
-from decentral.engines.clock.clock import Clock
-from decentral.engines.clock.links import bytes_per_second
-from decentral.engines.clock.step_times import mean_step_s
 from decentral.engines.experiment import DTYPES
 from decentral.network.averaging import error_feedback
 from decentral.network.codecs.encoding import count_pieces
 from decentral.network.codecs.quantization import Bits, Quantizer, has_feedback
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.links import bytes_per_second
+from decentral.topology.timing.step_times import mean_step_s
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ from decentral.cli.tools.plan.candidates import FRAGMENTS, Candidate
 from decentral.config.reading import load
 from decentral.engines.experiment import DTYPES, Experiment, build
 from decentral.engines.simulator.engine import Simulator
-from decentral.network.events import Event
 from decentral.tasks import Task
+from decentral.topology.timing.events import Event
 from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.generators import forked_generators
 

@@ -10,7 +10,7 @@ from decentral.cli.tools.plan.language_models import clock_of_hosts
 from decentral.cli.tools.plan.worth import Range, extra_steps, mildest, steps_over_one_machine
 from decentral.cli.tools.profile.measurements import Measurements
 from decentral.engines.clock.backward import BACKWARD
-from decentral.network.tcp.distance import carried, is_far
+from decentral.topology.timing.tcp import carried, is_far
 
 # The network matters if a step waits for at least this fraction of its computation time.
 MIN_WAITING_SHARE = 0.2

@@ -6,11 +6,11 @@ Only such a run loads this package, and with it wrapper/bucket/.
 from typing import Any
 
 from decentral.algorithms.through_bucket import Alone
-from decentral.engines.clock.clock import Clock
 from decentral.engines.clock.event_heap import EventHeap
 from decentral.engines.experiment import Experiment
 from decentral.engines.simulator.sites.queue import SiteQueue
 from decentral.engines.simulator.sites.stacked import SiteReplicas
+from decentral.topology.timing.clock import Clock
 from decentral.training.asynchronous import StackedReplicas
 from decentral.training.model.flat_model import Layout, trained_parts
 from decentral.training.optim.parameter_groups import places_of_matrices

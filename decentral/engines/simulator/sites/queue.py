@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 
 from decentral.engines.clock.event_heap import EventHeap
-from decentral.engines.clock.timeline import Timeline
 from decentral.engines.simulator.sites.simulated_store import SimulatedStore
+from decentral.topology.timing.timeline import Timeline
 from decentral.training.segment import AsyncEvent
 from decentral.utils.messages import warn
 from decentral.wrapper.bucket.site import Site

@@ -9,8 +9,8 @@ from typing import NamedTuple
 import networkx as nx
 import numpy as np
 
-from decentral.engines.clock.paths import Link, Pair, Paths
-from decentral.network.tcp.distance import (
+from decentral.topology.timing.paths import Link, Pair, Paths
+from decentral.topology.timing.tcp import (
     MAX_RING_LATENCY_S,
     connections_for,
     needs_pipeline,
@@ -75,7 +75,7 @@ class Nodes:
 class Links:
     """The links between n workers, and the duration of all-reduces over them.
 
-    Between nodes, TCP limits the bytes per round trip: see network/tcp/distance.py. That limit is
+    Between nodes, TCP limits the bytes per round trip: see topology/timing/tcp.py. That limit is
     not applied to a measured graph (one with `all_reduce_gbps`), whose bandwidths include it.
 
     In all methods, `halved` is how often TCP has halved its congestion window in the preceding idle

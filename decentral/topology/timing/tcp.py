@@ -5,14 +5,10 @@ however fast the link is. So distant workers open several connections to each ot
 """
 
 import math
-import socket
-import struct
 from collections.abc import Collection
-from pathlib import Path
 
 import numpy as np
 
-TCP_SETTINGS = Path("/proc/sys/net/ipv4")
 USUAL_BUFFER = 4 * 2**20  # bytes, on most Linux systems
 PAYLOAD_SHARE = 0.6  # of a send buffer, measured; the rest is the kernel's overhead
 # Workers open enough connections for this rate, 1 Gbit/s in bytes per second. Measuring the actual
@@ -27,24 +23,6 @@ SHARD_PIECE_BYTES = 2**19  # the minimum size of a piece
 MAX_SHARD_PIECES = 16
 IDLE_S = 0.2  # after this and a round trip, Linux halves the window of an idle connection
 FIRST_WINDOW = 10 * 1448  # bytes of the initial congestion window, 10 packets
-TCP_INFO_BYTES = 152  # the part of `struct tcp_info` that is read
-MIN_RTT_OFFSET = 148  # of its field `tcpi_min_rtt`
-
-
-def send_buffer() -> int:
-    """Return the maximum size of a TCP send buffer on this system, in bytes."""
-    return setting("tcp_wmem", USUAL_BUFFER)
-
-
-def setting(name: str, usual: int) -> int:
-    """Read the last number of the kernel's TCP setting `name`, or return `usual` on failure.
-
-    For buffer sizes, the last number is the maximum.
-    """
-    try:
-        return int((TCP_SETTINGS / name).read_text().split()[-1])
-    except OSError, ValueError, IndexError:
-        return usual
 
 
 def carried(round_trip_s: float, buffer: int = USUAL_BUFFER) -> float:
@@ -141,16 +119,3 @@ def slow_start_s(
     until_sent = np.floor(np.log2(1 + size * byte_s / first_s))
     k = np.minimum(until_full, until_sent)
     return k * round_trip_s - (2**k - 1) * first_s
-
-
-def round_trip_s(connection: socket.socket) -> float:
-    """Return the shortest round trip that the kernel has measured on `connection`.
-
-    Linux first measures it during the handshake. The result is 0 on systems that do not report it.
-    """
-    if not hasattr(socket, "TCP_INFO"):
-        return 0.0
-    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, TCP_INFO_BYTES)
-    if len(info) < TCP_INFO_BYTES:
-        return 0.0
-    return struct.unpack_from("I", info, MIN_RTT_OFFSET)[0] * 1e-6

@@ -12,13 +12,13 @@ from typing import TYPE_CHECKING, Any
 import networkx as nx
 import numpy as np
 
-from decentral.engines.clock.gossip import GossipStep
-from decentral.engines.clock.links import RING, AllReduce, Links, Nodes
-from decentral.engines.clock.timeline import Slice, Timeline
-from decentral.network.events import Event, consecutive_groups
-from decentral.network.tcp.distance import halvings
-from decentral.topology import Topology
-from decentral.training.pace import trains
+from decentral.topology.core import Topology
+from decentral.topology.timing.events import Event, consecutive_groups
+from decentral.topology.timing.gossip import GossipStep
+from decentral.topology.timing.links import RING, AllReduce, Links, Nodes
+from decentral.topology.timing.pace import trains
+from decentral.topology.timing.tcp import halvings
+from decentral.topology.timing.timeline import Slice, Timeline
 
 if TYPE_CHECKING:  # these import torch, which `decentral topology` does not need
     from decentral.engines.clock.backward import EarlySending
@@ -94,7 +94,7 @@ class Clock:
         self._everyone = np.arange(len(compute_s))
         self.timeline = timeline
         self._compute_s = np.asarray(compute_s * compute_scale, dtype=float)
-        self.pace: tuple[float, ...] | None = None  # of each worker, see training/pace.py
+        self.pace: tuple[float, ...] | None = None  # of each worker, see pace.py
         self._variation = variation
         self._overlap = overlap
         self._early = early

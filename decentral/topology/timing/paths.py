@@ -15,7 +15,7 @@ from functools import cached_property
 import networkx as nx
 import numpy as np
 
-from decentral.engines.clock.cables import Cables
+from decentral.topology.timing.cables import Cables
 
 Link = tuple[float, float]  # latency in seconds, and bandwidth in bytes per second
 Pair = tuple[int, int]

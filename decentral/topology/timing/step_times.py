@@ -4,10 +4,10 @@ import math
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from decentral.engines.clock.clock import Clock
-from decentral.engines.clock.links import bytes_per_second, compute_scale
-from decentral.network.events import Event
-from decentral.topology import Topology
+from decentral.topology.core import Topology
+from decentral.topology.timing.clock import Clock
+from decentral.topology.timing.events import Event
+from decentral.topology.timing.links import bytes_per_second, compute_scale
 
 SETTLING_STEPS = 64  # the clock reaches a steady pace after these, or after n if that is fewer
 MAX_CYCLE = 1024  # steps; in a longer cycle, gossip and global averages are timed separately

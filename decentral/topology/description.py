@@ -1,9 +1,8 @@
-"""Collects the metrics and times of a topology. The public name is `topology.describe`."""
+"""Collects the metrics and times of a topology."""
 
 import math
 from typing import Any
 
-from decentral.engines.clock.step_times import communication_s
 from decentral.topology.core import Topology
 from decentral.topology.facts import GAMMAS, PARAMETER_BYTES, degrees_of, warn_of_unknown_columns
 from decentral.topology.theory import (
@@ -16,6 +15,7 @@ from decentral.topology.theory import (
     effective_neighbours,
     transient_steps,
 )
+from decentral.topology.timing.step_times import communication_s
 
 
 def describe(

@@ -2,8 +2,8 @@
 
 import pytest
 
-from decentral.engines.clock import step_times
 from decentral.topology import build
+from decentral.topology.timing import step_times
 
 
 @pytest.mark.parametrize("latency_ms", [0.1, 80])

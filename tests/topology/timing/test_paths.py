@@ -6,10 +6,10 @@ import networkx as nx
 import numpy as np
 import pytest
 
-from decentral.engines.clock import paths
-from decentral.engines.clock.cables import Cables
-from decentral.engines.clock.links import AllReduce, Links
-from decentral.engines.clock.paths import Paths
+from decentral.topology.timing import paths
+from decentral.topology.timing.cables import Cables
+from decentral.topology.timing.links import AllReduce, Links
+from decentral.topology.timing.paths import Paths
 
 GRAPHS = {
     "grid": lambda: nx.grid_2d_graph(12, 12),
