@@ -9,7 +9,7 @@ from pathlib import Path
 
 from decentral.config.reading import read
 from decentral.config.schema import Config
-from decentral.engines.evaluation.probe import loss_depends_on_batch
+from decentral.engines.evaluation.batch_size import loss_depends_on_batch
 from decentral.engines.experiment import build
 from decentral.engines.preflight import with_evaluation
 from decentral.errors import UserError

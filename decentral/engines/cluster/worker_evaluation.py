@@ -14,8 +14,8 @@ from decentral.engines.cluster.evaluation_suspects import TEST, Position, positi
 from decentral.engines.cluster.model_pieces import Checksums, model_pieces
 from decentral.engines.cluster.pieces import Piece
 from decentral.engines.evaluation.averaged_model import averaged_buffers, scorings_of
+from decentral.engines.evaluation.batch_size import try_batch
 from decentral.engines.evaluation.own_models import own_metrics
-from decentral.engines.evaluation.probe import try_batch
 from decentral.engines.evaluation.scoring import Scores, Scoring
 from decentral.engines.experiment import Experiment
 from decentral.errors import EvaluationInterrupted

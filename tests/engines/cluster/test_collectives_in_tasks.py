@@ -13,7 +13,8 @@ import decentral
 from decentral.config.reading import load
 from decentral.engines.cluster.worker_parts import build_model
 from decentral.engines.cluster.worker_start import Loaded, try_on_worker
-from decentral.engines.evaluation.probe import plan_evaluation, try_batch
+from decentral.engines.evaluation.batch_size import try_batch
+from decentral.engines.evaluation.probe import plan_evaluation
 from decentral.engines.experiment import build
 from decentral.engines.preflight import prepare, with_evaluation
 from decentral.errors import UserError

@@ -104,7 +104,7 @@ def test_the_accuracy_of_several_heads_is_that_of_the_last_with_the_largest_weig
     result = run(Task(Heads(3, 3, 1), loss, *[(IMAGES, PIXELS)] * 2))
     expected = (result.model(IMAGES)["out"].argmax(1) == PIXELS).float().mean().item()
     assert result.summary["final"]["eval_accuracy"] == pytest.approx(expected)
-    assert f"scores of number {[*weights].index('out') + 1}," in capsys.readouterr().err
+    assert f"scores of call {[*weights].index('out') + 1}," in capsys.readouterr().err
 
 
 def test_an_accuracy_of_only_some_positions_has_a_warning():
