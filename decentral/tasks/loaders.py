@@ -1,8 +1,9 @@
 """Takes a DataLoader apart into its data, its collator and the order of its batches."""
 
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -112,6 +113,77 @@ class Loader:
         elif not epoch.samples.equal(torch.arange(len(data))):
             data = Subset(data, epoch.samples.tolist())
         return replace(self, data=data, sampler=None, warning=warning)
+
+
+class Collates(NamedTuple):
+    """The `collate` and the `test_collate` of a Task."""
+
+    train: Collate | None
+    test: Collate | None
+
+
+def take_apart(
+    given: Mapping[str, Any], arguments: Collates, earlier: Mapping[str, Loader]
+) -> tuple[dict[str, Loader], Collates]:
+    """Return a `Loader` for each DataLoader among a Task's data, and the Task's collators.
+
+    A missing collator is taken from a loader: `collate` from `train`, and `test_collate` from
+    `test`, or else from `validation`.
+
+    Args:
+        given: The data sets or DataLoaders by the name of their argument.
+        arguments: The collators that the Task has now.
+        earlier: The loaders from an earlier call. Since then, other data may have been assigned to
+            the Task, or passed to `dataclasses.replace`.
+    """
+    main = "test" if "test" in given else "validation"
+    new = {name: data for name, data in given.items() if isinstance(data, DataLoader)}
+    loaders = {name: each for name, each in earlier.items() if each.data is given.get(name)}
+    collate, test_collate = arguments
+    if "train" in new:
+        loaders["train"] = Loader.of(new.pop("train"), "`train` of a Task")
+        collate = _unless_taken(collate, earlier.get("train"))
+        collate = _only_collate(collate, "collate", loaders["train"], "train")
+    if main in new:
+        test_collate = _unless_taken(test_collate, earlier.get(main))
+    lent = None
+    for name, data in new.items():
+        loader = Loader.of(data, f"`{name}` of a Task").for_evaluation(name, loaders.get("test"))
+        if name != main:
+            loaders[name] = replace(loader, collate=loader.collate or test_collate)
+            continue
+        own = _only_collate(test_collate, "test_collate", loader, name)
+        used = own or plain_collate(collate, loaders)
+        if test_collate is None and used != collate:
+            lent = used
+        loaders[name] = replace(loader, collate=own, lent_collate=lent)
+    return loaders, Collates(collate, test_collate or lent)
+
+
+def plain_collate(collate: Collate | None, loaders: Mapping[str, Loader]) -> Collate | None:
+    """Return the function for a held-out loader without a `collate_fn`.
+
+    That is the Task's `collate`, unless this is the `collate_fn` of the training loader.
+    """
+    is_of_loader = "train" in loaders and collate is loaders["train"].collate
+    return default_collate if collate and is_of_loader else collate
+
+
+def _unless_taken(collate: Collate | None, replaced: Loader | None) -> Collate | None:
+    """Return `collate`, or None if the Task has taken it from the loader that is now `replaced`."""
+    return None if replaced and collate is (replaced.collate or default_collate) else collate
+
+
+def _only_collate(
+    given: Collate | None, argument: str, loader: Loader, name: str
+) -> Collate | None:
+    """Return the Task's `argument`, `given`, or else the `collate_fn` of its loader `name`."""
+    if given is not None and loader.collate not in (None, given):
+        raise UserError(
+            f"the loader `{name}` has a collate_fn, and `{argument}` is another function; pass only"
+            " one of them"
+        )
+    return loader.collate if given is None else given
 
 
 class InBatches(Subset[Any]):

@@ -10,7 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.utils.data import DataLoader, default_collate
+from torch.utils.data import DataLoader
 
 from decentral.errors import UserError
 from decentral.inspection.snapshot import DataSnapshot
@@ -38,7 +38,7 @@ from decentral.tasks.data import (
     with_collator,
 )
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
-from decentral.tasks.loaders import Loader
+from decentral.tasks.loaders import Collates, Loader, plain_collate, take_apart
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, own_copy, trained_loss
 from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
@@ -260,7 +260,7 @@ class Task:
             for name, data in self.held_out.items():
                 collate = self.test_collate or self.collate
                 if name in loaders:
-                    collate = loaders[name].collate or self._plain_collate(loaders)
+                    collate = loaders[name].collate or plain_collate(self.collate, loaders)
                 is_like_loader = name in loaders or is_collated(self.train)
                 collated = self._with_collator(data, collate, loader if is_like_loader else None)
                 setattr(self, name, collated[0])
@@ -284,50 +284,19 @@ class Task:
     def _unpack_loaders(self) -> dict[str, Loader]:
         """Replace each DataLoader by its data set, take its `collate_fn`, and return the rest."""
         given = {"train": self.train, **self.held_out}
-        loaders = {}
-        # The data may have been assigned since, or replaced by `dataclasses.replace`.
-        for name, earlier in loaders_of(self).items():
-            if earlier.data is given.get(name):
-                loaders[name] = earlier
-            elif isinstance(given.get(name), DataLoader):  # which brings its own collate_fn
-                argument = "collate" if name == "train" else "test_collate"
-                is_taken = getattr(self, argument) is (earlier.collate or default_collate)
-                if is_taken and (name != "validation" or "test" not in given):
-                    setattr(self, argument, None)
-        test_collate = self.test_collate
+        arguments = Collates(self.collate, self.test_collate)
+        loaders, (self.collate, self.test_collate) = take_apart(given, arguments, loaders_of(self))
         for name, data in given.items():
             if not isinstance(data, DataLoader):
                 continue
-            loader = Loader.of(data, f"`{name}` of a Task")
-            if name != "train":
-                loader = loader.for_evaluation(name, beside=loaders.get("test"))
+            loader = loaders[name]
             is_whole = unwrapped(loader.data) is unwrapped(data.dataset)
             if name == "test" and self.test_shards is not None and not is_whole:
                 raise UserError("`test_shards` needs a `test` loader without a custom sampler")
-            loaders[name] = loader
             setattr(self, name, loader.data)
-            if name == "train":
-                self.collate = _only_collate(self.collate, "collate", loader, name)
-            elif name == "test" or "test" not in given:
-                own = _only_collate(self.test_collate, "test_collate", loader, name)
-                loaders[name] = replace(loader, collate=own)
-                own = own or self._plain_collate(loaders)
-                if self.test_collate is None and own != self.collate:
-                    self.test_collate = own
-                    loaders[name] = replace(loaders[name], lent_collate=own)
-            else:
-                loaders[name] = replace(loader, collate=loader.collate or test_collate)
             if loader.warning is not None:
                 self.warnings = [*self.warnings, loader.warning]
         return loaders
-
-    def _plain_collate(self, loaders: Mapping[str, Loader]) -> Collate | None:
-        """Return the function for a held-out loader without a `collate_fn`.
-
-        That is the argument `collate`, but not the `collate_fn` of the training loader.
-        """
-        is_of_loader = "train" in loaders and self.collate is loaders["train"].collate
-        return default_collate if self.collate and is_of_loader else self.collate
 
     def _with_collator(
         self, data: Any, collate: Collate | None, loader: Loader | None
@@ -735,18 +704,6 @@ def narrowed(task: Task, dtype: torch.dtype) -> Task:
     data: dict[str, Any] = {n: narrow(getattr(task, n)) for n in ("train", "test", "validation")}
     loaders = {name: replace(each, data=data[name]) for name, each in loaders_of(task).items()}
     return replace(task, **data, _loaders=loaders)
-
-
-def _only_collate(
-    given: Collate | None, argument: str, loader: Loader, name: str
-) -> Collate | None:
-    """Return the Task's `argument`, `given`, or else the `collate_fn` of its loader `name`."""
-    if given is not None and loader.collate not in (None, given):
-        raise UserError(
-            f"the loader `{name}` has a collate_fn, and `{argument}` is another function; pass only"
-            " one of them"
-        )
-    return loader.collate if given is None else given
 
 
 def with_order(task: Task, seed: int, batch_size: int | None) -> Task:
