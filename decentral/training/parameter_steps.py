@@ -52,6 +52,13 @@ class _Block(NamedTuple):
         return row, self.parameters.start
 
 
+class _Call(NamedTuple):
+    """What the blocks in one call of the optimizer have in common."""
+
+    is_first: bool  # fused SGD cannot take a first step and a later step at once
+    is_undecayed: bool
+
+
 class ParameterSteps:
     """Steps some of the P parameters of each worker.
 
@@ -105,21 +112,22 @@ class ParameterSteps:
             return
         skipped = skipped.reshape(self._shape)
         undecayed = np.zeros_like(skipped) if undecayed is None else undecayed.reshape(self._shape)
-        # Fused SGD cannot take the first step of some tensors and a later step of others at once.
-        calls: dict[tuple[bool, bool], list[_Block]] = defaultdict(list)
+        calls: dict[_Call, list[_Block]] = defaultdict(list)
         for block in self._equal_blocks(skipped, undecayed, place):
             is_first = bool(self._scalars["step"][block.first] == 0)
-            blocks = calls[is_first, bool(undecayed[block.first])]
+            blocks = calls[_Call(is_first, bool(undecayed[block.first]))]
             blocks += self._single_rows(block) if self._is_wide(block) else [block]
-        if not calls or any(map(self._awaits_state, self._tensors())):
-            calls.setdefault((True, False), [])  # creates the state, and satisfies a scheduler
         groups = optimizer.param_groups
-        for (is_first, is_undecayed), blocks in sorted(calls.items()):
-            options = {"weight_decay": 0.0} if is_undecayed else {}
+        if not calls or any(map(self._awaits_state, self._tensors())):
+            # Even without blocks, a first step creates the state, and satisfies a scheduler.
+            calls.setdefault(_Call(is_first=True, is_undecayed=False), [])
+        for call, blocks in sorted(calls.items()):
+            options = {"weight_decay": 0.0} if call.is_undecayed else {}
             # A first step creates states that are then copied. Small batches limit the peak memory.
-            for batch in self._small_batches(blocks) if is_first else [blocks]:
-                stepped = self._step_blocks(batch, is_first, options)
-                groups = groups if is_undecayed else stepped
+            for batch in self._small_batches(blocks) if call.is_first else [blocks]:
+                stepped = self._step_blocks(batch, call.is_first, options)
+                if not call.is_undecayed:
+                    groups = stepped
         for group, after in zip(optimizer.param_groups, groups, strict=True):
             group.update(after, params=group["params"])  # an optimizer may count in its groups
 

@@ -5,7 +5,19 @@ lists and new tensors that have changed in its object are stored with it. change
 these values to its states.
 
 A flag may also guard a cache, which here means any change that cannot be stored, such as a new
-layer. Restoring the flag alone would keep the model from building that cache again.
+layer. Restoring the flag alone would keep the model from building that cache again. The first row
+that applies decides whether a changed value is stored:
+
+    the value or its object                          is stored
+    was set by a step hook or a checkpoint           always
+    has a cache, or is the nearest object above      if it is an evolving float
+      one that has a changed number, string or flag
+    is further above a cache, or is the loss, a      if it is evolving, or has no number, string
+      hook or a metric of a model with a cache         or flag
+    is unrelated to any cache                        always
+
+A value is evolving if it has changed between two observations while no cache has. Tensors are
+stored only together with a number, a string or a flag of their object, or of one above it.
 """
 
 from collections import Counter, OrderedDict, defaultdict, deque
@@ -101,28 +113,26 @@ class ChangedValues:
     ) -> dict[str, Any]:
         """Return the changed numbers, strings and modes by path, and the state beside them.
 
-        Values that may be the keys of a cache are left out. With `for_cpu`, a tensor on a GPU
-        counts as a cache, because it would not follow the model back there.
+        Values that may be the keys of a cache are left out: see the table above. With `for_cpu`, a
+        tensor on a GPU counts as a cache, because it would not follow the model back there.
         """
         changes = self._compare(model, loss, frozen, for_cpu)
-        with_cache = {owner for owner, _ in changes.caches}
-        above_cache = {parent for owner in with_cache for parent in _parents(owner)}
-        with_guard = _possible_guards(changes)
-        kept = {}
-        for path, (owner, value) in changes.values.items():
-            reaches_model = f"{owner}.".startswith((f"model.{OWN_FUNCTIONS}.", "loss."))
+        guards = _possible_guards(changes)
+        above = {parent for owner, _ in changes.caches for parent in _parents(owner)}
+
+        def is_kept(path: str, owner: str, value: Any) -> bool:
             if path in self._assigned:
-                is_kept = True
-            elif owner in with_guard:  # even a counter may be an index into the cache
-                is_kept = path in self._evolving and isinstance(value, float)
-            elif owner in above_cache or (reaches_model and with_cache):
-                is_kept = path in self._evolving or not _has_scalar(value)
-                if not self._steps:  # without observations, a float is more likely a schedule
-                    is_kept |= isinstance(value, float)
-            else:
-                is_kept = True
-            if is_kept:
-                kept[path] = owner, value
+                return True
+            if owner in guards:  # even a counter may be an index into the cache
+                return path in self._evolving and isinstance(value, float)
+            is_function = f"{owner}.".startswith((f"model.{OWN_FUNCTIONS}.", "loss."))
+            if owner in above or (is_function and changes.caches):
+                # Without observations, a float is more likely a schedule than a key.
+                is_schedule = not self._steps and isinstance(value, float)
+                return path in self._evolving or is_schedule or not _has_scalar(value)
+            return True
+
+        kept = {path: each for path, each in changes.values.items() if is_kept(path, *each)}
         owners = tuple({f"{owner}." for owner, value in kept.values() if _has_scalar(value)})
         return changes.modes | {path: kept[path][1] for path in kept if path.startswith(owners)}
 
