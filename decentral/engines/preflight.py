@@ -23,7 +23,6 @@ from decentral.engines.evaluation.single_process import retry_in_group
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.trial import Trial
 from decentral.errors import UserError, first_line
-from decentral.network.checksums import digest
 from decentral.network.comm import accumulation_dtype
 from decentral.tasks import Reader, Task
 from decentral.tasks.batches.collation import Batch, size_of
@@ -99,7 +98,6 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     sampler = experiment.data.sampler([0], local_rank=(0, processes))
     by_targets = experiment.config.gradient.mean_over == "targets"
     counts = TargetCounts(allows_empty=by_targets)
-    sparse = _sparse_digests(model)
     started = time.perf_counter()
     samples = 0
     batch: Batch = ()
@@ -140,12 +138,6 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
             message += "; its first batch has no target, so set gradient.mean_over=targets"
         raise UserError(message, "task.name")
     batch_s = time.perf_counter() - started
-    if changed := sparse.items() - _sparse_digests(model).items():
-        raise UserError(
-            f"a sparse buffer must be constant, but a pass of {name} changes {min(changed)[0]};"
-            " store it as a dense tensor",
-            "task.name",
-        )
     _check_state_dict(model)
     _check_norms(experiment, model)
     plan = plan_evaluation(experiment, model)
@@ -187,12 +179,6 @@ def _signature_hint(task: Task) -> str:
                 f" first parameter must be named `model`, not `{first}`"
             )
     return ""
-
-
-def _sparse_digests(model: FlatModel) -> dict[str, int]:
-    """Return a checksum of each sparse buffer, which a run neither averages nor checkpoints."""
-    buffers = model.module.named_buffers()
-    return {name: digest(b.detach()) for name, b in buffers if b.layout is not torch.strided}
 
 
 def _unequal_batches(experiment: Experiment, model: FlatModel) -> str | None:

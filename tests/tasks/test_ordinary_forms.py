@@ -64,14 +64,11 @@ def test_the_targets_of_a_regression_are_no_classes(targets):
 
 class GraphLayer(nn.Linear):
     def forward(self, x):
-        if self.decays:
-            self.links = self.links / 2
         return super().forward((self.links @ x.T).T)
 
 
-def graph_task(workers, seed, layout: str = "to_sparse", decays: bool = False):
+def graph_task(workers, seed, layout: str = "to_sparse"):
     model = GraphLayer(3, 2)
-    model.decays = decays
     model.register_buffer("links", getattr(torch.ones(3, 3).tril(), layout)())
     return Task(model, cross_entropy, (X, Y), (X, Y))
 
@@ -89,8 +86,3 @@ def test_a_sparse_buffer_trains_and_resumes_like_a_dense_one(request, tmp_path, 
     found = decentral.resume(tmp_path)
     torch.testing.assert_close(found.model(X.double()), right.model(X.double()))
     assert found.summary["final"]["eval_loss"] == pytest.approx(right.summary["final"]["eval_loss"])
-
-
-def test_a_sparse_buffer_that_changes_is_refused():
-    with pytest.raises(UserError, match="a sparse buffer must be constant"):
-        decentral.run(CONFIG | {"task": {"name": graph_task, "batch_size": 4, "decays": True}})
