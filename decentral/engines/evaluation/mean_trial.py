@@ -68,6 +68,7 @@ class MeanTrial:
             if name in self._trial.too_large:
                 found = self._means_of_outputs(name, samples)
                 reason = f"these exceed {MAX_BYTES / 2**30:g} GiB, or have no row for each sample"
+                reason = self._trial.errors.get(name, reason)
             elif name in self._trial.unjoinable:
                 found = self._means_of_batches(name, samples)
                 reason = "its targets have no row for each sample"

@@ -9,11 +9,13 @@ import torch
 from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
+from decentral.config.user_code import error_with_frames, error_with_line
 from decentral.engines.evaluation.batch_trials import (
     BatchLoss,
 )
 from decentral.engines.evaluation.class_scores import are_class_scores
 from decentral.engines.evaluation.outputs import (
+    NoMean,
     Path,
     Prediction,
     are_close,
@@ -64,6 +66,7 @@ class MetricTrial:
         averaged: Maps each metric that is by nature a mean over batches to the reason.
         is_in_batch: Whether a metric needs outputs that grow with the batch, as in-batch scores do.
         too_large: The functions that need outputs that cannot be gathered.
+        errors: The reason for each of these that fails even on complete outputs.
         unjoinable: The functions whose targets cannot be gathered.
         output: The model's output, once a metric has needed it.
         compared: The cross entropies that the loss has computed from that output.
@@ -83,6 +86,7 @@ class MetricTrial:
         self.averaged: dict[str, str] = {}
         self.is_in_batch = False
         self.too_large: list[str] = []
+        self.errors: dict[str, str] = {}
         self.unjoinable: list[str] = []
         self._lists: tuple[Path, ...] = ()
         self._grows = False  # whether a sample's output grows with the batch
@@ -190,7 +194,7 @@ class MetricTrial:
         arguments = self._module, self.batch, ["loss"], None, self._loss_trains
         try:
             factors = loss_factors(lambda: self._task.evaluate(*arguments)[0, 0])[::-1]
-        except Exception:  # the loss has no gradient in evaluation mode
+        except RuntimeError:  # the loss has no gradient in evaluation mode
             return 0
         largest = max(factors)
         return next((i for i, f in enumerate(factors) if math.isclose(f, largest, rel_tol=1e-3)), 0)
@@ -213,8 +217,12 @@ class MetricTrial:
             self._loss_trains = may_train
             try:
                 self._evaluate(["loss"])
-            except Exception:
-                raise error from None
+            except Exception as other:
+                if repr(other) == repr(error):
+                    raise
+                raise UserError(
+                    f"{error_with_frames(error)}\nIn training mode: {error_with_line(other)}"
+                ) from error
 
     def _evaluate(self, names: list[str]) -> None:
         arguments = self._module, self.batch, names, None, self._loss_trains, self._alignment
@@ -426,7 +434,9 @@ class MetricTrial:
         for index, kept in enumerate(self._choices):
             try:
                 metric_of_all(self._task, name, [self.prediction(output, target, kept)] * 2)
-            except Exception:  # the user's function needs a leaf that is not kept
+            except Exception as error:  # the user's function may need a leaf that is not kept
+                if all(kept) and not isinstance(error, NoMean):
+                    self.errors[name] = f"it fails on joined batches: {error_with_line(error)}"
                 continue
             del self._choices[:index]
             return True

@@ -664,3 +664,22 @@ def test_a_metric_that_ignores_padding_on_the_left_is_that_of_all_targets(pad):
     predictions = [outputs.Prediction(target.float(), target, 1) for target in targets]
     task = decentral.Task(nn.Linear(5, 2), cross_entropy, (X, Y), metrics={"m": masked_mean})
     assert outputs.metric_of_all(task, "m", predictions) == {"m": 4}
+
+
+def test_the_error_of_a_metric_on_joined_batches_is_shown():
+    def spread(output, target):
+        if len(output) > 7:
+            raise ValueError("too many rows")
+        return output.max() - output.min()
+
+    with pytest.raises(decentral.UserError, match="joined batches: ValueError: too many rows"):
+        decentral.run(config_of(task_of(metrics={"spread": spread})))
+
+
+def test_a_loss_that_needs_the_training_mode_shows_its_error_in_that_mode():
+    def loss(model, batch):
+        output = model(batch[0]) if model.training else None
+        return cross_entropy(output, batch[1])
+
+    with pytest.raises(decentral.UserError, match=r"In training mode: .* out of bounds"):
+        decentral.run(config_of(task_of(loss=loss, test=(X, Y + 5))))
