@@ -12,12 +12,14 @@ import errno
 import hashlib
 import io
 import os
+import pickle
 import shutil
 import sys
 import tempfile
 import threading
 import time
 import uuid
+import zipfile
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import contextmanager, suppress
@@ -468,8 +470,10 @@ def load_verified(name: str, file: IO[bytes]) -> Any:
     """Load the state file `name`, whose hash is correct. Raise StorageError if that fails."""
     try:
         return load_safely(file)
-    except Exception as error:  # torch does not document its errors for invalid files
+    except (pickle.UnpicklingError, zipfile.BadZipFile) as error:
         raise StorageError(f"{name} holds no state that is safe to load") from error
+    except Exception as error:  # torch does not document its errors, such as for a lack of memory
+        raise StorageError(f"cannot load {name}: {error!r:.200}") from error
 
 
 def copy_file(source: IO[bytes], target: IO[bytes]) -> None:

@@ -33,7 +33,7 @@ from decentral.engines.experiment import build
 from decentral.engines.simulator.engine import Simulator
 from decentral.records import run_directory as records
 from decentral.records.progress import Watcher
-from decentral.records.storage import Storage
+from decentral.records.storage import Storage, StorageError, load_verified
 from decentral.tasks import labels
 from tests.helpers.recorded_runs import GENTLE, MINE, assert_same_run, coordinator_of, use
 from tests.helpers.runs import (
@@ -800,3 +800,12 @@ def test_a_resumed_ray_run_is_the_uninterrupted_one(cluster, small, tmp_path, mo
     pandas.testing.assert_frame_equal(one, other, rtol=1e-12, atol=0)
     state, expected = resumed.model.state_dict(), whole.model.state_dict()
     np.testing.assert_allclose(state["x"], expected["x"], rtol=1e-12)
+
+
+def test_a_lack_of_memory_is_not_reported_as_an_unsafe_file(monkeypatch):
+    def load(file):
+        raise RuntimeError("can't allocate memory")
+
+    monkeypatch.setattr("decentral.records.storage.load_safely", load)
+    with pytest.raises(StorageError, match="can't allocate memory"):
+        load_verified("workers.pt", io.BytesIO())

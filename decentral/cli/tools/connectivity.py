@@ -170,6 +170,8 @@ def _averaged(directory: Path, model: FlatModel) -> End:
         state = read_state(directory, model.module)
     except FileNotFoundError:
         raise UserError(f"{directory} has no model.pt: its run has not finished", "DIR") from None
+    except (PermissionError, MemoryError) as error:
+        raise UserError(f"cannot read {path}: {error!r}", "DIR") from None
     except Exception as error:  # torch does not document what other files raise
         raise UserError(f"{path} holds no model that is safe to load", "DIR") from error
     try:

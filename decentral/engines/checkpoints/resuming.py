@@ -348,7 +348,8 @@ def is_of_last_step(checkpoint: Checkpoint) -> bool:
     try:
         config = run_directory.load_stored(_without_scale(checkpoint.config))
         return _stored_progress(checkpoint, config).is_finished(checkpoint.step)
-    except Exception:  # another run's files may hold anything, and only messages need the answer
+    except ValueError, LookupError, TypeError, AttributeError, ArithmeticError:
+        # Another run's files may hold anything, and only messages need the answer.
         return False
 
 

@@ -99,13 +99,16 @@ def stored_models(entry: Any) -> dict[str, Written]:
 def read_archive(storage: Storage, folder: str, written: Written) -> dict[str, bytes]:
     """Return the known files in a checkpoint's run.zip. Raise StorageError if that fails."""
     content = storage.read(f"{folder}/{ARCHIVE}", written, min(written.size, MAX_METRICS))
-    with suppress(Exception), zipfile.ZipFile(io.BytesIO(content)) as archive:  # any may be raised
-        sizes = {entry.filename: entry.file_size for entry in archive.infolist()}
-        names = [*filter(code_copies.ARCHIVED_FILE.fullmatch, sizes)]
-        names += [name for name in RECORDS if name in sizes]
-        if METRICS in names and sum(sizes.values()) <= 2 * MAX_METRICS:
+    try:
+        with zipfile.ZipFile(io.BytesIO(content)) as archive:
+            sizes = {entry.filename: entry.file_size for entry in archive.infolist()}
+            if METRICS not in sizes or sum(sizes.values()) > 2 * MAX_METRICS:
+                raise ValueError(f"it lacks {METRICS}, or is too large")
+            names = [*filter(code_copies.ARCHIVED_FILE.fullmatch, sizes)]
+            names += [name for name in RECORDS if name in sizes]
             return {name: archive.open(name).read(sizes[name]) for name in names}
-    raise StorageError(f"{ARCHIVE} is unreadable")
+    except Exception as error:  # zipfile does not document what damaged files raise
+        raise StorageError(f"{ARCHIVE} is unreadable: {error!r:.200}") from error
 
 
 def has_records(directory: Path, contents: Mapping[str, bytes]) -> bool:
