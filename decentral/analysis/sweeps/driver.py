@@ -171,11 +171,12 @@ def _check_stored_runs(sweep: Sweep, resume: bool) -> None:
             f"To keep its runs, replace --out by --resume {shell_words(directory)}, or in Python"
             " add resume=True. To train again, use a new directory"
         )
-        if not was_interrupted(directory):
+        stored = read_stored_sweep(directory)
+        if not was_interrupted(directory, stored.points):
             raise UserError(f"{directory} holds a finished sweep. {remedy}")
-        stored = read_stored_sweep(directory).compare
+        before = stored.compare
         now = CompareConfig.model_validate(yaml.safe_load(sweep.dump())["compare"])
-        if (stored.grid, stored.methods, stored.seeds) != (now.grid, now.methods, now.seeds):
+        if (before.grid, before.methods, before.seeds) != (now.grid, now.methods, now.seeds):
             raise UserError(f"{directory} holds a sweep with other values or seeds. {remedy}")
     if outdated := [job for job in outdated if is_finished(job.directory)]:
         raise ChangedSweepError(_files_of(outdated), [job.directory for job in outdated])

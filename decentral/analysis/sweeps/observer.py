@@ -1,11 +1,12 @@
 """The interface through which a sweep reports its progress, and the file that `watch` reads."""
 
 import json
+from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from decentral.records.run_directory import open_file, write_atomically
+from decentral.records.run_directory import open_file, read_summary, write_atomically
 
 if TYPE_CHECKING:  # `decentral watch` imports no torch
     from decentral.analysis.sweeps.spec import Point
@@ -61,8 +62,11 @@ class Recording(Observer):
         self._observer.end()
 
 
-def was_interrupted(directory: Path) -> bool:
-    """Return whether the sweep in `directory` has ended early. One with failed runs has not."""
+def was_interrupted(directory: Path, names: Iterable[str]) -> bool:
+    """Return whether the sweep in `directory` has ended early. One with failed runs has not.
+
+    `names` are its `StoredSweep.points`, which are empty until it has ended once.
+    """
     with (
         suppress(OSError, ValueError, KeyError, TypeError),
         open_file(directory / PROGRESS) as file,
@@ -70,4 +74,6 @@ def was_interrupted(directory: Path) -> bool:
         progress = json.loads(file.read())
         if progress["done"] + progress["failed"] < progress["points"]:
             return True
-    return not (directory / "table.csv").exists()
+    runs = [directory / "points" / name for name in names]
+    statuses = {read_summary(run).get("status") for run in runs if run.exists()}
+    return not runs or not statuses <= {"done", "failed"}

@@ -704,6 +704,9 @@ class TestCommand:
         assert len(runner.jobs) == 8
         self.call(capsys, "sweep.yaml", "compare.seeds=3", "--resume", first)
         assert len(runner.jobs) == 10
+        next(Path(first).glob("points/*/summary.json")).unlink()  # as if that run was killed
+        self.call(capsys, "sweep.yaml", "--out", first)
+        assert len(runner.jobs) == 11
 
     def test_ends_with_1_and_a_table_where_points_have_failed(self, place, capsys, runner):
         kill = "faults=[{kind: kill, worker: 0, step: 2}]"
