@@ -89,14 +89,9 @@ def slots_of(kind: type) -> tuple[str, ...]:
 
 def is_users(function: FunctionType) -> bool:
     """Return whether `function` is the user's code, and not that of a library."""
-    return is_users_code(function.__code__, str(function.__module__))
-
-
-def is_users_code(code: CodeType, module: str) -> bool:
-    """Return whether `code`, from the module of this name, is the user's."""
-    package = module.partition(".")[0]
+    package = str(function.__module__).partition(".")[0]
     is_library = package == "decentral" or package in sys.stdlib_module_names
-    return not is_library and "-packages" not in code.co_filename
+    return not is_library and "-packages" not in function.__code__.co_filename
 
 
 @lru_cache(maxsize=1024)

@@ -1,7 +1,7 @@
 """Saves the closure and global variables of a user's functions, which no copy of a model has."""
 
 from collections.abc import Collection, Hashable, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from numbers import Number
 from types import CellType, FunctionType, MethodType
@@ -59,16 +59,6 @@ class OuterState(Snapshot):
         for name, place in self._places.items():
             with suppress(ValueError, KeyError):  # the variable has no value
                 self.variables[name] = _value_at(place)
-
-
-@contextmanager
-def restoring_outer(functions: Iterable[Any], ignored: Iterable[object] = ()) -> Iterator[None]:
-    """Restore the `OuterState` of `functions` on exit."""
-    state = OuterState(functions, ignored)
-    try:
-        yield
-    finally:
-        state.restore()
 
 
 def _value_at(place: Place) -> Any:

@@ -116,10 +116,6 @@ class Snapshot:
                 changes.append(Change(name, old if isinstance(old, list) else None, obj))
         return changes
 
-    def created(self) -> list[str]:
-        """Return those of the `changes` whose attribute or entry was missing or None."""
-        return [name for name, _, _, old in self._assigned() if _is_empty(old)]
-
     def changed_values(self) -> dict[str, Any]:
         """Return the value of each attribute or entry that was assigned, and each changed list."""
         lists = [each for each in self._contents if isinstance(each.obj, list)]

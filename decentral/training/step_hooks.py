@@ -18,7 +18,7 @@ from torch import nn
 from decentral.config.user_code import error_with_frames
 from decentral.errors import RunError, UserError
 from decentral.inspection.data_edits import DataEdits
-from decentral.inspection.outer_state import OuterState, restoring_outer
+from decentral.inspection.outer_state import OuterState
 from decentral.inspection.snapshot import BoundSnapshot, Snapshot
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Now
 from decentral.tasks.task import Task, WithLoss, model_and_loss, own_functions
@@ -147,8 +147,11 @@ def with_hooks(
         UserError: If `before_step` fails, or if a hook changes objects that workers do not own.
     """
     first, last = (trial_now(step, steps, epoch_steps) for step in (0, steps - 1))
-    with restoring_outer(given.hooks.values(), given.model.parameters()):
+    variables = OuterState(given.hooks.values(), given.model.parameters())
+    try:
         unfrozen = _try_hooks(task, given, (first, last), dtype)
+    finally:
+        variables.restore()
     if task.before_step is None:
         return task, set()
     module = copy_module(task.model)
@@ -165,7 +168,7 @@ def with_hooks(
             message = f"before_step fails in the first step: {error_with_frames(error)}"
             raise UserError(message, "task.name") from error
         for before in own, outer:
-            before.restore({*before.changes()} - {*before.created()})
+            before.restore({each.name for each in before.differences() if not each.is_created})
     paused = set()
     for key, original in _parameters_of(task, task.model).items():
         parameters[key].data = original.data  # frees the copy

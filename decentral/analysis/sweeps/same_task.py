@@ -38,13 +38,9 @@ def task_key(config: Config) -> str:
 
 
 def fingerprint_of(experiment: Experiment) -> Fingerprint:
-    """Return the fingerprint of the model and of the data."""
+    """Return the fingerprint of the model, the data and the settings."""
     fingerprints = experiment.fingerprints()
-    return fingerprints["model"] | fingerprints["data"]
-
-
-def _with_settings(experiment: Experiment) -> Fingerprint:
-    return fingerprint_of(experiment) | experiment.settings
+    return fingerprints["model"] | fingerprints["data"] | experiment.settings
 
 
 def driver_task(experiment: Experiment) -> DriverTask | None:
@@ -52,10 +48,10 @@ def driver_task(experiment: Experiment) -> DriverTask | None:
     config = experiment.config
     if ":" not in config.task.name or experiment.task.check_data is False:
         return None
-    fingerprint = _with_settings(experiment)
+    fingerprint = fingerprint_of(experiment)
     # A second build shows which parts are random, and so cannot be compared.
     with muted():
-        again = _with_settings(build(config, experiment.topology, check=False))
+        again = fingerprint_of(build(config, experiment.topology, check=False))
     fingerprint |= dict.fromkeys(differing(fingerprint, again))
     return DriverTask(config, fingerprint, lock_name())
 
@@ -67,11 +63,11 @@ def verify(task: DriverTask) -> list[str]:
     if key not in _found:
         build_again = partial(build_in_turn, lock, partial(build, config, check=False))
         with muted():
-            _found[key] = _with_settings(build_again())
+            _found[key] = fingerprint_of(build_again())
             # A task that caches its data may draw other weights in its first call, and the driver
             # has described a later one.
             if differences(expected, _found[key]):
-                _found[key] = _with_settings(build_again())
+                _found[key] = fingerprint_of(build_again())
     # A model that is built at import has other random weights in each process.
     weights = [name for name in expected if name.startswith((INITIAL, FROZEN))]
     if names := differences(expected | dict.fromkeys(weights), _found[key]):

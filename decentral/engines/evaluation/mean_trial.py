@@ -20,12 +20,10 @@ from decentral.engines.evaluation.outputs import (
 from decentral.engines.evaluation.scoring import (
     EvaluationPlan,
 )
-from decentral.engines.experiment import Experiment
 from decentral.tasks import fetch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.tasks.metrics import own_copy
 from decentral.tasks.weights import Alignment
-from decentral.training.model.flat_model import FlatModel
 from decentral.utils.generators import seed_generators
 
 POWER_MEAN = re.compile("(?<![a-z])(ppl|perplexity|rmse)(?![a-z])", re.IGNORECASE)
@@ -44,12 +42,9 @@ class MeanTrial:
         warnings: Messages about values that are only a mean over batches.
     """
 
-    def __init__(
-        self, experiment: Experiment, model: FlatModel, trial: MetricTrial, plan: EvaluationPlan
-    ):
-        self._experiment = experiment
-        self._task = experiment.task
-        self._model = model
+    def __init__(self, trial: MetricTrial, plan: EvaluationPlan):
+        self._task = trial.experiment.task
+        self._model = trial.model
         self._trial = trial
         self._plan = plan
         self.warnings: list[str] = []
@@ -93,7 +88,7 @@ class MeanTrial:
 
     def _refuse(self, error: NoMean) -> None:
         """Raise `error`, unless the run is resumed: an earlier release may have begun it."""
-        if not self._experiment.is_resumed:
+        if not self._trial.experiment.is_resumed:
             raise error
         self.warnings.append(error.message)
 

@@ -74,8 +74,8 @@ class MetricTrial:
     """
 
     def __init__(self, experiment: Experiment, model: FlatModel, data: Data, samples: Tensor):
-        self._experiment = experiment
-        self._model = model
+        self.experiment = experiment
+        self.model = model
         self._task = experiment.task
         self._module = model.module
         self._device = model.device
@@ -232,13 +232,13 @@ class MetricTrial:
 
     def _note_loss(self, entries: Mapping[str, Any]) -> None:
         """Note the entries of a loss that returns a dict. Like metrics, they need held-out data."""
-        if len(entries) > 1 and self._experiment.evaluation_data.held_out:
+        if len(entries) > 1 and self.experiment.evaluation_data.held_out:
             self._entries["loss"] = tuple(entries)
 
     def loss_of(self, samples: Tensor) -> BatchLoss:
         """Compute the loss of another batch."""
         seed_generators(0)
-        batch = self._model.cast(fetch(self.data, samples))
+        batch = self.model.cast(fetch(self.data, samples))
         with torch.set_grad_enabled(self._needs_grad):
             result = self._task.evaluate(
                 self._module, batch, ["loss"], loss_trains=self._loss_trains, follows_count=True
@@ -270,7 +270,7 @@ class MetricTrial:
 
     def pair_of(self, samples: Tensor) -> tuple[Any, Any]:
         """Return the output and the target of another batch."""
-        batch = self._model.cast(fetch(self.data, samples))
+        batch = self.model.cast(fetch(self.data, samples))
         with torch.set_grad_enabled(self._needs_grad):
             return self._task.forward(self._module, batch), target_of(self._task.unpacked(batch))
 
@@ -381,19 +381,19 @@ class MetricTrial:
         if not (all(kept) and self._can_join):
             return
         data, samples = max(
-            self._experiment.evaluation_data.held_out.values(), key=lambda each: len(each[1])
+            self.experiment.evaluation_data.held_out.values(), key=lambda each: len(each[1])
         )
-        chosen = self._experiment.evaluation_data.batch_size
-        count = math.ceil(len(samples) / (chosen or self._experiment.config.task.batch_size))
+        chosen = self.experiment.evaluation_data.batch_size
+        count = math.ceil(len(samples) / (chosen or self.experiment.config.task.batch_size))
         predictions = []
         for number, part in enumerate(random_parts(len(samples), count), 1):
-            batch = self._model.cast(fetch(data, samples[part]))
+            batch = self.model.cast(fetch(data, samples[part]))
             with torch.set_grad_enabled(self._needs_grad):
                 output = task.forward(self._module, batch)
             target = require_target(task.unpacked(batch))
             predictions.append(self.prediction(output, target, kept))
             if number.bit_count() == 1 or number == count:
-                yield moved(as_one_batch(predictions), self._device, self._model.dtype)
+                yield moved(as_one_batch(predictions), self._device, self.model.dtype)
 
     @torch.no_grad()
     def _try_on(self, name: str, output: Any, target: Any) -> None:
@@ -422,7 +422,7 @@ class MetricTrial:
                 raise
             value = self._task.score(name, *on_cpu((output, target)))
             self._on_cpu.append(name)
-        if self._experiment.config.simulates_on_gpu:  # its trial has a model on the CPU
+        if self.experiment.config.simulates_on_gpu:  # its trial has a model on the CPU
             try:
                 self._task.score(name, *map_leaves(_on_gpu, (output, target)))
             except Exception:

@@ -87,11 +87,11 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
     several = samples
     if len(samples) < MIN_TRIAL_SAMPLES:
         several = spread_samples(experiment, MIN_TRIAL_SAMPLES)[1]
-    plan = _with_batches(experiment, model, trial, plan, several, sample_bytes)
+    plan = _with_batches(trial, plan, several, sample_bytes)
     notes = [*plan.notes, *trial.notes]
     mean_warnings = []
     if largest_held_out(experiment) > plan.batch_size:
-        means, mean_warnings = _find_means(experiment, model, trial, plan, several, size)
+        means, mean_warnings = _find_means(trial, plan, several, size)
         plan = replace(plan, means=means)
         notes += [
             f"the metric {name} is averaged over batches of {plan.batch_size} samples"
@@ -148,14 +148,10 @@ def _try_metrics(
 
 
 def _with_batches(
-    experiment: Experiment,
-    model: FlatModel,
-    trial: MetricTrial,
-    plan: EvaluationPlan,
-    samples: Tensor,
-    sample_bytes: int,
+    trial: MetricTrial, plan: EvaluationPlan, samples: Tensor, sample_bytes: int
 ) -> EvaluationPlan:
     """Return `plan` with the size and the weights of its batches, which are tried on `samples`."""
+    experiment, model = trial.experiment, trial.model
 
     def loss_of(numbers: Tensor) -> BatchLoss:
         with checking_collectives(), single_process():
@@ -172,22 +168,17 @@ def _with_batches(
 
 
 def _find_means(
-    experiment: Experiment,
-    model: FlatModel,
-    trial: MetricTrial,
-    plan: EvaluationPlan,
-    samples: Tensor,
-    size: int,
+    trial: MetricTrial, plan: EvaluationPlan, samples: Tensor, size: int
 ) -> tuple[dict[str, Mean], list[str]]:
     """Return the plan's `means`, and warnings. `size` is that of the first batch that was tried."""
 
     def has_batch_loss() -> bool:
         with suppress(Exception):  # the loss takes only some sizes
-            return depends_on_batch(experiment, plan, model, max(1, size // 2))
+            return depends_on_batch(trial.experiment, plan, trial.model, max(1, size // 2))
         return False
 
     few = samples[:: math.ceil(len(samples) / MAX_TRIAL_SAMPLES)]
-    means = MeanTrial(experiment, model, trial, plan)
+    means = MeanTrial(trial, plan)
     with checking_collectives(), single_process():
         return means.find_means(few, has_batch_loss), means.warnings
 
