@@ -174,6 +174,16 @@ def ignoring_interrupts() -> AbstractContextManager[None]:
     return handling([signal.SIGINT], signal.SIG_IGN)
 
 
+def init_loader_process(worker_init_fn: Callable[[int], None] | None, number: int) -> None:
+    """Make a DataLoader's process outlive SIGTERM, so that its worker can finish a step and save.
+
+    The process still exits with its loader, or with its parent.
+    """
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    if worker_init_fn is not None:
+        worker_init_fn(number)
+
+
 @contextmanager
 def ignoring_closed_output() -> Iterator[None]:
     """Suppress errors from writing to a closed stdout or stderr within the context."""

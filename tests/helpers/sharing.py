@@ -33,6 +33,8 @@ class SharedCluster:
     def down(self) -> None:
         import ray
 
+        from decentral.engines.cluster.processes.local_head import stop_cluster
+
         if ray.is_initialized():
-            ray.shutdown()
+            stop_cluster()
         self._own.close()

@@ -5,12 +5,14 @@ from its own offset. So no batch is used twice, even if workers fail or join.
 """
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import count, groupby
 from typing import Any
 
 import torch
 from torch.utils.data import DataLoader
 
+from decentral.records.signals import init_loader_process
 from decentral.tasks.loaders import Loader, plain_pass
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.utils.counter_random import hash64
@@ -73,6 +75,7 @@ class Batches:
         generator = torch.Generator().manual_seed(int(hash64(self._seed, drawn, offset)))
         epoch = _Epoch()
         loader = with_samples(source, epoch, generator)
+        loader.worker_init_fn = partial(init_loader_process, source.worker_init_fn)
         for _, steps in groupby(count(drawn, stride), self._epoch_of):
             epoch.samples = (next(samples) for _ in steps)
             yield from loader

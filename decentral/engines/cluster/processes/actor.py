@@ -166,7 +166,7 @@ class ProcessActor:
 
 
 def _ignore_blocked_sigterm() -> None:
-    """If Ray was started with SIGTERM blocked, as on SLURM, ignore it in this process only.
+    """If Ray was started with SIGTERM blocked, locally or on SLURM, ignore it in this process.
 
     Child processes would inherit the blocked signal, and `multiprocessing.Pool` could not end them.
     """

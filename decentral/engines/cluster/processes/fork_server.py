@@ -96,7 +96,7 @@ def _start(module: str) -> tuple[subprocess.Popen[bytes], socket.socket]:
     """
     listener = socket.socket(socket.AF_UNIX)
     number = listener.fileno()
-    with signals_blocked(signal.SIGINT, signal.SIGHUP, signal.SIGTSTP):  # as for Ray's processes
+    with signals_blocked(signal.SIGINT, signal.SIGHUP, signal.SIGTERM, signal.SIGTSTP):
         process = subprocess.Popen(
             [
                 sys.executable,
@@ -119,7 +119,8 @@ def signals_blocked(*signals: signal.Signals) -> Iterator[None]:
     """Block `signals` in this context. Processes started meanwhile keep them blocked.
 
     This process receives pending signals when the context ends. Blocking protects child processes
-    from a terminal's SIGINT and SIGHUP, so that they survive until the last checkpoint is written.
+    from a terminal's SIGINT and SIGHUP, and from the SIGTERM that SLURM and systemd send to every
+    process, so that they survive until the last checkpoint is written.
     It also keeps Ctrl-Z (SIGTSTP) from suspending Ray's head. The workers have their own process
     groups, so they would keep running, and exit after eight minutes without an answer of the head.
     """

@@ -60,7 +60,22 @@ def local_cluster(cpus: int, module: str, logs: bool) -> Iterator[None]:
         try:
             yield
         finally:
-            ray.shutdown()
+            stop_cluster()
+
+
+def stop_cluster() -> None:
+    """Leave the local cluster and kill its processes, which do not react to Ray's SIGTERM."""
+    kill = require_attribute(Node, "kill_all_processes")
+
+    def kill_at_once(node: Node, **options: Any) -> None:
+        for _, process in node.live_processes():
+            with suppress(psutil.Error):
+                for agent in psutil.Process(process.pid).children():
+                    agent.kill()  # it would outlive the raylet, and write to the cluster's folder
+        kill(node, check_alive=False)
+
+    with _patched(Node, kill_all_processes=kill_at_once):
+        ray.shutdown()
 
 
 @contextmanager
@@ -119,7 +134,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
                 _waiting_for_node(is_retry=attempt > 1),
                 # By default, Ray frees objects once a second, so a model's pieces fill the store.
                 with_variables({FREE_BATCH: os.environ.get(FREE_BATCH, "1")}),
-                signals_blocked(signal.SIGHUP, signal.SIGTSTP),
+                signals_blocked(signal.SIGHUP, signal.SIGTERM, signal.SIGTSTP),
             ):
                 ray.init(
                     address="local",
@@ -139,7 +154,7 @@ def start_cluster(cpus: int, folder: str, address: str | None, logs: bool = True
             _check_loopback()
             return
         except BaseException as error:
-            ray.shutdown()
+            stop_cluster()
             _kill_ray_processes(set(psutil.Process().children()) - before)
             # A failed start raises a plain Exception, so it cannot be caught by a subclass.
             if isinstance(error, RunError) or not isinstance(error, Exception):
