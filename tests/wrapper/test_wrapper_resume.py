@@ -300,6 +300,28 @@ def test_torchs_checkpoint_loads_into_a_new_optimizer(group_of_one, tmp_path, st
     assert second.end() == first.end()
 
 
+def through_torchs_checkpoint(rank, name, folder):
+    """Return whether one folder for all workers resumes as if all had loaded the first worker."""
+    saved, loop = Loop(ROWS[name]).train(BETWEEN), Loop(ROWS[name])
+    first = [saved.state()]
+    dist.broadcast_object_list(first)
+    names = "model_state_dict", "optim_state_dict"
+    state, into = (
+        dict(zip(names, get_state_dict(each.model, each.optimizer), strict=True))
+        for each in (saved, loop)
+    )
+    dcp.save(state, checkpoint_id=folder)
+    dcp.load(into, checkpoint_id=folder)
+    set_state_dict(loop.model, loop.optimizer, **into)
+    loop.scheduler.load_state_dict(saved.scheduler.state_dict())
+    return loop.end() == Loop(ROWS[name]).load(first[0]).end()
+
+
+@pytest.mark.parametrize("name", ["local_sgd", "diloco"])
+def test_torchs_checkpoint_takes_everything_from_the_first_worker(name, tmp_path):
+    assert all(run_on_ranks(WORKERS, through_torchs_checkpoint, name, tmp_path))
+
+
 @pytest.mark.filterwarnings("ignore:.*lr_scheduler.step")
 def test_the_weights_may_come_after_wrap_and_the_state_before(group_of_one):
     first = Loop(ROWS["diloco"]).train(5)

@@ -8,6 +8,7 @@ numbers unchanged. The first parameter therefore also stores numbers, from which
 """
 
 from collections.abc import Collection, Mapping, Sequence
+from functools import cache, partialmethod
 from itertools import chain
 from operator import itemgetter
 from typing import Any
@@ -15,8 +16,9 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor
+from torch.distributed.checkpoint import DefaultSavePlanner
 
-from decentral.errors import UserError
+from decentral.errors import UserError, set_existing
 from decentral.network.averaging import error_feedback, overlap
 from decentral.training.synchronous import SynchronousReplica
 from decentral.wrapper.core.model import UserModel, shaped_like
@@ -194,6 +196,17 @@ def process_suffix(model: UserModel) -> str:
     `torch.distributed.checkpoint` would take tensors with one name for copies of each other.
     """
     return f"_of_{model.replica_groups.local_ranks.index(dist.get_rank())}"
+
+
+@cache
+def save_copies_from_first_rank() -> None:
+    """Make `torch.distributed.checkpoint` take all tensors with one name from the lowest rank.
+
+    By default it takes each from any rank, which would mix the weights of different workers, and
+    even the two moments of Adam. Names by worker would keep existing checkpoints from loading.
+    """
+    create = partialmethod(DefaultSavePlanner.__init__, dedup_save_to_lowest_rank=True)
+    set_existing(DefaultSavePlanner, __init__=create)
 
 
 def load(states: Sequence[State], replica: SynchronousReplica, model: UserModel) -> None:

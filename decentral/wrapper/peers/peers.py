@@ -28,7 +28,7 @@ from decentral.training.synchronous import SynchronousReplica
 from decentral.utils.messages import say
 from decentral.wrapper.core.checks import check_arguments, check_first_step, find_different
 from decentral.wrapper.core.model import UserModel, parameters_hash, trained_parameters
-from decentral.wrapper.core.state import State
+from decentral.wrapper.core.state import State, save_copies_from_first_rank
 from decentral.wrapper.core.strategy import Strategy
 from decentral.wrapper.core.user_optimizers import UserOptimizers
 from decentral.wrapper.peers.changes import carry_over, make_equal, parts_by_parameter
@@ -74,6 +74,8 @@ class Peers(Strategy):
         self.skipped = SkippedSteps(model, can_idle and self.has_one_group and comm.n > 1)
         self._announce_batch: Callable[[], None] | None = None  # set inside `uneven_inputs`
         self.gradients = GradientSync(self)
+        if not algorithm.rule.one_model:
+            save_copies_from_first_rank()
 
     @property
     def replica(self) -> SynchronousReplica:
