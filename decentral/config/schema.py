@@ -116,7 +116,7 @@ class OptimizerConfig(Choice):
     """Parameters with their own `lr` or `weight_decay`, such as `{head: {params: classifier, lr:
     1.0e-3}}`; see docs/own_task.md."""
     train_loss_module: bool | None = None
-    """Whether to train the parameters of a loss module; by default they are."""
+    """Whether to train the parameters of a loss module. Required if its layers have any."""
 
     @model_validator(mode="after")
     def _one_or_two(self) -> OptimizerConfig:

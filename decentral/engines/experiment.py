@@ -79,7 +79,7 @@ from decentral.training.model.flat_model import (
     trained_parts,
     with_queues,
 )
-from decentral.training.model.loss_parameters import with_trained_loss
+from decentral.training.model.loss_parameters import check_loss_layers, with_trained_loss
 from decentral.training.model.loss_scaling import LossScaling
 from decentral.training.model.module_copies import (
     cast_module,
@@ -569,6 +569,8 @@ def build(
     if check:
         refuse(task_errors(config, task))
         refuse(hook_errors(task, algorithm))
+    if check and not resumes:
+        check_loss_layers(task, config)
     make_optimizer = for_model(optimizers, scaled.optimizer, task.model)
     if check:
         if make_scheduler is not None and has_own_schedule:

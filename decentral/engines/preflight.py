@@ -139,7 +139,6 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
         raise UserError(message, "task.name")
     batch_s = time.perf_counter() - started
     _check_state_dict(model)
-    _check_norms(experiment, model)
     plan = plan_evaluation(experiment, model)
     found = []
     if untrained := outside - {*experiment.task.model.parameters(), *dict(originals).values()}:
@@ -152,20 +151,6 @@ def _try_first_batch(experiment: Experiment, model: FlatModel, processes: int) -
     if may_differ and not by_targets and (warning := _unequal_batches(experiment, model)):
         found.append(warning)
     return Trial(replace(plan, warnings=(*plan.warnings, *found)), batch_s)
-
-
-def _check_norms(experiment: Experiment, model: FlatModel) -> None:
-    """Raise UserError if a new run would train a SyncBatchNorm on several workers."""
-    if experiment.config.workers == 1 or experiment.is_resumed:
-        return
-    for name, layer in model.module.named_modules():
-        if isinstance(layer, torch.nn.SyncBatchNorm) and layer.training:
-            raise UserError(
-                "each worker normalizes its own batch, so a model cannot train a SyncBatchNorm; got"
-                f" the layer {name}. Use BatchNorm, without convert_sync_batchnorm, or GroupNorm if"
-                " the batches are small",
-                "task.name",
-            )
 
 
 def _signature_hint(task: Task) -> str:

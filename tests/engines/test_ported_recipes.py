@@ -22,13 +22,43 @@ def run(model, train=DATA, test=None, **keys):
     return decentral.run(config | {"optimizer": {"name": "sgd", "lr": 0.1}}, **keys)
 
 
-def test_sync_batchnorm_is_refused_if_several_workers_train_it():
-    model = nn.Sequential(nn.SyncBatchNorm(4), nn.Linear(4, 3))
-    with pytest.raises(decentral.UserError, match="cannot train a SyncBatchNorm; got the layer 0"):
-        run(model)
-    assert "warnings" not in run(model, workers=1).summary
-    model[0].requires_grad_(False).eval()
-    assert "warnings" not in run(model).summary
+@pytest.mark.parametrize("engine", ["sim", pytest.param("ray", marks=pytest.mark.slow)])
+def test_sync_batchnorm_trains_like_batchnorm_and_the_run_says_so(engine, request, capsys):
+    if engine == "ray":
+        request.getfixturevalue("cluster")
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Tanh(), nn.Linear(4, 3))
+    expected = run(model, DATA, DATA).model
+    assert "SyncBatchNorm" not in capsys.readouterr().err
+    found = run(nn.SyncBatchNorm.convert_sync_batchnorm(model), DATA, DATA, engine=engine).model
+    assert "SyncBatchNorm acts as BatchNorm" in capsys.readouterr().err
+    assert type(found[1]) is nn.SyncBatchNorm
+    torch.testing.assert_close(found.state_dict(), expected.state_dict())
+
+
+class Perceptual(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.features = nn.Linear(4, 6)
+
+    def forward(self, output, target):
+        return (self.features(output) - self.features(target)).square().mean()
+
+
+def test_a_layer_inside_the_loss_is_trained_only_on_request():
+    model, loss, x = nn.Linear(4, 4), Perceptual(), DATA[0]
+    task = {"name": decentral.Task(model, loss, (x, x)), "sampling": "full"}
+    config = {"workers": 1, "steps": 1, "task": task, "algorithm": "parallel_sgd"}
+    config["optimizer"] = {"name": "sgd", "lr": 0.1}
+    with pytest.raises(decentral.UserError, match=r"train_loss_module.*got features\.weight"):
+        decentral.run(config)
+    loss(model(x), x).backward()
+    fixed, trained = (
+        decentral.run(config, **{"optimizer.train_loss_module": each}) for each in (False, True)
+    )
+    torch.testing.assert_close(fixed.model.weight, model.weight - 0.1 * model.weight.grad)
+    assert fixed.loss_module is None
+    weight = loss.features.weight
+    torch.testing.assert_close(trained.loss_module.features.weight, weight - 0.1 * weight.grad)
 
 
 def test_a_test_set_with_other_labels_is_refused_unless_they_are_converted():

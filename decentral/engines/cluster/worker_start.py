@@ -40,6 +40,7 @@ from decentral.tasks.checks.settings import REMEDY
 from decentral.topology import Topology
 from decentral.training.freed_memory import keep_freed_memory
 from decentral.training.model.module_copies import copy_module
+from decentral.training.model.sync_batch_norm import allow_on_cpu_
 from decentral.utils.messages import warn
 
 OTHER_TASK = (
@@ -125,6 +126,8 @@ def load_task(process: ProcessActor, parts: Shipped) -> bool:
     if not gc.get_freeze_count():
         gc.freeze()  # scanning the imported modules takes 0.15 s, and would stall all workers
     experiment, other_weights = process.state = _load(parts.unpickle(), process.place.processes)
+    if process.device == "cpu":
+        allow_on_cpu_(experiment.task.model)
     if process.has_nccl_group:
         try:  # NCCL starts at its first collective, whose error would be blamed on the task
             dist.all_reduce(torch.zeros(1, device="cuda"))

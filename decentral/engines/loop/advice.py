@@ -16,6 +16,7 @@ from decentral.engines.evaluation.directions import announce_directions
 from decentral.engines.experiment import Experiment
 from decentral.tasks.task import loaders_of, model_and_loss, order_of
 from decentral.training.ddp_recipe import unconverted_note
+from decentral.training.model.sync_batch_norm import trains_sync_batch_norm
 from decentral.training.optim.optimizers import (
     adam_beta2,
     needs_whole_parameters,
@@ -57,13 +58,12 @@ def _about_training(experiment: Experiment, resumes: bool) -> None:
             "the model is compiled, but a run trains the plain model; to compile it on"
             " the workers of a cluster, set ray.compile=true"
         )
+    if config.workers > 1 and trains_sync_batch_norm(experiment.task.model):
+        say("each worker normalizes its own batch, so SyncBatchNorm acts as BatchNorm")
     loss = model_and_loss(experiment.task.model)[1]
     if loss is not None and config.optimizer.train_loss_module is None:
         count = sum(p.numel() for p in loss.parameters() if p.requires_grad)
-        say(
-            f"the loss has {count:,} parameters, which are trained with the model; if they are a"
-            " fixed network, set optimizer.train_loss_module=false"
-        )
+        say(f"the loss has {count:,} parameters, which are trained with the model")
     for line in describe_split(config.optimizer, experiment.task.model):
         say(line)
     has_replicas = config.engine == "ray" and config.ray.processes_per_worker > 1

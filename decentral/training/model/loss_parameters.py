@@ -6,8 +6,9 @@ import torch
 from torch import Tensor, nn
 
 from decentral.config.schema import Config
+from decentral.errors import UserError
 from decentral.tasks import Task
-from decentral.tasks.task import WithLoss, top1
+from decentral.tasks.task import WithLoss, model_and_loss, top1
 from decentral.training.model import trials
 from decentral.training.model.module_copies import copy_module
 
@@ -30,9 +31,6 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
         return task
     both = WithLoss(task.model, loss)
     unused: set[str] = set()
-    warning = None
-    if of_layers := [name for name in names if "." in name]:  # they may be those of a teacher
-        warning = f"{min(of_layers)} is trained without a trial; freeze it if it must not change"
     with trials.optional(task):
         trial = trials.cpu_copy(both, torch.float32, config.gradient.autocast)
         left = names
@@ -41,15 +39,13 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
                 reached = trials.run_pass(trial, forward).norms
                 left = {n for n in left if trial.module.get_parameter(f"loss.{n}") not in reached}
         unused = left
-        warning = None
+    task = copy.copy(task)
     if unused:
         warning = (
-            f"{min(unused)} gets no gradient from the first batch, so it is not trained; freeze it,"
-            " or make it a part of the model"
+            f"the loss's parameter {min(unused)} gets no gradient from the first batch, so it is"
+            " not trained; freeze it, or make it a part of the model"
         )
-    task = copy.copy(task)
-    if warning:
-        task.warnings = [*task.warnings, f"the loss's parameter {warning}"]
+        task.warnings = [*task.warnings, warning]
     if names := names - unused:
         of_model = {*task.model.parameters()}
         task.model = copy_module(both, [*of_model, *task.model.buffers()])
@@ -59,3 +55,21 @@ def with_trained_loss(task: Task, shard: Tensor, config: Config) -> Task:
                 if name in names and parameter.ndim > 1 and task.accuracy is top1:
                     task.accuracy = None  # the loss holds the classifier, so outputs are no scores
     return task
+
+
+def check_loss_layers(task: Task, config: Config) -> None:
+    """Raise UserError if a layer inside the loss would train, and `config` has not asked for that.
+
+    Such a layer may be a classifier, or a pretrained network whose training collapses the loss.
+    """
+    model, loss = model_and_loss(task.model)
+    if loss is None or config.optimizer.train_loss_module is not None:
+        return
+    of_model = {*model.parameters()}
+    for name, parameter in loss.named_parameters():
+        if "." in name and parameter.requires_grad and parameter not in of_model:
+            raise UserError(
+                f"must be set if the loss contains a layer with parameters; got {name}. Set false"
+                " for a fixed network, as in a perceptual loss, or true to train it with the model",
+                "optimizer.train_loss_module",
+            )

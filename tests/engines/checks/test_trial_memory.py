@@ -94,4 +94,5 @@ def test_the_host_of_a_gpu_finds_the_parameters_of_a_loss_within_a_bound(monkeyp
     assert memory.peak < 24 * sample_bytes
     assert [name for name, p in loss.named_parameters() if p.requires_grad] == ["rare"]
     monkeypatch.setattr(trials, "MAX_PART_BYTES", sample_bytes)
-    assert "without a trial" in with_trained_loss(wide, torch.arange(33), config).warnings[-1]
+    loss = with_trained_loss(wide, torch.arange(33), config).model.loss  # too large for a trial
+    assert all(p.requires_grad for p in loss.parameters())
