@@ -8,6 +8,8 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 from typing import IO
 
+from decentral.utils.messages import warn_once
+
 BLOCK = 2**20  # bytes from which the encoding is chosen
 LINE = re.compile(r".*\n|.+")
 # A whole cell in quotation marks, with any separator, or a quotation in one line (but not 5").
@@ -28,16 +30,16 @@ def check_commas(fields: Iterable[str]) -> None:
         )
 
 
-def decode(content: bytes) -> str:
+def decode(content: bytes, name: str) -> str:
     """Decode a user's file, and normalise its line endings. Raise ValueError if it is not text."""
-    with as_text(io.BytesIO(content)) as text:
+    with as_text(io.BytesIO(content), name) as text:
         return text.read()
 
 
-def as_text(file: IO[bytes]) -> IO[str]:
-    """Wrap a user's `file` in a stream of text, positioned after any byte order mark.
+def as_text(file: IO[bytes], name: str) -> IO[str]:
+    """Wrap the user's file `name` in a stream of text, positioned after any byte order mark.
 
-    Line endings are normalised. Raise ValueError if the file is not text.
+    Line endings are normalised. Raise ValueError if the file is not text, or is damaged UTF-8.
     """
     from bs4.dammit import EncodingDetector, UnicodeDammit  # slow to import
 
@@ -51,8 +53,20 @@ def as_text(file: IO[bytes]) -> IO[str]:
         raise ValueError(
             "it has null characters or other bytes that are not text; save it as UTF-8"
         )
+    encoding = str(found.original_encoding)
+    if not definite and not encoding.startswith("utf"):
+        if _is_mostly_utf8(sample):
+            raise ValueError("it is UTF-8, but has a damaged or cut character; repair or remove it")
+        warn_once(f"{name} is read as {encoding}; if it has another encoding, save it as UTF-8")
     file.seek(len(sample) - len(found.markup))
-    return io.TextIOWrapper(file, found.original_encoding)  # pyright: ignore[reportArgumentType]
+    return io.TextIOWrapper(file, encoding)  # pyright: ignore[reportArgumentType]
+
+
+def _is_mostly_utf8(sample: bytes) -> bool:
+    """Return whether at least half of the characters beyond ASCII are valid UTF-8."""
+    text = sample.decode("utf-8", "replace")
+    beyond_ascii = len(text) - len(text.encode("ascii", "ignore"))
+    return sample.startswith(codecs.BOM_UTF8) or 2 * text.count("\ufffd") <= beyond_ascii
 
 
 def _sample(file: IO[bytes]) -> bytes:

@@ -292,7 +292,7 @@ def read(path: Path) -> dict[str, Any]:
     if len(content) > MAX_BYTES:
         raise UserError(f"{path} is not a config: it has more than {MAX_BYTES} bytes")
     try:
-        raw = _parse(decode(content))
+        raw = _parse(decode(content, str(path)))
     except ValueError as error:
         raise UserError(f"{path} is not YAML: {' '.join(str(error).split())}") from None
     check_size(raw)

@@ -131,7 +131,7 @@ def _read(file: str) -> str:
             with open(file, "rb") as source:
                 content = source.read(MAX_BYTES + 1)  # a pipe or a device has no size
             if len(content) <= MAX_BYTES:
-                return decode(content)
+                return decode(content, file)
     except (OSError, ValueError) as error:  # ValueError: no text, or a null character in the path
         reason = getattr(error, "strerror", None) or error
         raise UserError(f"cannot read the text {file!r}: {reason}", "task.file") from None

@@ -27,14 +27,13 @@ from decentral.topology.link_lists import (
     parse_links,
     whole_number,
 )
-from decentral.topology.link_units import convert_units
+from decentral.topology.link_units import UNITS, column_name, convert_units
 from decentral.topology.own import of_workers
 from decentral.topology.random_graphs import MAX_LINKS
 from decentral.utils.messages import warn_once
 
 EDGE_ATTRIBUTES = ("latency_ms", "bandwidth_gbps", "mixing")  # finite numbers above 0
 NODE_ATTRIBUTES = ("compute_scale",)
-MAY_BE_ZERO = ("latency_ms",)
 
 MAX_BYTES = 2**26  # per file after decompression; enough for a million links
 MAX_NODES = 100_000
@@ -150,7 +149,7 @@ def _text(path: Path) -> str:
         content = stream.read(MAX_BYTES + 1)
     if len(content) > MAX_BYTES:
         raise ValueError(f"it is longer than {MAX_BYTES} bytes, unpacked")
-    text = decode(content)
+    text = decode(content, path.name)
     if not text.strip():
         raise ValueError("it is empty")
     return unicodedata.normalize("NFC", text)  # macOS may save ü as two characters
@@ -309,10 +308,12 @@ def _check_links(graph: nx.Graph) -> None:
     """Raise ValueError if a link attribute is invalid, or differs between parallel links."""
     arrow = "->" if graph.is_directed() else "--"
     known: dict[Any, Any] = {}
+    given = {name for *_, data in graph.edges(data=True) for name in data}
+    numeric = {*EDGE_ATTRIBUTES, *(name for name in given if column_name(str(name)) in UNITS)}
     for u, v, data in graph.edges(data=True):
         if u == v:  # self-loops are dropped: a worker always includes its own model
             continue
-        _check_numbers(data, EDGE_ATTRIBUTES, f"edge {u} {arrow} {v}")
+        _check_numbers(data, numeric, f"edge {u} {arrow} {v}")
         for name in data.keys() & {*EDGE_ATTRIBUTES}:
             before = known.setdefault((u, v, name), data[name])
             if before != data[name]:
@@ -324,11 +325,11 @@ def _check_links(graph: nx.Graph) -> None:
 def _check_numbers(data: Mapping[str, Any], attributes: Collection[str], where: str) -> None:
     """Raise ValueError if one of the `attributes` in `data` is not a finite, positive number.
 
-    Attributes in MAY_BE_ZERO may also be 0. `where` names the node or edge in the message.
+    A latency may also be 0. `where` names the node or edge in the message.
     """
     for attribute in data.keys() & {*attributes}:
         value = data[attribute]
-        may_be_zero = attribute in MAY_BE_ZERO
+        may_be_zero = "latency" in attribute.lower()
         is_number = isinstance(value, int | float) and not isinstance(value, bool)
         if not (is_number and (0 < value < math.inf or (may_be_zero and value == 0))):
             rule = f"a number {'>=' if may_be_zero else '>'} 0"

@@ -125,7 +125,10 @@ def _matrix_graph(rows: list[Row]) -> nx.Graph | None:
                 attribute = label
         if len(above) > 1 and all(map(NUMBER.fullmatch, above)) and not _counts(above):
             return None  # a link, and not a title
-        index = [fields[0] for fields in body] if len(body[0]) == n + 1 else []
+        names = [fields[0] for fields in body]
+        if n > 2 and above[-n:] == names and len(rows[start][1]) == n + 1:
+            body = [_matrix_row(fields, place, names) for place, fields in enumerate(body)]
+        index = names if len(body[0]) == n + 1 else []
         if (matrix := _matrix([fields[bool(index) :] for fields in body])) is None:
             continue
         header = above[-n:] if len(above) in (n, len(body[0])) else []
@@ -133,6 +136,23 @@ def _matrix_graph(rows: list[Row]) -> nx.Graph | None:
         if len({*index}) == len(index) and is_plausible and (n > 2 or {*header} >= {*index}):
             return _named_graph(matrix, header if len({*header}) == n else [], index, attribute)
     return None
+
+
+def _matrix_row(fields: list[str], place: int, names: list[str]) -> list[str]:
+    """Return row `place` of a matrix between the nodes `names`, with 0 for an empty diagonal.
+
+    Raises:
+        ValueError: if another entry is not a number.
+    """
+    entries = fields[1:] + [""] * (len(names) + 1 - len(fields))
+    entries[place] = entries[place] or "0"
+    for name, entry in zip(names, entries, strict=False):
+        if not NUMBER.fullmatch(entry):
+            raise ValueError(
+                f"it is a matrix, but the entry of {fields[0]} and {name} is {entry!r}; write a"
+                " number, or 0 if they have no link"
+            )
+    return [fields[0], *entries]
 
 
 def _names_links(fields: list[str]) -> bool:

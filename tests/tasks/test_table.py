@@ -561,6 +561,14 @@ def test_a_quotation_within_a_cell_has_no_separator(cell, tmp_path):
     assert frame.to_numpy().tolist() == [[0.5, cell, 1]] * 4
 
 
+@pytest.mark.parametrize("title", ["", "Films\n"])
+@pytest.mark.parametrize("cell", ["a|b", "a; b", "3|17|5"])
+def test_the_header_decides_the_separator(title, cell, tmp_path):
+    (file := tmp_path / "x.csv").write_text(title + "a,tags,y\n" + f"0.5,{cell},1\n" * 4)
+    frame = table_files.read(str(file), "task.file", Hints()).frame
+    assert frame.to_numpy().tolist() == [[0.5, cell, 1]] * 4
+
+
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16", "cp1252"])
 def test_a_file_is_not_held_in_memory(encoding, tmp_path):
     text = "name,y €\r\n" + f"{'x' * 1000},1\r\n" * 20_000

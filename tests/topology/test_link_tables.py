@@ -111,4 +111,4 @@ def test_xml_is_read_in_its_declared_encoding(encoding, name, tmp_path):
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-32"])
 def test_a_byte_order_mark_alone_is_an_empty_text(encoding):
-    assert decode("".encode(encoding)) == ""
+    assert decode("".encode(encoding), "empty") == ""

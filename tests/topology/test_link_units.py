@@ -5,6 +5,7 @@ import pytest
 
 import decentral
 from decentral.topology import read
+from decentral.topology.link_units import UNITS
 
 WRITERS = {
     "gml": nx.write_gml,
@@ -78,3 +79,11 @@ def test_a_stored_run_with_an_unknown_unit_resumes_with_a_warning(small, tmp_pat
     changes = {"steps": 6, "network.file": ring(tmp_path, "gml", latency=5)}
     summary = decentral.resume(tmp_path / "run", **changes).summary
     assert any("but have latency" in each for each in summary["warnings"])
+
+
+@pytest.mark.parametrize("suffix", ["csv", "graphml"])
+@pytest.mark.parametrize("cell", ["<1", "n/a"])
+@pytest.mark.parametrize("name", UNITS)
+def test_a_cell_that_is_no_number_is_refused_in_every_unit(tmp_path, suffix, cell, name):
+    with pytest.raises(decentral.UserError, match=f"{name} must be a number .* it is '{cell}'"):
+        read(ring(tmp_path, suffix, **{name: cell}))

@@ -66,6 +66,8 @@ def test_a_list_of_links_stays_one_even_if_it_is_square(graph_of, text, nodes):
     ("text", "message"),
     [
         (",a,b,c\na,0,1,1\nb,1,0,1\nx,1,1,0", "must have the same names"),
+        (",a,b,c\na,0,1,\nb,1,0,\nc,1,1,", "matrix, but the entry of a and c is ''"),
+        ("latency_ms,a,b,c\na,0,1,2\nb,<1,0,2\nc,1,1,0", "the entry of b and a is '<1'"),
         ("a,b,c,d\n0,1,0,1\n1,0,1,0\n0,1,0,n/a\n1,0,1,0", "an entry that is not a number"),
         ("a,b,c,d\n0,5,5,5\n5,0,5,5\n5,5,0,5\n5,5,5,0", "neither an adjacency matrix"),
     ],
@@ -84,6 +86,12 @@ def test_a_matrix_of_latencies_is_read_once_it_has_a_unit(graph_of, writer, n):
         graph_of(text)
     graph = graph_of("latency_ms" + ("" if writer == "pandas" else "\n") + text)
     assert (nx.to_numpy_array(graph, weight="latency_ms") == matrix).all()
+
+
+def test_the_diagonal_of_a_matrix_may_be_empty(graph_of):
+    graph = graph_of("latency_ms,a,b,c\na,,7,9\nb,7,,8\nc,9,8,")
+    matrix = nx.to_numpy_array(graph, weight="latency_ms")
+    assert matrix.tolist() == [[0, 7, 9], [7, 0, 8], [9, 8, 0]]
 
 
 def test_the_row_sends_in_an_adjacency_matrix_and_receives_in_a_mixing_matrix(graph_of):

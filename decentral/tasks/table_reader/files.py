@@ -212,7 +212,7 @@ def _read_text(file: IO[bytes], table: Table, hints: Hints) -> Table:
 
     The format is detected. `hints` holds the user's CSV options.
     """
-    with as_text(file) as text:
+    with as_text(file, table.source) as text:
         start = text.tell()
         sample = text.read(SAMPLE) + text.readline()
         text.seek(start)

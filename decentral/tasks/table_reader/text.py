@@ -3,7 +3,7 @@
 import re
 from collections import Counter
 from collections.abc import Sequence
-from itertools import compress
+from itertools import compress, dropwhile
 from typing import NamedTuple
 
 from decentral.config.decoding import NUMBER, QUOTED, check_commas, split_cells, split_rows
@@ -192,11 +192,15 @@ def _with_index(
 def _separator(sample: str) -> str:
     """Return the field separator: the first of tab, `;`, `|` and comma that most lines contain.
 
-    Commas come last because numbers may contain them. The fallback is SPACES.
+    Commas come last because numbers may contain them, unless the header has only commas, and as
+    many as every row. The fallback is SPACES.
     """
     lines = [line for line in sample.split("\n") if not COMMENT.match(line)]
     filled = [line for line in QUOTED.sub("text", "\n".join(lines)).split("\n") if line.strip()]
     for mark in "\t;|":
+        table = [*dropwhile(lambda line, mark=mark: not {",", mark} & {*line}, filled)]  # no titles
+        if table and mark not in table[0] and len({line.count(",") for line in table}) == 1:
+            continue
         if 2 * sum(mark in line for line in filled) > len(filled):
             # A tab may also be one of the blanks in a file that is aligned with spaces.
             fields = (field.strip() for line in lines for field in line.split(mark))
