@@ -218,7 +218,6 @@ REFUSED = {
     "over: only the simulator": OVER | {"engine": "ray"},
     "over.quorum: must be at most workers, which is 4; got 5": OVER | {"over.quorum": 5},
     "over.format: a new run needs the format 2; got 1": OVER | {"over.format": 1},
-    "buffers: stay at each worker": OVER | task(nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2))),
     # Processes that share the model of a worker.
     "algorithm.name: ad_psgd needs a whole model": SHARED | gossip("ad_psgd"),
     "algorithm.name: isoloco needs whole matrices": SHARED | method("isoloco"),

@@ -524,10 +524,7 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
         )
     if config.record.train_samples is not None and (task.solve or task.optimum is not None):
         yield "record.train_samples: the gap to the task's optimum needs all samples; remove it"
-    averages = config.over is not None and config.buffers != "local"
     has_buffers = any(buffer.is_floating_point() for buffer in task.model.buffers())
-    if averages and has_buffers:
-        yield "buffers: stay at each worker in a run with a bucket (over); set buffers=local"
     is_late = any(isinstance(fault, DelayFault) for fault in config.faults)
     sends_buffers = has_buffers and config.buffers == "average"
     if is_late and sends_buffers and config.algorithm.options.get("delay"):

@@ -46,6 +46,15 @@ def size_of(buffers: Mapping[str, Tensor]) -> int:
     return sum(buffer.nbytes for buffer in buffers.values())
 
 
+def move_(buffer: Tensor, value: Tensor, keep: float) -> None:
+    """Move `buffer` to `value`, keeping the fraction `keep` of their difference where finite."""
+    value = value.to(buffer)
+    if keep:
+        mixed = value.lerp(buffer, keep)
+        value = mixed.where(mixed.isfinite(), value)
+    buffer.copy_(value)
+
+
 class SharedBuffers:
     """The buffers of the sites' common model. `files` are those of fragment 0.
 
@@ -55,6 +64,8 @@ class SharedBuffers:
         sent: The file that accompanies this site's contribution.
     """
 
+    remembers = "changed", "sent"  # in a checkpoint of the simulator
+
     def __init__(self, files: FragmentFiles, run: str, proposed: Tensors | None = None):
         """Read the initial buffers of the run with the id `run`, or else store `proposed`."""
         self.files = files
@@ -62,7 +73,7 @@ class SharedBuffers:
             files.store.create(f"{run}/{FILE}", save(proposed))
         self.initial = _read(files.store, run, MAX_BYTES) or {}
         self.changed: Tensors | None = None
-        self.sent = b""
+        self.sent = save({})
 
     @property
     def common(self) -> Tensors:

@@ -88,7 +88,7 @@ class Rounds:
     Attributes:
         now: The current round.
         saving: The upload of the outer model for joining sites, while it is in progress.
-        buffers: The common buffers, if this is fragment 0 of a real site whose model has any.
+        buffers: The common buffers, if this is fragment 0 of a site whose model has any.
         is_leaving: Whether the site has stopped training until the current round closes.
         may_remove: Whether the site removes old files.
         upload_s: The duration of the last upload.

@@ -7,7 +7,7 @@ from torch.distributed.tensor import DTensor
 from decentral.errors import UserError
 from decentral.tasks.compiled import plain_name
 from decentral.utils.units import written
-from decentral.wrapper.bucket.buffers import MAX_BYTES, Tensors, size_of
+from decentral.wrapper.bucket.buffers import MAX_BYTES, Tensors, move_, size_of
 from decentral.wrapper.bucket.model_file import state_dict_key
 
 
@@ -71,13 +71,8 @@ class SiteBuffers:
         """
         for name, buffer in self._tensors().items() if self.is_averaged else ():
             value = values.get(name)
-            if value is None or value.shape != buffer.shape or not buffer.is_floating_point():
-                continue
-            value = value.to(buffer)
-            if keep:
-                mixed = value.lerp(buffer, keep)
-                value = mixed.where(mixed.isfinite(), value)
-            buffer.copy_(value)
+            if value is not None and value.shape == buffer.shape and buffer.is_floating_point():
+                move_(buffer, value, keep)
 
     def use_copy(self) -> None:
         """Work on a CPU copy from now on, and leave the model alone."""

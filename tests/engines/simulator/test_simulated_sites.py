@@ -64,6 +64,26 @@ def test_with_a_schedule_and_steps_shorter_than_a_request_it_is_still_diloco():
     assert weights(bucket).tolist() == pytest.approx(weights(alone).tolist(), abs=1e-9)
 
 
+def test_sites_average_their_buffers_as_diloco_does_also_after_a_resume(tmp_path):
+    keys = config(steps=40, record={"every": 5})
+    task = keys["task"]
+    model = nn.Sequential(nn.BatchNorm1d(4), task.model)
+    metrics = {"variance": lambda model, batch: model[0].running_var[0]}
+    keys["task"] = decentral.Task(model, task.loss, task.train, task.train, metrics=metrics)
+
+    def stop(progress):
+        if progress.step == 25:
+            progress.stop()
+
+    alone = decentral.run(keys)
+    decentral.run(keys, over=TOGETHER, out=tmp_path, callbacks=[stop])
+    bucket = decentral.run(keys, over=TOGETHER, out=tmp_path, auto_resume=True)
+    local = decentral.run(keys, over=TOGETHER, buffers="local")
+    expected = alone.model[0].running_var[0].item()
+    assert [*bucket.workers.eval_variance.iloc[-4:]] == pytest.approx([expected] * 4, abs=1e-9)
+    assert local.workers.eval_variance.iloc[-4:].nunique() == 4
+
+
 def test_nobody_waits_unless_asked_to():
     """Three workers take 10 steps a second, one takes 2.5."""
     slow = {"faults": [{"kind": "slow", "worker": 3, "factor": 4.0}]}

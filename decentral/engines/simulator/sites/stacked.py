@@ -12,6 +12,7 @@ from decentral.training.segment import AsyncEvent
 from decentral.training.shaped_optimizer import ShapedOptimizer
 from decentral.utils.messages import warn
 from decentral.wrapper.bucket import Bucket, history, manifests
+from decentral.wrapper.bucket.buffers import SharedBuffers, Tensors, move_
 from decentral.wrapper.bucket.files import RUN, FragmentFiles, create, numbers_in
 from decentral.wrapper.bucket.fragment import Fragment
 from decentral.wrapper.bucket.heartbeats import SiteClock
@@ -40,6 +41,20 @@ class FlatWeights:
         self.x[place] = values
 
 
+class FlatBuffers:
+    """Gives a site access to its floating-point buffers, which are the tensor `flat`."""
+
+    def __init__(self, flat: Tensor):
+        self.flat = flat
+
+    def read(self) -> Tensors:
+        return {"flat": self.flat.to("cpu", copy=True)}
+
+    def follow(self, common: Tensors, keep: float) -> None:
+        if "flat" in common:
+            move_(self.flat, common["flat"], keep)
+
+
 class SiteReplicas(StackedReplicas):
     """Simulates one site per worker, and their bucket. `SiteQueue` schedules their events.
 
@@ -58,6 +73,12 @@ class SiteReplicas(StackedReplicas):
         create(first.store, RUN, self._run)
         for rounds in first.rounds:
             history.save(rounds.files, rounds.fragment, Head(), first.id)
+        if options["average_buffers"] and self.buffers.numel():
+            for site, own in zip(self.sites, self._local_models, strict=True):
+                site.local_buffers = local = FlatBuffers(own.buffers)
+                shared = SharedBuffers(site.rounds[0].files, self._run.id, local.read())
+                shared.restore(0)
+                site.rounds[0].buffers = shared
         for site in self.sites:  # all sites start together, so they need not count each other
             site.beats = COUNTING_BEATS
             site.assume_equal_pace(len(self.sites) - 1)
@@ -125,9 +146,11 @@ class SiteReplicas(StackedReplicas):
         """Return the stateful objects of all sites, by their keys in a checkpoint."""
         parts: dict[str, Any] = {}
         for worker, site in enumerate(self.sites):
-            named = {"site": site, "roster": site.roster, "standing": site.standing}
+            named: dict[str, Any] = {"site": site, "roster": site.roster, "standing": site.standing}
             named |= {f"rounds/{n}": rounds for n, rounds in enumerate(site.rounds)}
             named |= {f"fragment/{n}": rounds.fragment for n, rounds in enumerate(site.rounds)}
+            if (buffers := site.rounds[0].buffers) is not None:
+                named["buffers"] = buffers
             parts |= {f"{worker}/{name}": part for name, part in named.items()}
         return parts
 
