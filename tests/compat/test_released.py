@@ -2,6 +2,7 @@
 
 import json
 import pickle
+import re
 import shutil
 import tarfile
 from collections import namedtuple
@@ -104,6 +105,7 @@ def test_the_tutorial_and_examples_of_the_previous_release_write_what_they_did(t
     release = unpack(programs.ARCHIVE, tmp_path / "release")
     expected = {*(release / "expected.txt").read_text().splitlines()}
     assert "runs/first/summary.json: final.loss" in expected
+    expected = {re.sub(r"/code/.*", "/code.json", name) for name in expected}  # hashes, no source
     assert sorted(expected - programs.run_programs(release, tmp_path)) == []
 
 
