@@ -28,7 +28,7 @@ THRESHOLDS = {
         "MIN_BLOCK_BYTES": 32,
     },
     "network.tcp.messages": {"MIN_BYTES": 16},
-    "network.tcp.distance": {"SHARD_PIECE_BYTES": 32},
+    "topology.timing.tcp": {"SHARD_PIECE_BYTES": 32},
     "engines.experiment": {"MIN_LARGE_PARAMETERS": 1, "MIN_SKETCHED_PARAMETERS": 1},
     "engines.evaluation.averaged_model": {"MIN_COSTLY_SIZE": 1},
     "engines.evaluation.scoring": {"PASS_BYTES": 1, "MAX_PASS_SIZE": 1},
