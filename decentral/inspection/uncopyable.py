@@ -9,6 +9,7 @@ from typing import Any
 from torch import Tensor, nn
 
 from decentral.errors import UserError, first_line
+from decentral.inspection.snapshot import is_library_class
 
 MAX_OBJECTS = 10**6  # to search
 
@@ -53,9 +54,8 @@ def _error(purpose: str, path: str, obj: object, error: Exception) -> UserError:
 def _is_transparent(obj: object) -> bool:
     """Return whether `obj` only holds things that the user has named, unlike a library's object."""
     library = type(obj).__module__.partition(".")[0]
-    path = getattr(inspect.getmodule(type(obj)), "__file__", None) or ""
     is_holder = library in ("builtins", "collections", "functools", "types", "decentral")
-    return is_holder or isinstance(obj, nn.Module) or "-packages" not in path
+    return is_holder or isinstance(obj, nn.Module) or not is_library_class(type(obj))
 
 
 def _parts(obj: Any) -> Iterator[tuple[str, Any]]:

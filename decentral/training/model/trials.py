@@ -19,7 +19,6 @@ from decentral.config.schema import Config
 from decentral.errors import is_device_fault
 from decentral.inspection.snapshot import DataSnapshot, restoring
 from decentral.tasks import Task, fetch
-from decentral.tasks.batches.collation import Batch
 from decentral.tasks.batches.nests import tensors_in
 from decentral.training.model.changed_tensors import untrained_tensors, without_large_base
 from decentral.training.model.flat_model import FlatModel, copy_tensors, local
@@ -140,19 +139,14 @@ def first_losses(
         indices = shard[indices % len(shard)]
 
     def forward(part: Tensor) -> Tensor:
+        seed_generators(0)
         with _bounded(MAX_PART_BYTES if config.has_gpu_actors else math.inf):
-            return _seeded_loss(task, model, partial(fetch, task.train, part))
+            batch = model.cast(fetch(task.train, part))
+            with torch.enable_grad(), model.precision():
+                return task.compute(model.module, batch)[0]
 
     parts = max(1, count // MIN_SAMPLES) if config.has_gpu_actors else 1
     return [partial(forward, part) for part in indices.tensor_split(parts)]
-
-
-def _seeded_loss(task: Task, model: FlatModel, read: Callable[[], Batch]) -> Tensor:
-    """Return the loss of the batch `read()`, with fixed random numbers."""
-    seed_generators(0)
-    batch = model.cast(read())
-    with torch.enable_grad(), model.precision():
-        return task.compute(model.module, batch)[0]
 
 
 @torch.enable_grad()
