@@ -179,7 +179,10 @@ def test_a_sweep_trains_the_programs(names, tmp_path):
     for name in names:
         (out,) = tmp_path.glob(f"points/{name}-*")
         summary = summary_of(out)
-        assert (summary["status"], summary.get("warnings", [])) == ("done", []), name
+        warnings = summary.get("warnings", [])
+        if name in ("vocabulary_from_set", "model_built_at_import"):  # they vary by process
+            warnings = [each for each in warnings if "differs from the driver" not in each]
+        assert (summary["status"], warnings) == ("done", []), name
         if name != "model_built_at_import":  # its weights are those of the sweep's process
             losses, _ = plain_loop(name, load(out / "config.yaml"))
             expected = pytest.approx(losses, rel=PROGRAMS[name].tolerance)

@@ -3,19 +3,14 @@
 from functools import partial
 from typing import NamedTuple
 
+from decentral.config.objects import ObjectName
 from decentral.config.schema import Config
+from decentral.config.user_code import import_function
 from decentral.engines.build_lock import build_in_turn, lock_name
 from decentral.engines.experiment import Experiment, build
 from decentral.errors import RunError
-from decentral.tasks.checks.fingerprint import (
-    CAUSES,
-    FROZEN,
-    INITIAL,
-    Fingerprint,
-    differences,
-    differing,
-)
-from decentral.tasks.checks.settings import REMEDY
+from decentral.tasks.checks.fingerprint import LAYOUT, Fingerprint, differences, differing
+from decentral.tasks.checks.settings import REMEDY, numbers_read_by
 from decentral.utils.messages import muted
 
 SUBJECT = "the sweep's process"  # begins each message
@@ -25,10 +20,11 @@ _found: dict[str, Fingerprint] = {}
 
 
 class DriverTask(NamedTuple):
-    """The `config` of a run, the fingerprint of the driver's task, and the driver's `lock_name`."""
+    """What the driver has built from `config`, the `variables` it read, and its `lock_name`."""
 
     config: Config
     expected: Fingerprint
+    variables: Fingerprint
     lock: str
 
 
@@ -53,12 +49,12 @@ def driver_task(experiment: Experiment) -> DriverTask | None:
     with muted():
         again = fingerprint_of(build(config, experiment.topology, check=False))
     fingerprint |= dict.fromkeys(differing(fingerprint, again))
-    return DriverTask(config, fingerprint, lock_name())
+    return DriverTask(config, fingerprint, _variables_of_function(config), lock_name())
 
 
 def verify(task: DriverTask) -> list[str]:
-    """Raise RunError if this process builds another task. Return warnings about its weights."""
-    config, expected, lock = task
+    """Raise RunError if this process has lost a setting. Return warnings of other differences."""
+    config, expected, variables, lock = task
     key = repr((task_key(config), expected))
     if key not in _found:
         build_again = partial(build_in_turn, lock, partial(build, config, check=False))
@@ -68,13 +64,19 @@ def verify(task: DriverTask) -> list[str]:
             # has described a later one.
             if differences(expected, _found[key]):
                 _found[key] = fingerprint_of(build_again())
-    # A model that is built at import has other random weights in each process.
-    weights = [name for name in expected if name.startswith((INITIAL, FROZEN))]
-    if names := differences(expected | dict.fromkeys(weights), _found[key]):
-        raise RunError(f"{SUBJECT} differs from the driver in {names}. {REMEDY}. {CAUSES}")
-    if names := differences(expected, _found[key]):
-        return [
-            f"{SUBJECT} differs from the driver in {names}. Build the model and load its weights"
-            " inside the task's function"
-        ]
-    return []
+    found = _found[key]
+    if not (names := differences(expected, found)):
+        return []
+    # A right task may get other values in each process, from the order of a set or from a model
+    # that is built at import. So other values stop the run only if a setting may explain them.
+    exact = {n: v for n, v in expected.items() if n == LAYOUT or isinstance(v, int | float)}
+    if lost := differences(exact | variables, found | _variables_of_function(config)):
+        raise RunError(f"{SUBJECT} differs from the driver in {lost}. {REMEDY}")
+    return [f"{SUBJECT} differs from the driver in {names}. {REMEDY}. Also sort sets"]
+
+
+def _variables_of_function(config: Config) -> Fingerprint:
+    """Return the numbers that the task's function reads from global variables."""
+    name = config.task.name
+    function = name.object if isinstance(name, ObjectName) else import_function(name, "task.name")
+    return numbers_read_by([function])

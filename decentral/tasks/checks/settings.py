@@ -4,7 +4,7 @@ A new process imports the user's modules afresh, so it lacks what the main progr
 """
 
 import dis
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -25,11 +25,16 @@ REMEDY = (
 
 
 def variables_fingerprint(task: Task) -> Fingerprint:
-    """Return the numbers that the loss, the hooks and the layers read from global variables.
+    """Return the numbers that the loss, the hooks and the layers read from global variables."""
+    return numbers_read_by([task.loss, *task.hooks.values(), *task.model.modules()])
+
+
+def numbers_read_by(callables: Iterable[Any]) -> Fingerprint:
+    """Return the numbers that the user's code in `callables` reads from global variables.
 
     A number that this code assigns is state of the training, and is left out.
     """
-    functions = [*users_functions([task.loss, *task.hooks.values(), *task.model.modules()])]
+    functions = [*users_functions(callables)]
     codes = {function: instructions_of(function.__code__) for function in functions}
     assigned, changed_dicts = set(), set()
     for function, code in codes.items():
