@@ -38,7 +38,7 @@ workers='{max: 5}' => workers: must be a number, or {min: 4, max: 16}
 steps=0 => steps: must be greater than 0; got 0
 workers=0 steps=-1 => got 0 steps: must be greater than 0; got -1
 seed=-1 => seed: must be at least 0; got -1
-name=a/b => name: must be a name of only letters (A to Z), digits and the characters . _ -
+name=a/b => name: must be a name of only letters, digits, spaces and the characters . _ -
 engine=mpi => engine: must be 'sim', 'ray' or 'launch'; got 'mpi'
 dtype=float8 => dtype: must be 'float32', 'float64' or 'bfloat16'; got 'float8'
 record=5 => record: must be a section of keys
@@ -214,7 +214,7 @@ ring -n 4 weights=push => write --weights push
 ring -n 4 rows=2 => ring takes no option
 """,
     "compare small.yaml": r"""
-compare.methods='{a b: {}}' => compare.methods.a b: must be a name of only letters (A to Z), digits
+compare.methods='{a/b: {}}' => compare.methods.a/b: must be a name of only letters, digits, spaces
 compare.one_machine=[1,x] => error: compare.one_machine.1: must be a number; got 'x'
 compare.one_machine=2 => error: compare.one_machine: must be true or false or a list
 """,

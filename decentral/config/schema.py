@@ -561,7 +561,7 @@ class Config(Keys):
             value, and what is allowed.
     """
 
-    name: Annotated[str, Field(pattern=r"^[A-Za-z0-9._-]+$")] = "run"
+    name: Annotated[str, Field(pattern=r"^[\w ._-]+$")] = "run"
     """The run's name, which is the prefix of its directory's name."""
     seed: Seed = 0
     """The seed of all random numbers."""

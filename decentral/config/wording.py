@@ -51,7 +51,7 @@ LIMITS = {
 }
 # Parts of a fault's location that name an alternative of a union, and not a key.
 ALTERNATIVE = re.compile(r"int|float|str|bool|none|callable|constrained-\w+|[\w-]*\[.*\]")
-CHARACTERS = re.compile(r"\^\[A-Za-z0-9([._-]+)\]\+\$")  # the patterns of names
+CHARACTERS = re.compile(r"\^\[\\w ([._-]+)\]\+\$")  # the patterns of names
 
 
 def broken_rules(error: ValidationError, prefix: str = "") -> dict[str, str]:
@@ -98,7 +98,7 @@ def _wanted(fault: Mapping[str, Any]) -> str:
         return LIMITS[kind].format(**context)
     if kind == "string_pattern_mismatch":
         if name := CHARACTERS.fullmatch(str(context["pattern"])):
-            return f"a name of only letters (A to Z), digits and the characters {' '.join(name[1])}"
+            return f"a name of only letters, digits, spaces and the characters {' '.join(name[1])}"
         return "a text of the form that the option's annotation describes"
     return TYPES.get(kind, "a value that the option's annotation allows")
 

@@ -1,6 +1,6 @@
 """Turns Ctrl-C, SIGTERM and a closed terminal into a stop with a checkpoint.
 
-`decentral run`, `decentral.run` and `launch` all wrap their watcher in an `Interruptible`.
+`decentral run`, `decentral.run`, `launch` and sweeps wrap their watcher in an `Interruptible`.
 """
 
 import os
@@ -38,7 +38,7 @@ class Interruptible(Watcher):
     def __init__(self, watcher: Watcher, in_script: bool = False):
         self._watcher = watcher
         self._in_script = in_script
-        self._has_begun = self._stop = False
+        self._has_begun = self._stop = self._is_signalled = False
         self._exception: BaseException | None = None  # for the script
         self._is_handled = False  # whether the script's handler has returned
         self._has_callbacks = self._awaits_callbacks = False
@@ -72,6 +72,7 @@ class Interruptible(Watcher):
 
     def begin(self, steps: int, step: int) -> None:
         self._has_begun = True
+        self._stop = self._is_signalled  # a run in a race may begin several times
         self._watcher.begin(steps, step)
 
     def resize(self, steps: int) -> None:
@@ -119,6 +120,7 @@ class Interruptible(Watcher):
                 return
         if not self._has_begun or (self._stop and number == signal.SIGINT):
             raise KeyboardInterrupt
+        self._is_signalled = True
         if not self._stop:  # closing a terminal sends several signals
             self._stop = True
             with suppress(RuntimeError):  # the signal came while another line was being written

@@ -1,5 +1,6 @@
 """SLURM and systemd send SIGTERM to every process of a job. The job still saves a checkpoint."""
 
+import json
 import signal
 import subprocess
 import sys
@@ -43,29 +44,48 @@ CONFIG = """
 {workers: 2, steps: 1000000, task: {name: 'mine:task'}, optimizer: {name: sgd, lr: 0.1},
  algorithm: {name: local_sgd, period: 5}}
 """
+SWEEP = "compare job.yaml network.compute_ms=1 compare.processes=1 compare.seeds=2"
 COMMANDS = {
     "run": "run job.yaml engine=ray",
     "simulator": "run job.yaml engine=sim",
     "launch": "launch mine:train --workers 2",
+    "compare": SWEEP,
 }
 
 
 @pytest.mark.parametrize("order", ["driver first", "driver last"])
 @pytest.mark.parametrize("name", COMMANDS)
-@pytest.mark.nightly_except("run-driver last", "launch-driver last")
+@pytest.mark.nightly_except("run-driver last", "launch-driver last", "compare-driver last")
 def test_sigterm_to_every_process_saves_a_checkpoint(name, order, tmp_path):
+    stop(COMMANDS[name], order, signal.SIGTERM, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("order", "number"),
+    [("driver", signal.SIGTERM), ("driver first", signal.SIGINT), ("driver last", signal.SIGHUP)],
+)
+@pytest.mark.nightly_except("driver-15")
+def test_any_stop_of_a_sweep_saves_a_checkpoint_and_starts_no_further_run(order, number, tmp_path):
+    stop(SWEEP, order, number, tmp_path)
+    (summary,) = tmp_path.glob("out/points/*/summary.json")
+    assert json.loads(summary.read_text())["status"] == "stopped"
+
+
+def stop(words, order, number, tmp_path):
+    """Send the signal `number` to a command's processes, and verify that it saves and stops."""
     (tmp_path / "mine.py").write_text(PROGRAM)
     (tmp_path / "job.yaml").write_text(CONFIG)
-    command = [sys.executable, "-m", "decentral", *COMMANDS[name].split(), "--out", "out"]
+    command = [sys.executable, "-m", "decentral", *words.split(), "--out", "out"]
     with psutil.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True) as driver:
         try:
             while not (tmp_path / "paused").exists():
                 assert driver.poll() is None
                 time.sleep(0.05)
             others = driver.children(recursive=True)
-            for process in [driver, *others] if order == "driver first" else [*others, driver]:
+            orders = {"driver first": [driver, *others], "driver last": [*others, driver]}
+            for process in orders.get(order, [driver]):
                 with suppress(psutil.NoSuchProcess):
-                    process.send_signal(signal.SIGTERM)
+                    process.send_signal(number)
             (tmp_path / "signalled").touch()
             said = driver.stdout.read()
             assert driver.wait(120) == 130, said
@@ -73,5 +93,5 @@ def test_sigterm_to_every_process_saves_a_checkpoint(name, order, tmp_path):
             with suppress(psutil.NoSuchProcess):
                 driver.kill()
     assert "--resume" in said
-    assert any((tmp_path / "out").glob("checkpoint*/*"))
-    assert "has failed" not in said
+    assert any((tmp_path / "out").rglob("checkpoint*/*"))
+    assert "failed" not in said

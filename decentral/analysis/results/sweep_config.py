@@ -60,9 +60,7 @@ class CompareConfig(Keys):
 
     grid: dict[str, Annotated[list[Any], Field(min_length=1)]] = Field(default={})
     """Dotted config keys, each with a list of values to try."""
-    methods: dict[Annotated[str, Field(pattern=r"^[A-Za-z0-9_-]+$")], dict[str, Any]] = Field(
-        default={}
-    )
+    methods: dict[Annotated[str, Field(pattern=r"^[\w _-]+$")], dict[str, Any]] = Field(default={})
     """Method names, each with the keys and values that define it. These override the grid."""
     seeds: Seeds = Field(default=[0])
     """The number of seeds to run, or a list of seeds."""

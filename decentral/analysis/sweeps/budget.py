@@ -19,6 +19,7 @@ from decentral.algorithms.selection import choose_algorithm
 from decentral.analysis.sweeps.length import length_keys, with_steps
 from decentral.config.reading import load
 from decentral.config.schema import Config
+from decentral.engines.checkpoints.checkpoints import DEFAULT_FOLDER
 from decentral.engines.coordinator.coordinator import Coordinator
 from decentral.engines.coordinator.simulated_time import clock_of
 from decentral.engines.experiment import Experiment
@@ -29,7 +30,7 @@ from decentral.engines.simulator.engine import Simulator
 from decentral.errors import RunError, UserError
 from decentral.records.budget import Budget, BudgetRecord, write_budget
 from decentral.records.progress import Watcher
-from decentral.records.run_directory import remove
+from decentral.records.run_directory import is_run, read_config, remove
 from decentral.utils.generators import forked_generators
 from decentral.utils.messages import muted
 
@@ -61,6 +62,7 @@ def run_within(
 
     The learning-rate schedule is stretched to that number of steps. If the cost of the steps cannot
     be predicted, the run is repeated with a corrected number. Its summary lists `warnings`.
+    The first attempt continues from a checkpoint in `directory`.
 
     Raises:
         UserError: If not even one step fits, or if the steps cost nothing.
@@ -88,13 +90,15 @@ def run_within(
                 raise _OffBudgetError(f"{steps} steps cost {cost:.4g} {budget.unit}")
 
     while steps not in costs and len(costs) < MAX_ATTEMPTS:
-        remove(directory)
+        resumes = is_run(directory) and read_config(directory).steps == steps
+        if not resumes:
+            remove(directory)
         try:
-            execute(with_steps(config, steps), directory, watcher, [check], warnings=warnings)
+            execute(with_steps(config, steps), directory, watcher, [check], resumes, warnings)
             return
         except _OffBudgetError:
+            remove(directory / DEFAULT_FOLDER)  # a resume would accept this attempt
             steps = _next_steps(costs, budget.amount)
-    (directory / "summary.json").unlink()  # the caller records the reason below
     tried = ", ".join(f"{cost:.4g} for {steps} steps" for steps, cost in sorted(costs.items()))
     raise RunError(
         f"the cost of {config.algorithm.name} is not known in advance, and no run ended within"

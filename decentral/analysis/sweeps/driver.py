@@ -9,7 +9,7 @@ resumes the sweep, or repeats an interrupted command: no check can show that all
 
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import closing, suppress
 from dataclasses import replace
 from functools import cache, partial
 from pathlib import Path
@@ -32,7 +32,7 @@ from decentral.analysis.sweeps import task_versions
 from decentral.analysis.sweeps.comparison import Comparison, results_of
 from decentral.analysis.sweeps.evaluation_batch import batch_size_of
 from decentral.analysis.sweeps.finalists import deciding_runs, with_finalists
-from decentral.analysis.sweeps.job import ERROR, Job, run_jobs
+from decentral.analysis.sweeps.job import Job, run_jobs
 from decentral.analysis.sweeps.observer import Observer, Recording, was_interrupted
 from decentral.analysis.sweeps.pick import pick
 from decentral.analysis.sweeps.places import (
@@ -62,6 +62,7 @@ from decentral.config.options import allowed
 from decentral.config.paths import expand_home
 from decentral.config.reading import Source, load, to_yaml
 from decentral.config.schema import Config
+from decentral.config.storing import require_secrets
 from decentral.engines.checkpoints.checkpoints import Checkpoints
 from decentral.engines.checkpoints.resuming import earlier_links
 from decentral.engines.coordinator.coordinator import Coordinator
@@ -69,9 +70,11 @@ from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.experiment import Experiment, build
 from decentral.engines.preflight import prepare, with_evaluation
 from decentral.engines.simulator.engine import Simulator
-from decentral.errors import UserError
+from decentral.errors import RunError, UserError
 from decentral.records import data_files
+from decentral.records.disk_space import DISK_FULL
 from decentral.records.notebook import is_notebook
+from decentral.records.progress import Watcher
 from decentral.records.run_directory import (
     GAP,
     OUTDATED,
@@ -83,6 +86,7 @@ from decentral.records.run_directory import (
     read_version,
     write_atomically,
 )
+from decentral.records.signals import Interruptible
 from decentral.tasks import Stream, length
 from decentral.tasks.build import build_task
 from decentral.tasks.checks.fingerprint import data_fingerprint
@@ -121,6 +125,9 @@ def compare(
     Raises:
         UserError: If the input is invalid, if `out` holds a finished sweep and `resume` is false,
             or if the code or data of kept runs have changed. This is checked before any run starts.
+        RunError: If the disk is full.
+        KeyboardInterrupt: After Ctrl-C has stopped the running runs, each with a checkpoint.
+        SystemExit: Likewise after SIGTERM or SIGHUP.
 
     Examples:
         The sweep's processes import your script, so it needs a `__main__` guard:
@@ -154,29 +161,38 @@ def conduct(sweep: Sweep, observer: Observer, resume: bool = False) -> Compariso
     because the task itself may write to the file. `resume` is that of `compare`.
     """
     _check_stored_runs(sweep, resume)
-    comparison = _conduct(sweep, observer, may_repeat=True)
-    if comparison is None:
-        sweep = read_sweep(sweep.as_mapping(), out=sweep.directory)
-        comparison = _conduct(sweep, observer, may_repeat=False)
+    try:
+        comparison = _conduct(sweep, observer, may_repeat=True)
+        if comparison is None:
+            sweep = read_sweep(sweep.as_mapping(), out=sweep.directory)
+            comparison = _conduct(sweep, observer, may_repeat=False)
+    except OSError as error:
+        if error.errno not in DISK_FULL:
+            raise
+        raise RunError(f"{sweep.directory}: {error.strerror}; make room, and resume") from None
     assert comparison is not None
     return comparison
 
 
 def _check_stored_runs(sweep: Sweep, resume: bool) -> None:
-    """Raise UserError unless the sweep may keep the finished runs in its directory."""
+    """Raise UserError unless the sweep may keep its finished runs, and can compare its new ones."""
     directory = sweep.directory
     run_dirs, outdated, _ = find(sweep, directory)
+    with muted():  # a damaged file is replaced
+        stored = read_stored_sweep(directory)
+    before = stored.compare
+    now = CompareConfig.model_validate(yaml.safe_load(sweep.dump())["compare"])
+    has_new_values = (before.grid, before.methods) != (now.grid, now.methods)
+    if has_new_values and (problem := next(config_warnings(sweep), None)):
+        raise UserError(problem, "compare")
     if not resume and any(map(is_finished, directory.glob("points/*"))):
         remedy = (
             f"To keep its runs, replace --out by --resume {shell_words(directory)}, or in Python"
             " add resume=True. To train again, use a new directory"
         )
-        stored = read_stored_sweep(directory)
         if not was_interrupted(directory, stored.points):
             raise UserError(f"{directory} holds a finished sweep. {remedy}")
-        before = stored.compare
-        now = CompareConfig.model_validate(yaml.safe_load(sweep.dump())["compare"])
-        if (before.grid, before.methods, before.seeds) != (now.grid, now.methods, now.seeds):
+        if has_new_values or before.seeds != now.seeds:
             raise UserError(f"{directory} holds a sweep with other values or seeds. {remedy}")
     if outdated := [job for job in outdated if is_finished(job.directory)]:
         raise ChangedSweepError(_files_of(outdated), [job.directory for job in outdated])
@@ -204,15 +220,17 @@ def _conduct(sweep: Sweep, observer: Observer, may_repeat: bool) -> Comparison |
     run_dirs, outdated, earlier = find(sweep, directory)
     first_round = [point for point in sweep.points if point.config.seed in sweep.compare.seeds]
     waiting = {identity for identity, path in run_dirs.items() if not is_finished(path)}
+    unfinished = [point for point in first_round if point.identity in waiting]
+    for point in unfinished:
+        require_secrets(point.config)
     kept_runs = {
         job.point.identity: job.directory
         for job in _jobs(sweep.points, run_dirs)
-        if is_finished(job.directory) or (sweep.resumes_runs and _can_resume(job))
+        if is_finished(job.directory) or _can_resume(job)
     }
     outer = receiver()
     with sent_to(outer.say, outer.warn) as verified:
         versions = task_versions.verify(sweep.points, kept_runs, directory)
-    unfinished = [point for point in first_round if point.identity in waiting]
     _check_one_machine(first_round, unfinished)
     tasks = _check(unfinished, sweep.compare.pick)
     if may_repeat and _has_changed_files(unfinished):  # a task may download into its data folder
@@ -297,8 +315,9 @@ def _run_unfinished(
     jobs = [job for job in _jobs(points, run_dirs) if not is_finished(job.directory)]
     if not jobs:
         return
-    jobs = [job._replace(resumes=sweep.resumes_runs and _can_resume(job)) for job in jobs]
+    jobs = [job._replace(resumes=_can_resume(job)) for job in jobs]
     for job in jobs:
+        require_secrets(job.point.config)  # of a finalist
         if not job.resumes:
             set_aside(job.directory)
             run_dirs[job.point.identity] = job.directory.with_name(job.point.name)
@@ -312,10 +331,13 @@ def _run_unfinished(
         say(f"{resumed} interrupted runs continue from their checkpoints")
     done = len(sweep.points) - len(jobs)
     observer.begin(len(sweep.points), done)
-    with ExitStack() as stack:
-        stack.callback(observer.end)
-        runner = stack.enter_context(closing(_runner(sweep)))
-        run_jobs(runner, _with_first_defaults(jobs, sweep.directory), done, observer)
+    jobs = _with_first_defaults(jobs, sweep.directory)
+    try:
+        with Interruptible(Watcher(), in_script=True) as signals, closing(_runner(sweep)) as runner:
+            signals.begin(len(jobs), 0)
+            run_jobs(runner, jobs, done, observer, signals.wants_stop)
+    finally:
+        observer.end()
 
 
 def _has_changed_files(points: Iterable[Point]) -> bool:
@@ -330,18 +352,14 @@ def _has_changed_files(points: Iterable[Point]) -> bool:
 
 
 def _can_resume(job: Job) -> bool:
-    """Return whether a run was interrupted after a checkpoint, and its user code is unchanged.
+    """Return whether an unfinished run has a checkpoint, and its user code is unchanged.
 
-    A run that has raised an error starts again, because its checkpoint may be the cause.
+    `auto_resume` then decides whether the checkpoint is usable, as for a single run.
     """
-    config, directory = job.point.config, job.directory
-    if is_finished(directory) or (directory / ERROR).exists() or directory.is_symlink():
+    directory = job.directory
+    if directory.is_symlink() or not is_run(directory) or _changed_functions(job):
         return False
-    if differences(directory, [job.point]) or not is_run(directory):
-        return False
-    if _changed_functions(job):
-        return False
-    return Checkpoints.of(config.checkpoint, directory).has_any()
+    return Checkpoints.of(job.point.config.checkpoint, directory).has_any()
 
 
 def _changed_functions(job: Job) -> list[str] | None:

@@ -5,7 +5,8 @@ import os
 import re
 import time
 import traceback
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -14,8 +15,11 @@ import torch
 from decentral.analysis.sweeps.observer import Observer
 from decentral.analysis.sweeps.same_task import DriverTask, verify
 from decentral.analysis.sweeps.spec import Point
+from decentral.config.storing import masks_of
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import open_file, read, read_summary, remove, write_atomically
+from decentral.utils.masking import masked, without
+from decentral.utils.messages import say
 
 REFRESH_S = 1.0  # interval between progress updates
 ERROR = "error.txt"  # the traceback of a failed run
@@ -77,21 +81,17 @@ def run(job: Job, threads: int) -> str | None:
     started = time.perf_counter()
     try:
         warnings = [] if job.driver_task is None else verify(job.driver_task)
-        if job.resumes:
-            execute(config, directory, job.watcher, auto_resume=True, warnings=warnings)
-        elif job.point.budget is not None:
+        if not job.resumes:
             remove(directory)
-            run_within(config, job.point.budget, directory, job.watcher, warnings=warnings)
+        (directory / ERROR).unlink(missing_ok=True)
+        if job.point.budget is None:
+            execute(config, directory, job.watcher, auto_resume=job.resumes, warnings=warnings)
         else:
-            remove(directory)
-            execute(config, directory, job.watcher, warnings=warnings)
+            run_within(config, job.point.budget, directory, job.watcher, warnings=warnings)
         _clear_automatic_checkpoint(job)
     except Exception as error:
-        message = " ".join(f"{type(error).__name__}: {error}".split())
-        if not read_summary(directory):
-            record_failure(job, message, started)
-        (directory / ERROR).write_text(traceback.format_exc(), encoding="utf-8")
-        return message
+        message = f"{type(error).__name__}: {error}"
+        return record_failure(job, message, started, traceback.format_exc())
     return None
 
 
@@ -108,39 +108,53 @@ def _clear_automatic_checkpoint(job: Job) -> None:
             (directory / name).unlink(missing_ok=True)
 
 
-def record_failure(job: Job, error: str, started: float) -> None:
-    """Write summary.json for a job that failed before it could write the file itself.
+def record_failure(job: Job, error: str, started: float, details: str = "") -> str:
+    """Write `error` to summary.json, and its `details` to error.txt, with secrets masked.
 
     `started` is the job's start time according to `time.perf_counter`.
+
+    Returns:
+        The masked error, as one line.
     """
     config = job.point.config
     directory = job.directory
-    directory.mkdir(parents=True, exist_ok=True)
+    error, details = (masked(without(masks_of(config), text)) for text in (error, details))
+    error = " ".join(error.split())
     metrics = directory / "metrics.jsonl"
     rows = read(metrics) if metrics.exists() else []
     summary = {
         "name": config.name,
-        "status": "failed",
         "engine": config.engine,
         "algorithm": config.algorithm.name,
         "final": rows[-1] if rows else None,
         "seconds": time.perf_counter() - started,
-        "error": error,
     }
-    write_atomically(directory / "summary.json", (json.dumps(summary, indent=2) + "\n").encode())
+    summary |= read_summary(directory) | {"status": "failed", "error": error}
+    with suppress(OSError):  # the disk may be full
+        directory.mkdir(parents=True, exist_ok=True)
+        write_atomically(directory / ERROR, (details or error).encode())
+        write_atomically(directory / "summary.json", json.dumps(summary, indent=2).encode())
+    return error
 
 
-def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Observer) -> None:
+def run_jobs(
+    runner: Runner,
+    jobs: Sequence[Job],
+    done_before: int,
+    observer: Observer,
+    wants_stop: Callable[[], bool] = lambda: False,
+) -> None:
     """Run all jobs, at most `runner.slots` at a time, and report the progress to `observer`.
 
-    `done_before` is the number of the sweep's runs that had finished before this call.
+    `done_before` is the number of the sweep's runs that had finished before this call. If
+    `wants_stop` ends this call early, closing the runner stops the jobs that are still running.
     """
     waiting = list(jobs)
     running: dict[Path, Job] = {}
     ended = failed = 0
     before = sum(_fraction_done(job) for job in jobs if job.resumes)
     first: tuple[float, float] | None = None  # time and progress, once the processes have started
-    while waiting or running:
+    while (waiting or running) and not wants_stop():
         while waiting and len(running) < runner.slots:
             runner.start(job := waiting.pop(0))
             running[job.directory] = job
@@ -157,6 +171,8 @@ def run_jobs(runner: Runner, jobs: Sequence[Job], done_before: int, observer: Ob
             if outcome.error is not None:
                 failed += 1
                 observer.failure(outcome.job.point, outcome.error)
+    if running:
+        say("stopping soon; Ctrl-C again stops at once")
     observer.advance(done_before + ended - failed, 0, failed, 0.0)
 
 

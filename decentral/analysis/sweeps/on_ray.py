@@ -1,7 +1,7 @@
 """Run the points of a sweep as tasks on a Ray cluster.
 
 Each task runs its point in a temporary directory on its node and returns the files. The driver
-writes them to the directory of the sweep.
+writes them to the directory of the sweep. A stop therefore saves no checkpoint of a running point.
 """
 
 import math
@@ -14,12 +14,13 @@ import ray
 from ray.exceptions import RayError
 
 from decentral.analysis.sweeps.job import Job, Outcome, record_failure, run
+from decentral.analysis.sweeps.places import set_aside
 from decentral.config.schema import RayConfig
 from decentral.engines.cluster.processes.ray_cluster import connect
 from decentral.engines.cluster.shipping import Shipped
 from decentral.engines.inheritance import Inheritance
 from decentral.errors import UserError
-from decentral.records.run_directory import remove, write_atomically
+from decentral.records.run_directory import write_atomically
 from decentral.training.freed_memory import keep_freed_memory
 
 
@@ -66,8 +67,7 @@ class Cluster:
         return self._processes or max(1, int(fitting))
 
     def start(self, job: Job) -> None:
-        shipped = Shipped((job.point, job.driver_task))
-        task = self._run.remote(self._driver, shipped, self._threads)
+        task = self._run.remote(self._driver, Shipped(job), _read(job.directory), self._threads)
         self._busy[task] = job, time.perf_counter()
 
     def wait(self, timeout_s: float) -> list[Outcome]:
@@ -82,15 +82,9 @@ class Cluster:
         try:
             error, files = ray.get(task)
         except RayError as failure:  # its process or its node died
-            error = " ".join(str(failure).split())
-            record_failure(job, error, started)
-            return Outcome(job, error)
-        remove(job.directory)
-        # Write the summary last, because its presence marks the other files as complete.
-        for name in sorted(files, key=lambda name: name == "summary.json"):
-            path = job.directory / name
-            path.parent.mkdir(parents=True, exist_ok=True)
-            write_atomically(path, files[name])
+            return Outcome(job, record_failure(job, str(failure), started))
+        set_aside(job.directory)
+        _write(job.directory, files)
         return Outcome(job, error)
 
     def close(self) -> None:
@@ -101,21 +95,34 @@ class Cluster:
 
 
 def _run(
-    driver: Inheritance, shipped: Shipped, threads: int
+    driver: Inheritance, shipped: Shipped, files: dict[str, bytes], threads: int
 ) -> tuple[str | None, dict[str, bytes]]:
     """Execute one run of a sweep in a temporary directory.
 
-    `shipped` has the run's point and `DriverTask`. Unpickling them may import the user's modules.
+    `shipped` has the job. Unpickling it may import the user's modules. `files` are those of the
+    run that it resumes.
 
     Returns:
         The error message (None on success), and the contents of the run's files by relative path.
     """
     driver.use()
-    point, driver_task = shipped.unpickle()
+    job = shipped.unpickle()
     keep_freed_memory()
     with tempfile.TemporaryDirectory() as scratch:
-        directory = Path(scratch) / "point"
-        error = run(Job(point, directory, driver_task=driver_task), threads)
-        paths = [path for path in directory.rglob("*") if path.is_file()]
-        files = {str(path.relative_to(directory)): path.read_bytes() for path in paths}
-    return error, files
+        directory = Path(scratch) / job.directory.name
+        _write(directory, files)
+        return run(job._replace(directory=directory), threads), _read(directory)
+
+
+def _read(directory: Path) -> dict[str, bytes]:
+    """Return the contents of the files in `directory`, by relative path."""
+    paths = [path for path in directory.rglob("*") if path.is_file(follow_symlinks=False)]
+    return {str(path.relative_to(directory)): path.read_bytes() for path in paths}
+
+
+def _write(directory: Path, files: dict[str, bytes]) -> None:
+    # Write the summary last, because its presence marks the other files as complete.
+    for name in sorted(files, key=lambda name: name == "summary.json"):
+        path = directory / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        write_atomically(path, files[name])

@@ -2,6 +2,7 @@
 
 Each process runs many points in turn, so that it imports torch only once. If a process dies, only
 its current point is lost. All processes exit with the driver, even if the driver is killed.
+A signal stops a point with a checkpoint, as it stops a single run, and then ends its process.
 """
 
 import contextlib
@@ -21,7 +22,7 @@ import torch
 from decentral.analysis.sweeps.job import Job, Outcome, record_failure, run
 from decentral.config.given import ConfigObject
 from decentral.engines.inheritance import Inheritance
-from decentral.records.signals import ignoring_interrupts
+from decentral.records.signals import STOPPING, Interruptible, ignoring_interrupts
 from decentral.training.freed_memory import keep_freed_memory
 from decentral.utils.environment import with_variables
 from decentral.utils.resources import allowed_cores
@@ -87,16 +88,21 @@ class Processes:
                 error = ready.recv()
                 self._idle.append(process)
             except EOFError, OSError:
-                error = f"its process died ({process.end()})"
-                record_failure(job, error, started)
+                error = record_failure(job, f"its process died ({process.end()})", started)
             outcomes.append(Outcome(job, error))
         return outcomes
 
     def close(self) -> None:
-        """Stop all running jobs and processes."""
-        for process in [*self._idle, *(process for process, *_ in self._busy.values())]:
-            process.kill()
-        self._idle, self._busy = [], {}
+        """End all processes. Running jobs first save a checkpoint, unless Ctrl-C interrupts."""
+        busy = [process for process, *_ in self._busy.values()]
+        try:
+            for process in busy:
+                process.child.terminate()
+            for process in busy:
+                process.child.join()
+        finally:
+            for process in [*self._idle, *busy]:
+                process.kill()
 
 
 class _Process:
@@ -109,28 +115,34 @@ class _Process:
         self.gpu = gpu
         context = multiprocessing.get_context("spawn")
         self.connection, child_connection = context.Pipe()
-        self._process = context.Process(
+        self.child = context.Process(
             target=_serve, args=(child_connection, inheritance, threads), daemon=True
         )
         # The variable must be inherited, because importing the user's script may start CUDA.
         with ignoring_interrupts(), with_variables({VISIBLE: gpu}):
-            self._process.start()
+            self.child.start()
         child_connection.close()
 
     def end(self) -> str:
-        """Join a process that has closed its connection, and describe how it exited."""
+        """Join a process that has closed its connection, and describe how it exited.
+
+        Raises:
+            KeyboardInterrupt: If a signal has stopped it. The driver's own signal may come later.
+        """
         self.connection.close()
-        self._process.join()
-        code = self._process.exitcode
+        self.child.join()
+        code = self.child.exitcode
         assert code is not None
+        if -code in STOPPING or code - 128 in STOPPING:
+            raise KeyboardInterrupt
         if code >= 0:
             return f"exit code {code}"
         why = ", perhaps because memory ran out" if code == -signal.SIGKILL else ""
         return f"killed by {signal.Signals(-code).name}{why}"
 
     def kill(self) -> None:
-        self._process.kill()
-        self._process.join()
+        self.child.kill()
+        self.child.join()
         self.connection.close()
 
 
@@ -146,7 +158,9 @@ def _serve(connection: Connection, inheritance: Inheritance, threads: int) -> No
             job: Job = connection.recv()
         except EOFError:
             return
-        connection.send(run(job, threads))
+        with Interruptible(job.watcher, in_script=True) as watcher:
+            error = run(job._replace(watcher=watcher), threads)
+        connection.send(error)
 
 
 def _end_with_driver() -> None:

@@ -149,14 +149,6 @@ class Sweep:
     keeps_clipping: bool = False
     has_unequal_batches: bool = False
 
-    @property
-    def resumes_runs(self) -> bool:
-        """Whether an interrupted run can continue from a checkpoint.
-
-        A race may need several attempts for a run, and a Ray task writes to a temporary folder.
-        """
-        return self.compare.on == "processes" and self.compare.budget is None
-
     def as_mapping(self) -> dict[str, Any]:
         """Return the config from which `read_sweep` builds this sweep."""
         return {**self.base, "compare": self.compare.model_dump(exclude_defaults=True)}

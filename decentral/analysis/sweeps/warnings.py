@@ -16,7 +16,10 @@ MAX_CLOSING_SHARE = 0.05  # warn if a final average would cost more than this fr
 
 
 def config_warnings(sweep: Sweep) -> Iterator[str]:
-    """Yield the warnings that follow from the resolved configs, before any run starts."""
+    """Yield the reasons why the configs cannot be compared.
+
+    These refuse a new grid or new methods. A sweep that an earlier release has begun only warns.
+    """
     for method, key in unreached_keys(sweep):
         section = key.partition(".")[0]
         yield (

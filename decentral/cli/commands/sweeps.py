@@ -18,8 +18,8 @@ from decentral.cli.commands.shared import (
 )
 from decentral.config.paths import expand_home
 from decentral.errors import UserError
-from decentral.records.progress import print_line, print_message
-from decentral.records.signals import ignoring_closed_output
+from decentral.records.progress import Watcher, print_line, print_message
+from decentral.records.signals import Interruptible, ignoring_closed_output
 from decentral.utils.imports import without_garbage_collection
 from decentral.utils.messages import muted, receiver, sent_to
 
@@ -89,7 +89,7 @@ def compare(
         check_cluster(sweep.points[0].config.ray.address, changes)
     resuming = compare_command(sweep, "--resume", sweep.directory, figures=figures)
     try:
-        with sent_to(receiver().say, receiver().warn) as received:
+        with Interruptible(Watcher()), sent_to(receiver().say, receiver().warn) as received:
             comparison = driver.conduct(sweep, show_sweep.Terminal(console), resume is not None)
     except (OtherSweepError, ChangedSweepError) as error:
         lines = [f"{error.message}."]

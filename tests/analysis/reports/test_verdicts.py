@@ -277,8 +277,8 @@ class TestTransientStage:
 
 
 class TestLongSweeps:
-    @pytest.mark.parametrize(("error", "first"), [(KeyboardInterrupt, 8), (ValueError, 0)])
-    def test_only_an_interrupted_run_continues(self, quick, monkeypatch, error, first):
+    @pytest.mark.parametrize("error", [KeyboardInterrupt, ValueError])
+    def test_an_interrupted_or_failed_run_continues(self, quick, monkeypatch, error):
         def fail(watcher, step, record):
             if step > 10:
                 raise error
@@ -291,7 +291,7 @@ class TestLongSweeps:
         starts = []
         monkeypatch.setattr(job.Watcher, "begin", lambda _, steps, step: starts.append(step))
         assert decentral.compare(config, out="out").table.eval_loss.equals(whole.eval_loss)
-        assert starts == [first]
+        assert starts[-1] == 8
 
     def test_the_remaining_time_is_known_before_the_first_run_ends(self, quick, monkeypatch):
         (point,) = read_sweep(quick | {"steps": 4, "compare": {}}).points

@@ -273,6 +273,12 @@ class TestEvaluationBatch:
 
     def test_a_sweep_that_began_without_one_size_keeps_its_runs_and_says_so(self, runner):
         self.sizes(pairs, 2)
+        with pytest.raises(UserError, match=r"batches of different sizes.*new directory"):
+            self.sizes(pairs, 2, 16)
+        assert len(runner.jobs) == 1
+        stored = yaml.safe_load(text_of("compare.yaml"))
+        stored["compare"]["grid"]["task.batch_size"] = [2, 16]  # as an earlier release allowed
+        Path("sweep/compare.yaml").write_text(yaml.safe_dump(stored))
         comparison = self.sizes(pairs, 2, 16)
         assert len(runner.jobs) == 2
         page = comparison.report(figures=False).read_text()

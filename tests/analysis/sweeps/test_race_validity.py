@@ -56,6 +56,18 @@ def test_a_grid_key_that_a_section_replaces_is_reported_where_it_would_matter():
 
 
 @pytest.mark.slow
+def test_a_grid_key_that_misses_a_method_is_refused_unless_the_sweep_has_begun(tmp_path, runner):
+    methods = {"section": LOCAL, "dotted": {"algorithm.name": "local_sgd"}}
+    config = race(methods=methods, grid={"algorithm.period": [2, 4]}, budget=None) | {"steps": 10}
+    with pytest.raises(UserError, match="section: the grid's algorithm"):
+        decentral.compare(config, out=tmp_path)
+    assert not runner.jobs
+    (tmp_path / "compare.yaml").write_text(read_sweep(config).dump())
+    assert len(decentral.compare(config, out=tmp_path, resume=True).table) == 3
+    assert "does not reach it" in (tmp_path / "warnings.yaml").read_text()
+
+
+@pytest.mark.slow
 def test_a_method_keeps_its_whole_grid_if_another_method_has_the_same_settings(tmp_path, runner):
     methods = {"fixed": LOCAL | {"optimizer.lr": 0.2}, "tuned": LOCAL}
     config = race(methods=methods, grid={"optimizer.lr": [0.1, 0.2]}, budget=None) | {"steps": 10}
