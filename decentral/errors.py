@@ -48,6 +48,10 @@ class EvaluationError(RunError):
     """An evaluation has failed. The workers and their models are intact."""
 
 
+class OwnEvaluationError(RunError):
+    """A task's `evaluate` has failed, which ends the run. The workers can still save."""
+
+
 class EvaluationInterrupted(Exception):
     """A request to stop the run has ended an evaluation early. A resume repeats the evaluation."""
 

@@ -40,6 +40,7 @@ from decentral.training.optim.optimizers import (
     needs_shapes,
     needs_whole_parameters,
 )
+from decentral.training.optim.plateau import PLATEAU
 
 WITHOUT_FSDP = "set ray.fsdp=false, which gives each process the whole model"
 
@@ -328,6 +329,10 @@ def config_errors(config: Config, algorithm: Algorithm, topology: Topology | Non
             f"lr_schedule.name: {lr_schedule} would give all parameters the same learning rate;"
             " use another schedule, such as cosine"
         )
+    if lr_schedule == PLATEAU and rule.asynchronous:
+        yield "lr_schedule.name: plateau needs common steps of all workers; use another schedule"
+    if lr_schedule == PLATEAU and config.evaluation_interval is None:
+        yield "lr_schedule.name: plateau needs evaluations; set record.evaluate_every=epoch"
 
     record = config.record
     if record.evaluations is not None and record.evaluate_every is not None:
@@ -522,6 +527,8 @@ def task_errors(config: Config, task: Task) -> Iterator[str]:
             f"task: the task's metrics ({', '.join(task.metrics)}) need samples to be computed on;"
             " give the Task `test`, or set task.validation"
         )
+    if task.evaluate is not None and config.engine == "ray" and config.ray.uses_fsdp:
+        yield f"task: `evaluate` needs a whole model, which FSDP shards; {WITHOUT_FSDP}"
     if config.record.train_samples is not None and (task.solve or task.optimum is not None):
         yield "record.train_samples: the gap to the task's optimum needs all samples; remove it"
     has_buffers = any(buffer.is_floating_point() for buffer in task.model.buffers())

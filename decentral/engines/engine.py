@@ -151,6 +151,10 @@ class Engine(Protocol):
         """Return the metrics of the moving average, named as in `evaluate`."""
         ...
 
+    def call_evaluate(self, ema: bool) -> dict[str, float]:
+        """Return the numbers of the task's `evaluate` for the averaged model, or for its `ema`."""
+        ...
+
     def diagnose(self, step: int) -> dict[str, float]:
         """Return the configured diagnostics of the averaged model after `step` steps, by column."""
         ...

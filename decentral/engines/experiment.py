@@ -202,8 +202,15 @@ class Experiment:
         return names if self.config.ema is None else [*names, *(name + EMA for name in names)]
 
     def is_of_ema(self, name: str) -> bool:
-        """Return whether `name`, one of the `metric_names`, is measured on the moving average."""
-        return name not in self.evaluation.names
+        """Return whether the metric `name` is measured on the moving average."""
+        is_named_so = name.endswith(EMA) and name not in self.evaluation.names
+        return is_named_so and self.config.ema is not None
+
+    @property
+    def held_out_columns(self) -> dict[str, str]:
+        """The metric in each column of the held-out sets, with the validation set first."""
+        sets = [each for each in ("validation", "eval") if each in self.evaluation_data.held_out]
+        return {f"{prefix}_{name}": name for prefix in sets for name in self.metric_names}
 
     @cached_property
     def topology_of(self) -> Callable[[Sequence[int]], Topology | None]:

@@ -13,10 +13,10 @@ import torch
 
 from decentral.config.schema import Config
 from decentral.config.user_code import error_with_frames, error_with_line
-from decentral.engines.checkpoints.best_model import criterion_of
 from decentral.engines.checks.memory_check import check_memory
 from decentral.engines.checks.sample_form import form_hint
 from decentral.engines.data.batch_size import processes_of
+from decentral.engines.evaluation.criterion import criterion_of
 from decentral.engines.evaluation.objective import Objective, split
 from decentral.engines.evaluation.probe import plan_evaluation
 from decentral.engines.evaluation.single_process import retry_in_group

@@ -10,6 +10,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+from torch.nn import functional as F
 from torch.utils.data import DataLoader
 
 from decentral.errors import UserError
@@ -154,7 +155,8 @@ class Task:
         accuracy: a function like `loss` that returns the fraction of correct predictions. If the
             loss takes an output and the targets are integers, the default is top-1 accuracy, which
             skips negative targets and targets that the loss's cross entropy ignores. It comes
-            with a warning unless the loss treats the output as class scores.
+            with a warning unless the loss treats the output as class scores. A model with one
+            output and torch's binary cross entropy gets an accuracy too.
         optimum: the parameters that minimize the mean loss on `train`, flattened to shape [D]. If
             given, a run records its distance from them, unless it holds out validation samples.
         metrics: further functions like `loss`, or torchmetrics objects, by name. They are computed
@@ -185,6 +187,10 @@ class Task:
             its average, under `no_grad`. It may change the weights, as in a teacher's update.
             Neither hook may add or replace a layer or a parameter. All workers draw the same random
             numbers in the hooks, and under FSDP the parameters are sharded `DTensor`s.
+        evaluate: your own validation loop, `evaluate(model)`, which returns a dict of numbers.
+            `{"auc": 0.9}` is recorded as `eval_auc`. At each evaluation it gets a copy of the
+            averaged model on a worker's device, in evaluation mode and under `no_grad`. If it
+            fails, the run saves a checkpoint and ends.
 
     Raises:
         UserError: if the data or the metrics do not have the form described above.
@@ -222,6 +228,7 @@ class Task:
     validation: Data | None = None
     before_step: Hook | None = None
     after_step: Hook | None = None
+    evaluate: Callable[[Any], Mapping[str, Any]] | None = None
     _loaders: Mapping[str, Loader] | None = field(default=None, repr=False, kw_only=True)
     take_model: frozenset[str] = field(init=False, repr=False)
     """The names of the metrics, including `loss` and `accuracy`, that take the model itself."""
@@ -245,6 +252,8 @@ class Task:
         for name, hook in self.hooks.items():
             if not _takes_two_arguments(hook):
                 raise UserError(f"`{name}` must be a function of (model, now); got {hook!r:.80}")
+        if not (self.evaluate is None or callable(self.evaluate)):
+            raise UserError(f"`evaluate` must be a function of a model; got {self.evaluate!r:.80}")
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
         loaders = self._unpack_loaders()
@@ -265,8 +274,10 @@ class Task:
                 collated = self._with_collator(data, collate, loader if is_like_loader else None)
                 setattr(self, name, collated[0])
         before.restore()
-        for name in {"_loaders", BEFORE_STEP, AFTER_STEP} - self.hooks.keys():
-            vars(self).pop(name, None)  # stored runs identify a Task by its attributes
+        self._loaders = None
+        for name in "_loaders", BEFORE_STEP, AFTER_STEP, "evaluate":
+            if getattr(self, name) is None:
+                vars(self).pop(name, None)  # stored runs identify a Task by its attributes
         if loaders:
             self._loaders = {n: replace(each, data=getattr(self, n)) for n, each in loaders.items()}
         keys = keys_of(self.train)
@@ -362,8 +373,10 @@ class Task:
     @property
     def all_metrics(self) -> dict[str, Metric]:
         """The functions to evaluate besides the loss: `accuracy`, if defined, and `metrics`."""
-        accuracy = {} if self.accuracy is None else {"accuracy": self.accuracy}
-        return accuracy | dict(self.metrics)
+        accuracy = self.accuracy
+        if accuracy in (None, top1):
+            accuracy = binary_accuracy_for(self.loss) or accuracy
+        return ({} if accuracy is None else {"accuracy": accuracy}) | dict(self.metrics)
 
     def compute(
         self,
@@ -491,7 +504,7 @@ class Task:
             for module, mode in modes.items():
                 module.training = mode
 
-    def evaluate(
+    def evaluate_batch(
         self,
         model: Callable[..., Any],
         batch: Sequence[Any],
@@ -551,7 +564,8 @@ class Task:
                 output, target, ignored = means.compared[-1 - head]
             return top1(output, target, ignored)
 
-        overrides = {"accuracy": accuracy} if self.accuracy is top1 and "accuracy" in names else {}
+        is_top1 = "accuracy" in names and self.all_metrics["accuracy"] is top1
+        overrides = {"accuracy": accuracy} if is_top1 else {}
         followed = TargetCounts()
         loss_mode = nullcontext() if loss_trains else self.evaluating_loss(model)
         with loss_mode, means, followed if follows_count else nullcontext():
@@ -662,6 +676,25 @@ def top1(output: Any, target: Tensor, ignore_index: int = -100) -> Tensor:
         )
     labelled = _is_labelled(target, ignore_index)
     return ((output.argmax(dim=-1) == target) & labelled).sum() / labelled.sum()
+
+
+def accuracy_of_probabilities(output: Any, target: Tensor, threshold: float = 0.5) -> Tensor:
+    """Return the accuracy of a classifier that has one output for each sample."""
+    return ((scores_of(output).flatten() > threshold) == (target.flatten() > 0.5)).double().mean()
+
+
+def accuracy_of_logits(output: Any, target: Tensor) -> Tensor:
+    """Return `accuracy_of_probabilities` for outputs to which the loss applies the sigmoid."""
+    return accuracy_of_probabilities(output, target, threshold=0.0)
+
+
+def binary_accuracy_for(loss: Metric) -> Metric | None:
+    """Return the default accuracy if `loss` is torch's binary cross entropy, and otherwise None."""
+    if isinstance(loss, nn.BCEWithLogitsLoss) or loss is F.binary_cross_entropy_with_logits:
+        return accuracy_of_logits
+    if isinstance(loss, nn.BCELoss) or loss is F.binary_cross_entropy:
+        return accuracy_of_probabilities
+    return None
 
 
 def _is_labelled(target: Tensor, ignore_index: int) -> Tensor:

@@ -125,6 +125,8 @@ class LocalOptimizer:
             self._restart_schedule(segment.start)
             self._has_applied_new_lr = True
         self._move_schedule(segment, segment.start)
+        if (reduce := segment.reduce_lr) is not None:
+            self._set_options([{"lr": reduce(each["lr"])} for each in self._initial_options])
         self._scale(segment)
         try:
             yield

@@ -102,6 +102,7 @@ class Segment:
     load: float = 1.0  # batches per step, relative to the number in the config
     pace: tuple[float, ...] | None = None  # of each worker: see topology/timing/pace.py
     has_new_lr: bool = False  # whether the config's learning rates replace those of a checkpoint
+    reduce_lr: Callable[[float], float] | None = None  # of an initial rate, after a plateau
     async_events: Iterable[AsyncEvent] = ()  # only for an asynchronous method in the simulator
     before_average: bool = False  # measure the consensus distance for a later record, at no traffic
     order: DataOrder | None = None  # who reads which samples; None lets each worker read its shards

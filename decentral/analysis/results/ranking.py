@@ -55,6 +55,8 @@ def _main_metric(groups: Sequence[Group]) -> str | None:
     is_race = any(run.budget for run in runs)  # races compare losses
     skips_accuracy = is_race or any(run.has_doubtful_accuracy for run in runs)
     preferred = [name for name in MAIN if not (skips_accuracy and name == "eval_accuracy")]
+    if not evaluated:  # without a test set, the task's `evaluate` has the held-out results
+        preferred[:0] = [f"eval_{name}" for run in runs[:1] for name in run.directions]
     if any(sweep.compare.one_machine for sweep in sweeps_of(runs)):
         preferred.insert(0, loss_column(runs))
     # The moving average lacks some metrics, such as the optimality gap.

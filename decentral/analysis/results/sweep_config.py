@@ -10,6 +10,10 @@ from decentral.records.budget import Budget
 from decentral.records.run_directory import GAP, TRAIN_LOSS
 
 VALIDATION = "validation_"
+NO_TEST_METRIC = (
+    "must not be a test metric, because the report compares the picked runs by those; use a metric"
+    " of the validation set, such as validation_loss"
+)
 UNDECIDED: Final = "undecided"  # a value of `compare.finalists.best`
 
 
@@ -20,12 +24,9 @@ def _first_seeds(seeds: object) -> object:
 
 def _pick_column(name: str) -> str:
     """Return the column for the metric `name`, such as `validation_f1` for `f1`."""
-    if name.startswith(("eval_", "own_")):
-        raise ValueError(
-            "must not be a test metric, because the report compares the picked runs by those; use"
-            " a metric of the validation set, such as validation_loss"
-        )
-    is_column = name in (TRAIN_LOSS, GAP, "loss") or name.startswith(VALIDATION)
+    if name.startswith("own_"):
+        raise ValueError(NO_TEST_METRIC)
+    is_column = name in (TRAIN_LOSS, GAP, "loss") or name.startswith((VALIDATION, "eval_"))
     return name if is_column else VALIDATION + name
 
 
@@ -42,7 +43,8 @@ class PickConfig(Keys):
     """The keys of `grid` whose best value is picked."""
     by: Annotated[str, AfterValidator(_pick_column)] = "validation_loss"
     """The metric that determines the best run: `validation_loss`, `validation_accuracy`, one of
-    the task's metrics such as `validation_f1`, `train_loss_of_mean`, `optimality_gap` or `loss`."""
+    the task's metrics such as `validation_f1`, `train_loss_of_mean`, `optimality_gap`, `loss`, or
+    a number of the task's `evaluate`, such as `eval_auc`."""
 
 
 class FinalistsConfig(Keys):

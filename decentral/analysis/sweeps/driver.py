@@ -26,7 +26,12 @@ from decentral.analysis.results.stored_sweep import (
     read_stored_sweep,
     write_points,
 )
-from decentral.analysis.results.sweep_config import VALIDATION, CompareConfig, PickConfig
+from decentral.analysis.results.sweep_config import (
+    NO_TEST_METRIC,
+    VALIDATION,
+    CompareConfig,
+    PickConfig,
+)
 from decentral.analysis.results.worth import worths_of
 from decentral.analysis.sweeps import task_versions
 from decentral.analysis.sweeps.comparison import Comparison, results_of
@@ -495,11 +500,14 @@ def _check_pick_metric(experiment: Experiment, by: str) -> None:
         raise UserError(message, key)
     if by == TRAIN_LOSS and not len(experiment.evaluation_data.train_samples):
         raise UserError(f"a stream has no {TRAIN_LOSS}; use loss", key)
-    if not by.startswith(VALIDATION):
+    if not by.startswith((VALIDATION, "eval_")):
         return
     experiment = with_evaluation(experiment)
-    metric, names = by.removeprefix(VALIDATION), experiment.metric_names
-    if metric not in names:
+    metric, names = by.partition("_")[2], experiment.metric_names
+    if by.startswith("eval_"):
+        if experiment.task.evaluate is None or by in experiment.held_out_columns:
+            raise UserError(NO_TEST_METRIC, key)
+    elif metric not in names:
         columns = [*(VALIDATION + name for name in names), TRAIN_LOSS, GAP, "loss"]
         raise UserError(f"the task has no metric {metric!r}; {allowed(by, columns)}", key)
     if metric not in directions_of(experiment):

@@ -10,12 +10,11 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 import torch
 from torch import nn
 
-from decentral.config.options import allowed
 from decentral.engines.checkpoints.model_files import (
     ATTRIBUTES,
     holds_attributes,
@@ -24,7 +23,7 @@ from decentral.engines.checkpoints.model_files import (
     states_by_file,
 )
 from decentral.engines.evaluation.averaged_model import evaluate_module
-from decentral.engines.evaluation.directions import directions_of
+from decentral.engines.evaluation.criterion import KEY, Criterion, criterion_of
 from decentral.engines.evaluation.single_process import retry_in_group
 from decentral.engines.experiment import Experiment
 from decentral.errors import UserError, first_line
@@ -33,37 +32,8 @@ from decentral.records.disk_space import note_if_full
 from decentral.records.run_directory import EMA, Record
 from decentral.utils.messages import say, warn, warn_once
 
-KEY = "record.metric_for_best_model"
 INFO, PREFIX = "best.json", "best_"
 ROUNDING = 1e-5  # the relative difference between the values of two devices or batch sizes
-
-
-class Criterion(NamedTuple):
-    """The column that determines the best model, and its direction."""
-
-    metric: str
-    greater_is_better: bool
-
-
-def criterion_of(experiment: Experiment) -> Criterion | None:
-    """Return the run's criterion. Raise UserError if its metric or its direction is unknown."""
-    if (given := experiment.config.record.metric_for_best_model) is None:
-        return None
-    sets = [
-        prefix for prefix in ("validation", "eval") if prefix in experiment.evaluation_data.held_out
-    ]
-    if not sets:
-        raise UserError("needs held-out samples; give the Task `test`, or set task.validation", KEY)
-    names = experiment.metric_names
-    columns = {f"{prefix}_{name}": name for prefix in sets for name in names}
-    column = f"{sets[0]}_{given}" if given in names else given
-    if column not in columns:
-        raise UserError(f"the task has no metric {given!r}; {allowed(given, names)}", KEY)
-    name = columns[column]
-    if (greater := directions_of(experiment).get(name)) is None:
-        message = f"the metric {name} does not say which direction is better; set true or false"
-        raise UserError(message, "record.greater_is_better")
-    return Criterion(column, greater)
 
 
 class BestModel:
@@ -105,7 +75,7 @@ class BestModel:
             self._load(experiment, directory)
 
     def update_value(self, experiment: Experiment) -> None:
-        """Evaluate the loaded model again, unless its value was measured as this run measures.
+        """Evaluate the loaded model again, if its value was measured with another batch size.
 
         Raises:
             UserError: If the batch size has changed, and the evaluation fails.
@@ -113,7 +83,8 @@ class BestModel:
         info, size, directory = self.info, self._batch_size, self._directory
         if info is None or self.module is None or directory is None:
             return
-        if info.get("batch_size") == size:
+        is_in_batches = info["metric"] in experiment.held_out_columns  # and not from `evaluate`
+        if info.get("batch_size", size) == size or not is_in_batches:
             return
         info["value"] = self._evaluate(experiment, self.module, info, directory)
         info["batch_size"] = size
@@ -124,7 +95,7 @@ class BestModel:
         self, experiment: Experiment, module: nn.Module, info: dict[str, Any], directory: Path
     ) -> float:
         """Return the value of `module` in this run's evaluation, and warn if `info` has another."""
-        size, before = self._batch_size, info.get("batch_size")
+        size, before = self._batch_size, info["batch_size"]
         subject = f"the best model, of step {info['step']},"
         say(f"evaluating {subject} again, in batches of {size} samples")
         prefix, _, name = info["metric"].partition("_")
@@ -139,17 +110,13 @@ class BestModel:
                 raise ValueError(f"its {info['metric']} is {value}")
         except Exception as error:  # the user's code may need a worker's GPU
             problem = f"{subject} cannot be evaluated again ({first_line(error)})"
-            remedy = _remedy(directory)
-            if before is not None:
-                message = f"must stay {before}, because {problem}; {remedy}"
-                raise UserError(message, "record.batch_size") from error
-            warn(f"{problem}, so it keeps its stored value; {remedy}")
-            return info["value"]
+            message = f"must stay {before}, because {problem}; {_remedy(directory)}"
+            raise UserError(message, "record.batch_size") from error
         if math.isclose(value, info["value"], rel_tol=ROUNDING):
             return info["value"]
         warn(
             f"{subject} now has the {info['metric']} {value:.6g} instead of"
-            f" {info['value']:.6g}, because record.batch_size or the release has changed. Later"
+            f" {info['value']:.6g}, because record.batch_size has changed. Later"
             " evaluations are compared with the new value, and earlier records keep theirs"
         )
         return value

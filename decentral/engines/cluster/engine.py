@@ -371,8 +371,11 @@ class RayEngine(Engine):
         notes = [self._worker_group.read_note(position_key(worker, each)) for each in processes]
         return [Position.decode(note) for note in notes if note]
 
+    def call_evaluate(self, ema: bool) -> dict[str, float]:
+        return self._evaluation.measure(ClusterWorker.call_evaluate, ema=ema)
+
     def diagnose(self, step: int) -> dict[str, float]:
-        return self._evaluation.diagnose(step)
+        return self._evaluation.measure(ClusterWorker.diagnose, step)
 
     def average_model(self, into: nn.Module | None = None, ema: bool = False) -> dict[str, Tensor]:
         """Return the state_dict of the mean of the workers' models, in the tensors of `into`."""

@@ -206,15 +206,18 @@ class SharedEvaluation:
     def _with_suspicion(self, message: str) -> str:
         return "; ".join(filter(None, [message, self.suspects.suspicion]))
 
-    def diagnose(self, step: int) -> dict[str, float]:
-        """Return the configured diagnostics of the averaged model after `step` steps."""
-        self._choose_mean(ema=False)
-        while True:
+    def measure[*Ts](
+        self, method: Callable[[ClusterWorker, *Ts], Any], *arguments: *Ts, ema: bool = False
+    ) -> dict[str, float]:
+        """Return what one worker's `method` measures on the averaged model, or on its `ema`."""
+        self._choose_mean(ema)
+        for _ in range(MAX_ATTEMPTS):
             worker = self._first_or_equal(())
-            if results := self._call(ClusterWorker.diagnose, step, only=worker).get(worker):
+            if results := self._call(method, *arguments, only=worker).get(worker):
                 if isinstance(results[0], EvaluationError):
                     raise results[0]
                 return results[0] or {}
+        raise EvaluationError(f"a worker has failed in each of {MAX_ATTEMPTS} attempts")
 
     def average_model(
         self, into: nn.Module | None = None, nearby: Sequence[int] = (), ema: bool = False
@@ -270,7 +273,8 @@ class SharedEvaluation:
         assert self._states is not None, "`_evaluators` comes first"
         first, *others = self._states[min(self._members())]
         names = [name for other in others for name in _differing([first], [other])]
-        needs_one = self._experiment.config.ray.fsdp or self._experiment.evaluation.unmergeable
+        plan = self._experiment.evaluation
+        needs_one = self._experiment.config.ray.fsdp or plan.unmergeable or plan.changes_state
         return 1 if names or needs_one else 1 + len(others)
 
     def _evaluators(self) -> list[int]:
@@ -283,6 +287,8 @@ class SharedEvaluation:
                 reasons[worker] = f"workers may differ in {names[0]}"
             elif names := self._experiment.evaluation.unmergeable:
                 reasons[worker] = f"the states of the metric {names[0]} cannot be merged"
+            elif self._experiment.evaluation.changes_state:
+                reasons[worker] = "the model carries its state from batch to batch"
         evaluators = [first, *(worker for worker in others if worker not in reasons)]
         if reasons:
             say_once(

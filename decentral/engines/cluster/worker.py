@@ -4,6 +4,7 @@ The driver calls a method on all members at the same time. If workers fail meanw
 workers hold a rendezvous (rendezvous/group.py) and finish the call together.
 """
 
+import copy
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
@@ -32,6 +33,7 @@ from decentral.engines.cluster.worker_files import Route, WorkerFiles, stored_wo
 from decentral.engines.cluster.worker_parts import WorkerParts, build_model, with_optimizer_for
 from decentral.engines.evaluation.averaged_model import mean_ema, mean_of_workers, weighted_mean
 from decentral.engines.evaluation.diagnostics import diagnostics_of
+from decentral.engines.evaluation.own_evaluation import call_evaluate
 from decentral.engines.experiment import Experiment
 from decentral.errors import (
     EvaluationError,
@@ -56,6 +58,7 @@ from decentral.tasks.sampling.data_order import DataOrder
 from decentral.topology.timing.events import consecutive_groups
 from decentral.training.ema import plan_merges
 from decentral.training.model.changed_tensors import ChangedTensors, not_finite_names
+from decentral.training.model.module_copies import copy_module
 from decentral.training.model.module_pass import ModulePass
 from decentral.training.model.teachers import differing_on_cluster, mean_teacher
 from decentral.training.recovery import blank_state, change_workers, with_zeros
@@ -101,6 +104,11 @@ class ClusterWorker:
         if isinstance(experiment.task.train, Stream) and ":" in experiment.config.task.name:
             given = experiment.given.model  # it shares this worker's tensors
             self._stream_changes = LostChanges(experiment, lambda: given, self.changed_paths)
+        self._untrained = experiment  # `call_evaluate` copies its model, which must have no hooks
+        if experiment.task.evaluate is not None:
+            task = copy.copy(experiment.task)
+            task.model = copy_module(task.model)
+            self._untrained = replace(experiment, task=task)
         self._model = build_model(experiment, experiment.task.model, device, self._processes)
         self._experiment = experiment = with_optimizer_for(experiment, self._model)
         self._parts = WorkerParts(experiment, number, self._model, local_rank)
@@ -379,6 +387,21 @@ class ClusterWorker:
         try:
             with self._evaluation.holding_teacher():
                 return self._diagnostics.measure(step, *mean, self._members, self._model)
+        except Exception as error:
+            if is_device_fault(error):
+                raise
+            return EvaluationError(user_traceback(error))
+
+    def call_evaluate(self) -> dict[str, float] | EvaluationError | None:
+        """Return the numbers of the task's `evaluate`, or None if another process does."""
+        if not self._computes_results:
+            return None
+        self._free_gradient()
+        state = self._evaluation.state_dict(self._replica.counters)
+        try:
+            return call_evaluate(
+                self._untrained, self.changed_attributes(), state, self._model.device
+            )
         except Exception as error:
             if is_device_fault(error):
                 raise

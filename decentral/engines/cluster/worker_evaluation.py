@@ -122,6 +122,10 @@ class WorkerEvaluation:
             self._is_recalibrated = True
         return self._mean
 
+    def state_dict(self, counters: dict[str, Tensor]) -> dict[str, Any]:
+        """Return the averaged model's state_dict, with the integer buffers `counters`."""
+        return self._model.state_dict(*self.averaged(), counters | self._teacher)
+
     def next_piece(self, known: Checksums | None, counters: dict[str, Tensor]) -> Piece | None:
         """Return the next piece of the averaged model's state_dict, or None if none is left.
 

@@ -57,6 +57,7 @@ class Coordinator:
         unwritten: The record of this step without its evaluation, until `mark_written` is
             called. A checkpoint stores it, and a resumed run completes it.
         has_new_lr: Whether the config's learning rates replace those of the loaded checkpoint.
+        reduce_lr: Maps an initial learning rate to the current one, after a plateau.
         values: The latest value of each number that callbacks have returned, for a task's hooks.
     """
 
@@ -76,6 +77,7 @@ class Coordinator:
         self.evaluation_grace_s = math.inf
         self.unwritten: Record | None = None
         self.has_new_lr = False
+        self.reduce_lr: Callable[[float], float] | None = None
         self.values: dict[str, float] = {}
         self._experiment = experiment
         self._engine = engine
@@ -131,7 +133,9 @@ class Coordinator:
         steps_ahead = self._engine.ahead_s / max(self._step_s, 1e-9)
         for segment in self._planner.plan(self.step, self._engine.members, steps_ahead):
             segment = replace(segment, order=self._membership.order, has_new_lr=self.has_new_lr)
-            self._segments.append(replace(segment, values=dict(self.values)))
+            self._segments.append(
+                replace(segment, values=dict(self.values), reduce_lr=self.reduce_lr)
+            )
 
     def _run_planned_segments(self) -> Iterator[tuple[Segment, Report]]:
         """Run the queued segments, yield each with its report, and measure the time of a step."""

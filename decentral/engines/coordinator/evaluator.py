@@ -4,7 +4,7 @@ engines/evaluation/ computes the losses and metrics.
 """
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -14,11 +14,12 @@ from decentral.engines.coordinator.progress import RunProgress
 from decentral.engines.coordinator.training_time import TrainingTime
 from decentral.engines.engine import Engine
 from decentral.engines.evaluation import own_models
+from decentral.engines.evaluation.criterion import KEY, criterion_of
 from decentral.engines.evaluation.directions import directions_of
 from decentral.engines.evaluation.optimality import optimality_of
 from decentral.engines.evaluation.scoring import FailedValue
 from decentral.engines.experiment import Experiment
-from decentral.errors import EvaluationInterrupted, RunError, WorkerError
+from decentral.errors import EvaluationInterrupted, OwnEvaluationError, RunError, WorkerError
 from decentral.records.run_directory import EMA, OF_TRAINING, TRAIN_LOSS, Record
 from decentral.records.summary import has_diverged
 from decentral.utils.messages import warn
@@ -70,6 +71,7 @@ class Evaluator:
 
         Raises:
             EvaluationInterrupted: If a stop is requested, after at least `grace_s` seconds.
+            OwnEvaluationError: If the task's `evaluate` fails before the last step.
         """
         is_last_step = self._progress.is_finished(step)
         try:
@@ -80,10 +82,14 @@ class Evaluator:
                 if self._experiment.config.ema is not None:
                     of_ema = self._engine.evaluate_ema(grace_s)
                     columns |= {name + EMA: value for name, value in of_ema.items()}
+                if self._experiment.task.evaluate is not None:
+                    columns |= self._own_columns(step, columns)
         except EvaluationInterrupted:
             raise
         except Exception as error:
-            if step == 0 or (isinstance(error, WorkerError) and not is_last_step):
+            if step == 0 or (
+                isinstance(error, WorkerError | OwnEvaluationError) and not is_last_step
+            ):
                 raise
             self.error = _reason_of(error)
             warn(f"the evaluation at step {step} has failed: {self.error}")
@@ -98,6 +104,24 @@ class Evaluator:
             per_worker.setdefault(name, values)
         self._add_columns(record, columns, per_worker)
         self.worker_metrics = {"step": step, **per_worker} if per_worker else None
+
+    def _own_columns(self, step: int, others: Collection[str]) -> dict[str, float]:
+        """Return the columns of the task's `evaluate`, which must differ from the `others`."""
+        columns = {}
+        try:
+            for suffix in [""] if self._experiment.config.ema is None else ["", EMA]:
+                numbers = self._engine.call_evaluate(ema=bool(suffix))
+                columns |= {f"eval_{name}{suffix}": value for name, value in numbers.items()}
+            if taken := columns.keys() & others:
+                raise RunError(f"the test set has the column {min(taken)} too; use another name")
+            if (best := criterion_of(self._experiment)) and best.metric not in {*others, *columns}:
+                raise RunError(f"{KEY} needs the column {best.metric}; got {', '.join(columns)}")
+        except WorkerError:
+            raise
+        except Exception as error:
+            message = f"the task's `evaluate` has failed at step {step}: {_reason_of(error)}"
+            raise OwnEvaluationError(message) from error
+        return columns
 
     def _add_columns(
         self, record: Record, columns: dict[str, float], per_worker: dict[str, list[float]]

@@ -40,7 +40,7 @@ def _declared(experiment: Experiment) -> dict[str, bool]:
         given = {record.metric_for_best_model or "": given}
     for name, higher in (given or {}).items():
         metric = name if name in plan.names else metric_of(name)
-        if metric in experiment.metric_names and experiment.is_of_ema(metric):
+        if experiment.is_of_ema(metric):
             metric = metric.removesuffix(EMA)
         declared[metric] = higher
     return declared

@@ -27,12 +27,6 @@ from decentral.tasks.weights import Alignment
 from decentral.utils.generators import seed_generators
 
 POWER_MEAN = re.compile("(?<![a-z])(ppl|perplexity|rmse)(?![a-z])", re.IGNORECASE)
-# The names of well-known metrics that are not a mean over samples.
-NO_MEAN = re.compile(
-    r"(?<![a-z])(f1|fbeta|auc|auroc|precision|recall|m?iou|m?ap|mcc|r2|rmse|perplexity|ppl|bleu)"
-    r"(?![a-z])",
-    re.IGNORECASE,
-)
 
 
 class MeanTrial:
@@ -59,7 +53,7 @@ class MeanTrial:
         means: dict[str, Mean] = {}
         for name in "loss", *self._trial.too_large, *self._trial.unjoinable, *self._trial.averaged:
             keys = self._plan.expanded([name])
-            needs_mean = name in self._trial.too_large or name in self._trial.unjoinable
+            reason = None  # why the metric is refused unless it is a mean
             if name in self._trial.too_large:
                 found = self._means_of_outputs(name, samples)
                 reason = f"these exceed {MAX_BYTES / 2**30:g} GiB, or have no row for each sample"
@@ -67,22 +61,21 @@ class MeanTrial:
             elif name in self._trial.unjoinable:
                 found = self._means_of_batches(name, samples)
                 reason = "its targets have no row for each sample"
-            else:  # a function of a batch is meant to be averaged, unless its name says otherwise
-                keys = [*filter(NO_MEAN.search, keys)]
+            else:  # a function of a batch is averaged, unless it is a perplexity or an RMSE
+                keys = [*filter(POWER_MEAN.search, keys)]
                 if not keys or self._trial.is_in_batch or has_batch_loss():
                     continue
                 found = self._means_of_batches(name, samples)
-                reason = "it is computed from the model and one batch"
             for key in keys:
                 if (mean := found.get(key)) is not None:
                     if mean != PLAIN:
                         means[key] = mean
-                elif needs_mean or (key in found and name != "loss"):
+                elif reason is not None:
                     self._refuse(NoMean(key, reason))
                 else:
                     self.warnings.append(
                         f"{key} is computed from one batch, so it is averaged over batches. For"
-                        " the value of the whole set, pass a metric function of (output, target)"
+                        " the value of the whole set, pass `evaluate` to the Task"
                     )
         return means
 
@@ -173,7 +166,7 @@ class MeanTrial:
         batch = self._model.cast(fetch(self._trial.data, samples))
         task = with_cpu_metrics(self._task, self._plan.on_cpu) if self._plan.on_cpu else self._task
         with torch.set_grad_enabled(self._plan.needs_grad):
-            result = task.evaluate(
+            result = task.evaluate_batch(
                 self._model.module,
                 batch,
                 names,

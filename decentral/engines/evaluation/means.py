@@ -64,7 +64,7 @@ def means_of(
 ) -> Mapping[str, Mean | None]:
     """Return `find_mean` for each entry of the metric `name`, on a batch of `size` samples.
 
-    A cross entropy is weighted by its number of targets, as in `Task.evaluate`.
+    A cross entropy is weighted by its number of targets, as in `Task.evaluate_batch`.
     """
 
     def weighted_entries(rows: slice) -> dict[str, tuple[float, float]]:

@@ -47,6 +47,7 @@ from decentral.tasks.target_counts import TargetCounts, loss_factors
 from decentral.tasks.task import (
     NoAccuracy,
     WithLoss,
+    binary_accuracy_for,
     is_stateful,
     model_loss,
     own_functions,
@@ -193,7 +194,7 @@ class MetricTrial:
         """Return the plan's `head`: the last cross entropy with the largest weight in the loss."""
         arguments = self._module, self.batch, ["loss"], None, self._loss_trains
         try:
-            factors = loss_factors(lambda: self._task.evaluate(*arguments)[0, 0])[::-1]
+            factors = loss_factors(lambda: self._task.evaluate_batch(*arguments)[0, 0])[::-1]
         except RuntimeError:  # the loss has no gradient in evaluation mode
             return 0
         largest = max(factors)
@@ -209,14 +210,14 @@ class MetricTrial:
         with torch.enable_grad():
             return function()
 
-    def try_loss(self, may_train: bool) -> None:
-        """Try the loss in evaluation mode, and if that fails and `may_train`, in training mode."""
+    def try_loss(self, may_train: bool) -> float:
+        """Return the loss in evaluation mode or, if that fails and `may_train`, training mode."""
         try:
-            self._evaluate(["loss"])
+            return self._evaluate(["loss"])
         except (TypeError, AttributeError, LookupError, ValueError) as error:  # another output
             self._loss_trains = may_train
             try:
-                self._evaluate(["loss"])
+                return self._evaluate(["loss"])
             except Exception as other:
                 if repr(other) == repr(error):
                     raise
@@ -224,11 +225,12 @@ class MetricTrial:
                     f"{error_with_frames(error)}\nIn training mode: {error_with_line(other)}"
                 ) from error
 
-    def _evaluate(self, names: list[str]) -> None:
+    def _evaluate(self, names: list[str]) -> float:
         arguments = self._module, self.batch, names, None, self._loss_trains, self._alignment
-        self.attempt(
-            lambda: self._task.evaluate(*arguments, head=self._head, on_loss=self._note_loss)
+        results = self.attempt(
+            lambda: self._task.evaluate_batch(*arguments, head=self._head, on_loss=self._note_loss)
         )
+        return results[0, 0].item()
 
     def _note_loss(self, entries: Mapping[str, Any]) -> None:
         """Note the entries of a loss that returns a dict. Like metrics, they need held-out data."""
@@ -240,7 +242,7 @@ class MetricTrial:
         seed_generators(0)
         batch = self.model.cast(fetch(self.data, samples))
         with torch.set_grad_enabled(self._needs_grad):
-            result = self._task.evaluate(
+            result = self._task.evaluate_batch(
                 self._module, batch, ["loss"], loss_trains=self._loss_trains, follows_count=True
             )
         value, targets = result[:, 0].tolist()
@@ -254,7 +256,7 @@ class MetricTrial:
 
         with TargetCounts(evaluates=True) as means:
             arguments = self._module, self.batch, ["loss"], keep, self._loss_trains
-            self.attempt(lambda: self._task.evaluate(*arguments))
+            self.attempt(lambda: self._task.evaluate_batch(*arguments))
         self.compared = means.compared
         scores, target = scores_of(self.output), target_of(self._task.unpacked(self.batch))
         if any(m is not top1 and not is_stateful(m) for m in self._task.all_metrics.values()):
@@ -319,6 +321,7 @@ class MetricTrial:
     def try_metric(self, name: str, samples: int) -> None:
         """Try the metric `name`, which will be computed on sets of up to `samples` samples."""
         task, metric = self._task, self._task.all_metrics[name]
+        is_binary = metric is binary_accuracy_for(task.loss)
         if metric is top1 and name in self._entries.get("loss", ()):
             return  # the loss's own accuracy replaces the default
         if self.output is None and name not in task.take_model:
@@ -338,6 +341,8 @@ class MetricTrial:
                     " To use other scores, pass your own `accuracy` to the Task"
                 )
             self._scores_positions = self._target.ndim > 1
+        elif is_binary and scores_of(self.output).numel() != len(self._target):
+            return  # several labels or pixels
         elif name in task.take_model or self._reads_model(name):
             self._checked(
                 name, self.attempt(lambda: task.compute(self._module, self.batch, [name])[0])

@@ -35,9 +35,8 @@ class NoMean(UserError):
     def __init__(self, name: str, reason: str):
         super().__init__(
             f"the metric {name} is not a mean over samples, so it needs the outputs of all held-out"
-            f" samples at once, but {reason}. Pass an object with `update`, `compute` and `reset`,"
-            " such as a torchmetrics object. For a mean over batches, pass a function of (model,"
-            " batch)",
+            f" samples at once, but {reason}. Compute it in your own loop, which you pass to the"
+            " Task as `evaluate`, or pass an object with `update`, `compute` and `reset`",
             "task.name",
         )
 

@@ -95,7 +95,8 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
         plan = replace(plan, means=means)
         notes += [
             f"the metric {name} is averaged over batches of {plan.batch_size} samples"
-            f" (record.batch_size), because {reason}"
+            f" (record.batch_size), because {reason}; for the value of the whole set, pass"
+            " `evaluate` to the Task"
             for name, reason in trial.averaged.items()
         ]
     if plan.loss_trains:
@@ -119,14 +120,14 @@ def _try_metrics(
     """
     config, task = experiment.config, experiment.task
     count = largest_held_out(experiment)
-    counters = [*map(digest, model.counters().values())]
+    buffers = _buffer_digests(model)
     untrained = _untrained_state(model, task)
     values = ChangedValues(model.module, None)
     with blaming(f"{config.task.name} fails on a batch of its evaluation"):
         seed_generators(0)
         trial = MetricTrial(experiment, model, data, samples)
         with LargestTensor(model, trial.batch) as largest:
-            trial.try_loss(may_train=not (config.diagnostics and config.diagnostics.of_the_model))
+            loss = trial.try_loss(not (config.diagnostics and config.diagnostics.of_the_model))
     for name in task.all_metrics if count else ():
         with (
             blaming(f"the metric {name} of {config.task.name} fails"),
@@ -134,12 +135,13 @@ def _try_metrics(
         ):
             trial.try_metric(name, count)
     counts_passes = bool(values.differences(model.module)) and _counts_passes(model, trial)
-    changes_counters = counters != [*map(digest, model.counters().values())]
-    # New attributes do not count, because they are caches, or outputs that a hook has stored.
+    changes_buffers = buffers != _buffer_digests(model)
     now = _untrained_state(model, task)
     changes_untrained = any(now.get(name, value) != value for name, value in untrained.items())
-    needs_copies = changes_counters or _has_changed_parameters(model, task)
-    changes_state = needs_copies or changes_untrained or counts_passes
+    # A new attribute counts only if it affects the loss. It may be a cache, or a stored output.
+    has_new_state = now.keys() != untrained.keys() and trial.loss_of(samples).value != loss
+    needs_copies = changes_buffers or _has_changed_parameters(model, task)
+    changes_state = needs_copies or changes_untrained or has_new_state or counts_passes
     plan = replace(trial.plan(size), changes_state=changes_state, needs_copies=needs_copies)
     check_distinct(plan.names)
     if config.ema is not None and (taken := {name + EMA for name in plan.names} & {*plan.names}):
@@ -190,6 +192,11 @@ def _counts_passes(model: FlatModel, trial: MetricTrial) -> bool:
     trial.loss_of(trial.samples)
     # The numbers of a loss carry over to the next batch, as in a plain loop.
     return any(OWN_FUNCTIONS not in path for path in values.state_dict(model.module, None))
+
+
+def _buffer_digests(model: FlatModel) -> list[int]:
+    buffers = *model.counters().values(), *map(model.module.get_buffer, model.buffers.shapes)
+    return [*map(digest, buffers)]
 
 
 def _untrained_state(model: FlatModel, task: Task) -> dict[str, int]:

@@ -1,7 +1,8 @@
 """Computes the loss and metrics of models on a set of samples.
 
 The set is cut into numbered batches, and each batch is seeded by its number. So any worker can run
-any batch, and the result does not depend on how the batches are dealt out.
+any batch, and the result does not depend on how the batches are dealt out. But if passes change the
+model, one call runs all batches in order, and the changes carry over as in a plain loop.
 """
 
 import copy
@@ -126,7 +127,9 @@ class Scoring:
 
     def of_models(self, model: FlatModel, x: Tensor, buffers: Tensor) -> Tensor:
         """Return the results of the models `x` [m, D] and `buffers` [m, B], float64 [names, m]."""
-        if self._averaged == self.names and not is_collated(self._data):
+        if self._averaged == self.names and not (
+            is_collated(self._data) or self._plan.changes_state
+        ):
             return total(self._task, [self._run(model, x, buffers, self._samples, self.batches)])
         models = zip(x.split(1), buffers.split(1), self._samples.expand(len(x), -1), strict=True)
         scores = (self._run(model, *each, self.batches) for each in models)
@@ -168,7 +171,7 @@ class Scoring:
                 predictions.append(prediction_of(output, target, *layout, float(weight), is_loss))
 
         evaluate = partial(
-            self._task.evaluate,
+            self._task.evaluate_batch,
             names=self._averaged,
             on_output=None if self._averaged == self.names else collect,
             loss_trains=self._plan.loss_trains,
@@ -180,25 +183,41 @@ class Scoring:
         names, averaged = map(self._plan.expanded, (self.names, self._averaged))
         is_shared = samples.dim() == 1
         capacity = min(MAX_PASS_SIZE, PASS_BYTES // (model.sample_bytes or PASS_BYTES))
-        values = x.new_empty(len(batches), 2, len(averaged), len(x), dtype=torch.float64)
+
+        def load(
+            number: int, rows: slice, batch: tuple[Tensor, ...] = ()
+        ) -> tuple[Any, int | None]:
+            """Return the batch `number` of the models `rows` unless it is given, and its size."""
+            indices = samples[..., self._starts[number] : self._starts[number + 1]]
+            if self._before_batch is not None:
+                self._before_batch(self._data, indices)
+            seed = self.first_seed + number
+            if not batch:
+                seed_generators(seed, model.device)  # a collator may mask at random
+                batch = model.cast(fetch(self._data, indices[... if is_shared else rows]))
+            seed_generators(seed, model.device)  # a loss may draw random numbers
+            return batch, None if self._plan.counts_rows else indices.shape[-1]
+
+        def evaluate_one(number: int) -> Tensor:
+            at_once = max(1, capacity // (self._starts[number + 1] - self._starts[number]))
+            batch, results = (), []
+            for first in range(0, len(x), at_once):
+                rows = slice(first, first + at_once)
+                batch, size = load(number, rows, batch if is_shared else ())
+                arguments = x[rows], buffers[rows], batch, is_shared, skip_metric
+                results.append(self._pass(model, partial(evaluate, size=size), *arguments))
+            return torch.cat(results, dim=-1)
+
+        def evaluate_all(module: Module, batch: object, on_error: Any) -> Tensor:
+            loaded = (load(number, slice(None)) for number in batches)
+            each = partial(evaluate, module, on_error=on_error)
+            return torch.stack([each(batch, size=size).detach() for batch, size in loaded])
+
         with restoring(loss=self._task.loss_for(model.module)), evaluating(model.module):
-            for place, number in enumerate(batches):
-                indices = samples[..., self._starts[number] : self._starts[number + 1]]
-                at_once = max(1, capacity // indices.shape[-1])
-                count = None if self._plan.counts_rows else indices.shape[-1]
-                batch, seed = (), self.first_seed + number
-                for first in range(0, len(x), at_once):
-                    rows = slice(first, first + at_once)
-                    if self._before_batch is not None:
-                        self._before_batch(self._data, indices)
-                    if not (batch and is_shared):
-                        seed_generators(seed, model.device)  # a collator may mask at random
-                        batch = model.cast(fetch(self._data, indices[... if is_shared else rows]))
-                    seed_generators(seed, model.device)  # a loss may draw random numbers
-                    models = x[rows], buffers[rows]
-                    values[place, ..., rows] = self._pass(
-                        model, partial(evaluate, size=count), *models, batch, is_shared, skip_metric
-                    )
+            if self._plan.changes_state:
+                values = self._pass(model, evaluate_all, x, buffers, (), True, skip_metric)
+            else:
+                values = torch.stack([evaluate_one(number) for number in batches])
         states = {name: to_cpu(state) for name, state in states.items()}
         means, gathered = self._plan.means, self._gathered
         return Scores(names, averaged, means, gathered, values.cpu(), predictions, states, errors)
@@ -259,7 +278,7 @@ class Scoring:
                 except Exception:  # the loop below finds out whether the loss or a metric fails
                     pass
             batches = [batch if is_shared else tuple(t[i] for t in batch) for i in range(len(x))]
-            return torch.stack([*map(evaluate_one, x, buffers, batches)], dim=2)
+            return torch.stack([*map(evaluate_one, x, buffers, batches)], dim=-1)
 
 
 @torch.no_grad()

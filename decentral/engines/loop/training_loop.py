@@ -17,9 +17,10 @@ from decentral.engines.loop.callbacks import Callback, Callbacks
 from decentral.engines.loop.change_checks import ChangeChecks
 from decentral.engines.loop.lifecycle import Lifecycle, State
 from decentral.engines.loop.output import Output
+from decentral.engines.loop.plateau_watch import plateau_watch
 from decentral.engines.loop.saver import Saver
 from decentral.engines.loop.threads import in_callback
-from decentral.errors import EvaluationInterrupted, RunError, WorkerError
+from decentral.errors import EvaluationInterrupted, OwnEvaluationError, RunError, WorkerError
 from decentral.records.progress import Watcher
 from decentral.records.run_directory import Record
 from decentral.records.summary import has_diverged
@@ -62,6 +63,8 @@ class TrainingLoop:
         self._saver: Saver | None = None
         if output.checkpoints is not None:
             self._saver = Saver(coordinator, engine, output, self._wants_stop)
+        self._plateau = plateau_watch(engine.experiment, output.writer.records)
+        coordinator.reduce_lr = self._plateau and self._plateau.reduce_lr
         self._model: nn.Module | None = None
         self._uploads = UploadDelay(self._times, coordinator.step)
         self.exit: SystemExit | None = None
@@ -120,6 +123,8 @@ class TrainingLoop:
             self._check_divergence()
             self._check_failures()
             self._lifecycle.end(State.STOPPED)
+        except OwnEvaluationError as error:
+            self._lifecycle.fail(lambda error=error: error)
         else:
             self._lifecycle.end(State.DONE)
 
@@ -221,6 +226,7 @@ class TrainingLoop:
                 self._saver.at_end(State.FAILED)
             if self._has_checkpoint:
                 say("a metric has failed in the last evaluation; a resume repeats that evaluation")
+        self._watch_plateau(record)
         self._consider_best(record)  # first, because a callback may end the process
         if self._callbacks.functions or self._change_checks.is_needed:
             self._call_callbacks(record, has_failed)
@@ -264,6 +270,13 @@ class TrainingLoop:
                 raise
             else:
                 self._lifecycle.fail(lambda error=error: error)
+
+    def _watch_plateau(self, record: Record) -> None:
+        coordinator = self._coordinator
+        is_periodic = coordinator.progress.has_periodic_evaluation(coordinator.step)
+        if self._plateau is not None and is_periodic and coordinator.evaluator.error is None:
+            self._plateau.observe(coordinator.step, record)
+            coordinator.reduce_lr = self._plateau.reduce_lr
 
     def _consider_best(self, record: Record) -> None:
         if self._config.record.metric_for_best_model is not None:

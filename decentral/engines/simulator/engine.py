@@ -35,6 +35,7 @@ from decentral.engines.evaluation.averaged_model import (
     weighted_mean,
 )
 from decentral.engines.evaluation.diagnostics import diagnostics_of
+from decentral.engines.evaluation.own_evaluation import call_evaluate
 from decentral.engines.evaluation.own_models import own_metrics
 from decentral.engines.evaluation.scoring import BeforeBatch
 from decentral.engines.experiment import Experiment
@@ -266,6 +267,11 @@ class Simulator(Engine):
                 for name, values in found.items():
                     metrics[name] += values
         return dict(metrics)
+
+    def call_evaluate(self, ema: bool) -> dict[str, float]:
+        attributes, state = self.changed_attributes(), self.average_model(ema=ema)
+        with self._using_threads():
+            return call_evaluate(self.experiment, attributes, state, self._model.device)
 
     def diagnose(self, step: int) -> dict[str, float]:
         assert self._diagnostics is not None, "the config enables diagnostics"

@@ -87,9 +87,11 @@ def restoring_module(model: FlatModel, task: Task) -> Iterator[None]:
     others = [*model.counters().values(), *shards]
     before = [tensor.clone() for tensor in others]
     trained = [p for p in model.module.parameters() if p.requires_grad]
-    with restoring(trained, small, model=model.module, loss=loss, caches=model.caches):
-        yield
-    copy_tensors(before, others)
+    try:
+        with restoring(trained, small, model=model.module, loss=loss, caches=model.caches):
+            yield
+    finally:
+        copy_tensors(before, others)
 
 
 @contextmanager

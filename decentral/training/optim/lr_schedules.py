@@ -21,11 +21,11 @@ from decentral.training.optim.own_schedule import (
     OwnSchedule,
     OwnWarmUp,
     own_function,
-    plateau_refusal,
     replay,
     start_own_schedule,
     without_own_warmup,
 )
+from decentral.training.optim.plateau import PLATEAU, Plateau
 from decentral.utils.signatures import signature
 
 MAX_CHECKED_STEPS = 100_000  # whenever a config is built; schedule_preview.py checks more
@@ -99,7 +99,7 @@ def warmup_stable_decay(
 
 
 # If a schedule has a parameter `steps`, it gets the number of steps after the warm-up.
-LR_SCHEDULES: dict[str, Callable[..., lr_scheduler.LRScheduler]] = {
+LR_SCHEDULES: dict[str, Callable[..., lr_scheduler.LRScheduler | Plateau]] = {
     "constant": lr_scheduler.ConstantLR,
     "cosine": lr_scheduler.CosineAnnealingLR,
     "cosine_warm_restarts": lr_scheduler.CosineAnnealingWarmRestarts,
@@ -108,6 +108,7 @@ LR_SCHEDULES: dict[str, Callable[..., lr_scheduler.LRScheduler]] = {
     "linear": lr_scheduler.LinearLR,
     "linear_to_zero": linear_to_zero,
     "one_cycle": lr_scheduler.OneCycleLR,
+    PLATEAU: Plateau,
     "polynomial": lr_scheduler.PolynomialLR,
     "step": lr_scheduler.MultiStepLR,
     "every": lr_scheduler.StepLR,
@@ -131,6 +132,7 @@ PERIODIC = ("every", "cosine_warm_restarts", "cyclic")
 
 
 LENGTHS = {"cosine": "T_max", "one_cycle": "total_steps", "polynomial": "total_iters"}
+COMMON = "warmup", "warmup_ratio", "stretched_from", "interval"  # the options of all schedules
 AUTO = "auto"  # as a number of steps: all steps after the warm-up
 
 
@@ -430,14 +432,11 @@ def lr_schedule(
     """
     if is_own := ":" in name:
         kind = own_function(name)
-    elif "plateau" in name.lower():
-        raise plateau_refusal()
     else:
         kind = choose(LR_SCHEDULES, name, "lr_schedule.name", "learning-rate schedule")
     written, options = options, without_own_warmup(name, options)
     own_warmup = {key: value for key, value in written.items() if key not in options}
-    common = "warmup", "warmup_ratio", "stretched_from", "interval"
-    bind(_common_schema, {key: options[key] for key in common if key in options}, "lr_schedule")
+    bind(_common_schema, {key: options[key] for key in COMMON if key in options}, "lr_schedule")
     if "warmup" in options and "warmup_ratio" in options:
         raise UserError("cannot be combined with warmup; remove one", "lr_schedule.warmup_ratio")
     in_epochs = options.get("interval") == EPOCH
@@ -446,7 +445,7 @@ def lr_schedule(
         raise UserError(message, "lr_schedule.steps_per_epoch")
     original = None if in_epochs else options.get("stretched_from")
     unit, warmup, length = timing = timing_of(options, steps, steps_per_epoch)
-    own = {key: value for key, value in options.items() if key not in common} | own_warmup
+    own = {key: value for key, value in options.items() if key not in COMMON} | own_warmup
     own |= schedule_defaults(name, own)
     if name in ("cosine", "one_cycle") and not {"epochs", "steps_per_epoch"} & {*own}:
         own.setdefault(LENGTHS[name], AUTO)
@@ -455,7 +454,7 @@ def lr_schedule(
     if name == "one_cycle":
         own.setdefault("max_lr", [*lrs])
     given = next(iter(signature(kind).parameters)), "steps"
-    bound = bind(kind, own, "lr_schedule", given, name, common, LR_SCHEDULES)
+    bound = bind(kind, own, "lr_schedule", given, name, COMMON, LR_SCHEDULES)
     integers = converted_integers(kind, own) if is_own else {}
     if length <= 0:
         raise UserError(

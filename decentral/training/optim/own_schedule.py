@@ -19,15 +19,6 @@ KEY = "lr_schedule.name"
 EXAMPLE = "such as lambda optimizer: torch.optim.lr_scheduler.LambdaLR(optimizer, ...)"
 
 
-def plateau_refusal() -> UserError:
-    """Return the error for `ReduceLROnPlateau`."""
-    return UserError(
-        "ReduceLROnPlateau needs a metric, and the schedule of a run depends only on the step; use"
-        " it in your own training loop with decentral.wrap (docs/wrapper.md), or choose cosine",
-        KEY,
-    )
-
-
 def own_function(name: str) -> Callable[..., Any]:
     """Return the function that `name` stands for. Raise UserError if it takes no argument."""
     function = name.object if isinstance(name, ObjectName) else import_function(name, KEY)
@@ -92,7 +83,7 @@ class OwnSchedule:
         except Exception as error:
             raise UserError(f"fails: {error_with_line(error)}", KEY) from None
         if isinstance(self._scheduler, ReduceLROnPlateau):
-            raise plateau_refusal()
+            raise UserError("ReduceLROnPlateau needs the run's metric; set plateau instead", KEY)
         if getattr(self._scheduler, "optimizer", None) is not self._optimizer:
             got = f"{self._scheduler!r:.80}"
             raise UserError(f"must return a scheduler of its argument, {EXAMPLE}; got {got}", KEY)

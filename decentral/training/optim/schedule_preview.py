@@ -17,6 +17,7 @@ from decentral.training.optim.lr_schedules import (
 )
 from decentral.training.optim.optimizers import MakeOptimizer
 from decentral.training.optim.own_schedule import group_order, without_own_warmup
+from decentral.training.optim.plateau import PLATEAU
 from decentral.utils.messages import say, warn
 
 MAX_STEPS = 10**6  # torch computes one rate at a time
@@ -109,7 +110,9 @@ def _description(config: Config, rates: np.ndarray, warmup: int) -> str:
     if len(changes) > MAX_LISTED_CHANGES:
         changes = [warmup + int(rates[warmup:].argmax()), (warmup + len(rates)) // 2]
     points = {step: _moment(config, step) for step in sorted({0, warmup, *changes, last})}
-    if len(rates) == config.steps:
+    if config.lr_schedule and config.lr_schedule.name == PLATEAU:
+        points[last] = "until the first plateau"
+    elif len(rates) == config.steps:
         points[last] = "at the end"
     return "learning rate: " + ", ".join(f"{rates[k]:.3g} {when}" for k, when in points.items())
 

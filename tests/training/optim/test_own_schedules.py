@@ -82,7 +82,7 @@ def test_a_race_stretches_an_own_schedule_that_does_not_know_the_length(small):
         (lambda step: 0.5, "must return a scheduler"),
         (lambda step: 1 / (step + 1), "fails: TypeError"),
         (lr_scheduler.StepLR(sgd([torch.zeros(1)]), 1), "must be a function that takes the optim"),
-        (lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer), "with decentral.wrap"),
+        (lambda optimizer: lr_scheduler.ReduceLROnPlateau(optimizer), "set plateau instead"),
         ({"name": inverse_root, "shif": 2}, "did you mean 'shift'"),
     ],
 )
