@@ -276,3 +276,15 @@ def test_a_diffusion_model_trains_on_ray_and_draws_its_samples(cluster, tmp_path
         runpy.run_path(str(ROOT / "examples/diffusion.py"), run_name="__main__")
     assert summary_of(out)["final"]["eval_loss_ema"] < 0.9  # predicting no noise gives 1
     assert (out / "samples.png").read_bytes().startswith(b"\x89PNG")
+
+
+def test_clients_with_their_own_loaders_are_ranked_by_their_auc(tmp_path):
+    pytest.importorskip("sklearn")
+    command = "compare", "federated.yaml", "compare.seeds=1", "--no-figures", "--out", tmp_path
+    printed = python("-m", "decentral", *command, cwd=ROOT / "examples")
+    assert "ranked by test auc" in printed
+    summaries = [summary_of(folder) for folder in (tmp_path / "points").iterdir()]
+    assert len(summaries) == 2
+    for summary in summaries:
+        assert summary["best"]["value"] > 0.98
+        assert summary["final"]["lr"] < 0.05

@@ -12,9 +12,14 @@ INTERVALS = ("record", "evaluate_every"), ("checkpoint", "every")  # the keys th
 
 def lacks_epoch(config: Config) -> bool:
     """Return whether `config` counts epochs whose length only the task's data can tell."""
-    every = config.record.evaluate_every, config.checkpoint.every
+    every = config.record.evaluate_every, config.checkpoint.every, period_of(config)
     counts_epochs = config.epochs is not None or EPOCH in every or schedules_epochs(config)
     return config.steps_per_epoch is None and counts_epochs
+
+
+def period_of(config: Config) -> Any:
+    """Return `algorithm.period`, which is EPOCH until the length of an epoch is known."""
+    return config.algorithm.options.get("period")
 
 
 def schedules_epochs(config: Config) -> bool:
@@ -70,4 +75,6 @@ def in_steps(config: Config, source: Config | None = None) -> Config:
         is_kept = isinstance(earlier, OneEpoch) and earlier == every == length
         if length is not None and (every == EPOCH or is_kept):
             changes[name] = section.model_copy(update={key: OneEpoch(length)})
+    if length is not None and period_of(config) == EPOCH:
+        changes["algorithm"] = config.algorithm.model_copy(update={"period": length})
     return config.model_copy(update=changes) if changes else config

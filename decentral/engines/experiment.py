@@ -36,9 +36,10 @@ from decentral.algorithms.validation import (
     task_errors,
 )
 from decentral.config.defaults import with_options
-from decentral.config.epochs import lacks_epoch, steps_for_samples, with_samples
+from decentral.config.epochs import lacks_epoch, period_of, steps_for_samples, with_samples
 from decentral.config.scaling import rescale_of, scaled_for
 from decentral.config.schema import Config
+from decentral.config.types import EPOCH
 from decentral.config.user_code import check_flags
 from decentral.engines.clock.options import clock_options
 from decentral.engines.data.batch_size import processes_of, with_batch_size
@@ -495,6 +496,14 @@ def _scheduler_of(config: Config) -> MakeScheduler | None:
     )
 
 
+def _with_sizes(config: Config, workers: int) -> tuple[Config, tuple[Task, Split]]:
+    """Build the task. Return `config` with its batch size, and in steps for `workers` workers."""
+    config, task, split = split_task(config)
+    if lacks_epoch(config):
+        config = with_fitted_schedule(with_samples(config, split.samples, workers), workers)
+    return config, (task, split)
+
+
 def _check_own_rule(config: Config, algorithm: Algorithm) -> None:
     is_stacked = config.engine == "sim" and config.workers > 1
     if is_stacked and ":" in config.algorithm.name and not algorithm.rule.asynchronous:
@@ -523,6 +532,10 @@ def build(
         UserError: If a component is invalid, or components are incompatible. It names the key.
     """
     refuse(engine_errors(config))
+    initial_workers = config.workers if count_workers is None else count_workers(config)
+    task_and_split = None
+    if period_of(config) == EPOCH:
+        config, task_and_split = _with_sizes(config, initial_workers)
     algorithm = choose_algorithm(config)
     if check:
         check_method(config, algorithm)
@@ -535,16 +548,11 @@ def build(
     topology = topology or choose_topology(config, algorithm)
     faults = Faults(config.faults, config.seed, config.workers)
     optimizers = factories(config.optimizer)
-    initial_workers = config.workers if count_workers is None else count_workers(config)
     # Building the task may take long, so it follows the checks, unless they need its size.
-    task_and_split = None
     may_have_loader = ":" in config.task.name and not config.task.has_batch_size
-    if lacks_epoch(config) or (may_have_loader and processes_of(config) > 1):
-        config, task, split = split_task(config)
-        task_and_split = task, split
-        if lacks_epoch(config):
-            config = with_samples(config, split.samples, initial_workers)
-            config = with_fitted_schedule(config, initial_workers)
+    needs_sizes = lacks_epoch(config) or (may_have_loader and processes_of(config) > 1)
+    if needs_sizes and task_and_split is None:
+        config, task_and_split = _with_sizes(config, initial_workers)
     has_open_options = bool(outer_defaults(config, initial_workers))
     config = with_defaults(config, initial_workers)
     if has_open_options and config.over is None:  # only now are the steps and workers known

@@ -169,7 +169,9 @@ def split_data(
             raise UserError(message, "task.partition")
         if len(task.shards) != workers:
             raise UserError(
-                f"{chosen.name} has {len(task.shards)} shards for {workers} workers", "task.name"
+                f"{chosen.name} has {len(task.shards)} shards for {workers} workers; set"
+                f" workers={len(task.shards)}, or give `train` or `shards` one entry for each",
+                "task.name",
             )
         if fraction is None:
             return list(task.shards), None

@@ -5,6 +5,7 @@ import math
 from collections.abc import Mapping, Sequence, Sized
 from typing import Any, cast
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.utils.data import ConcatDataset, Dataset, Subset, TensorDataset
@@ -212,11 +213,12 @@ def as_dataset(data: Data, name: str) -> Dataset[Any]:
     if isinstance(data, tuple):
         if not data:
             raise UserError(f"a Task requires `{name}`: a Dataset or a tuple of tensors")
+        data = tuple(map(_as_tensor, data))
         if not all(isinstance(part, Tensor) for part in data):
             types = ", ".join(type(part).__name__ for part in data[:3])
             raise UserError(
-                f"`{name}` must be a tuple of tensors, or a Dataset; got a tuple of {types}."
-                " torch.as_tensor turns arrays into tensors"
+                f"`{name}` must be a Dataset, or a tuple of tensors or of numeric arrays; got a"
+                f" tuple of {types}. Convert them with torch.as_tensor, or a table with to_numpy"
             )
         lengths = [len(t) for t in data]
         if len(set(lengths)) > 1:
@@ -240,6 +242,13 @@ def as_dataset(data: Data, name: str) -> Dataset[Any]:
     if length(data) == 0:
         raise UserError(f"`{name}` needs at least one sample; got none")
     return data
+
+
+def _as_tensor(part: Any) -> Any:
+    """Convert a numeric array, without a copy if possible. Return anything else unchanged."""
+    if isinstance(part, np.ndarray) and part.dtype.kind in "biuf":
+        return torch.from_numpy(np.require(part, requirements=["C", "W"]))
+    return part
 
 
 def tensors_of(data: Data) -> tuple[Tensor, ...] | None:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from functools import partial
-from typing import Any
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -41,6 +41,7 @@ from decentral.tasks.data import (
 from decentral.tasks.hooks import AFTER_STEP, BEFORE_STEP, Hook
 from decentral.tasks.loaders import Collates, Loader, plain_collate, take_apart
 from decentral.tasks.metrics import entries_of, loss_entries, named_metrics, own_copy, trained_loss
+from decentral.tasks.own_shards import is_per_worker, joined
 from decentral.tasks.sampling.prepared import prepared, sets_with_epochs, unwrapped
 from decentral.tasks.sampling.sampler_order import SamplerOrder
 from decentral.tasks.stream import Stream
@@ -144,11 +145,12 @@ class Task:
             batches, and as `eval_kl` in evaluations.
         train: the training data: a DataLoader, with its sampler, `collate_fn` and `batch_size`; a
             map-style Dataset of tuples or dicts, such as a `datasets.Dataset`; a tuple of tensors
-            whose first axis indexes the samples; or a `Stream` for data that do not fit into
-            memory. The target is the last element of a tuple, or the entry `labels`, `label`,
+            or arrays whose first axis indexes the samples; a `Stream` for data that do not fit
+            into memory; or a list with one data set or DataLoader for each worker to shuffle.
+            The target is the last element of a tuple, or the entry `labels`, `label`,
             `targets`, `target` or `y` of a dict. A dict's other numeric entries are keyword
             arguments of the model. Floats are cast to the run's dtype.
-        test: the test data, in the same form as `train`, except that it cannot be a `Stream`.
+        test: the test data, in the same form as `train`, except for a `Stream` or such a list.
         shards: the samples of each worker, as indices into `train`, shape [m_i]. These may be
             tensors, arrays or lists, in a list or in a dict by worker. If None, the config's
             partition splits the data.
@@ -256,6 +258,10 @@ class Task:
             raise UserError(f"`evaluate` must be a function of a model; got {self.evaluate!r:.80}")
         metrics = {"loss": self.loss, **self.all_metrics}
         self.take_model = frozenset(name for name in metrics if _takes_model(metrics[name]))
+        if is_per_worker(self.train):
+            if self.shards is not None:
+                raise UserError("`train` lists the data of each worker already; remove `shards`")
+            self.train, self.shards = joined(cast(list[Any], self.train))
         loaders = self._unpack_loaders()
         self.train = as_dataset(self.train, "train")
         loader = loaders.get("train")

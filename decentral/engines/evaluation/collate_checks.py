@@ -28,16 +28,9 @@ TRIALS = 4  # an augmentation may apply to only some batches
 
 
 def check_unaugmented(experiment: Experiment) -> None:
-    """Raise UserError if held-out samples would get the random augmentation of training."""
+    """Raise UserError if held-out samples would get an augmenting collator of training."""
     task = experiment.task
     held_out = experiment.evaluation_data.held_out
-    is_new_split = experiment.split.validation is not None and not experiment.is_resumed
-    if is_new_split and _has_random_samples(*held_out["validation"]):
-        raise UserError(
-            "holds out training samples, but these are augmented at random. Remove it, and pass"
-            " samples without augmentation as Task(..., validation=data)",
-            "task.validation",
-        )
     if task.collate is None or given_test_collate(task) is not None:
         return
     for prefix, (data, indices) in held_out.items():
@@ -56,7 +49,7 @@ def check_unaugmented(experiment: Experiment) -> None:
             )
 
 
-def _has_random_samples(data: Data, indices: Tensor) -> bool:
+def has_random_samples(data: Data, indices: Tensor) -> bool:
     """Return whether the first of the samples at `indices` change from one read to the next."""
 
     def read(seed: int) -> list[bytes]:

@@ -29,6 +29,7 @@ from decentral.engines.evaluation.collate_checks import (
     check_keeps_samples,
     check_unaugmented,
     drops_last,
+    has_random_samples,
 )
 from decentral.engines.evaluation.mean_trial import MeanTrial
 from decentral.engines.evaluation.means import Mean
@@ -104,6 +105,9 @@ def _probe(experiment: Experiment, model: FlatModel) -> EvaluationPlan:
             "the loss requires the training mode, so it is evaluated in that mode, except for"
             " layers such as dropout and norms"
         )
+    held_out = experiment.evaluation_data.held_out
+    if experiment.split.validation is not None and has_random_samples(*held_out["validation"]):
+        notes.append("the validation samples are augmented, in the same way in each evaluation")
     check_unaugmented(experiment)
     check_keeps_samples(experiment.task, data, samples, config.task.batch_size)
     found = *plan.warnings, *trial.warnings(), *mean_warnings

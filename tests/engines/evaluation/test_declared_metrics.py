@@ -159,10 +159,9 @@ def stopped_pairs(directory, has_batch_size=True):
         (directory / "best.json").write_text(json.dumps(info))
 
 
-@pytest.mark.parametrize("has_batch_size", [True, False])
 @pytest.mark.parametrize("size", [6, 60])
-def test_a_resumed_run_compares_values_of_one_batch_size(tmp_path, size, has_batch_size):
-    stopped_pairs(tmp_path, has_batch_size)
+def test_a_resumed_run_compares_values_of_one_batch_size(tmp_path, size):
+    stopped_pairs(tmp_path)
     result = decentral.resume(tmp_path, **{"record.batch_size": size})
     best, summary = result.summary["best"], result.summary
     losses = [in_batch(result.best_model, (x, -x)) for x in X.split(size)]
@@ -172,25 +171,19 @@ def test_a_resumed_run_compares_values_of_one_batch_size(tmp_path, size, has_bat
     assert ("now has the eval_loss" in str(summary.get("warnings"))) == (size == 6)
 
 
-@pytest.mark.parametrize("has_batch_size", [True, False])
-def test_a_best_model_that_cannot_be_evaluated_again_is_reported(
-    tmp_path, monkeypatch, has_batch_size
-):
-    stopped_pairs(tmp_path, has_batch_size)
+def test_a_best_model_that_cannot_be_evaluated_again_is_reported(tmp_path, monkeypatch):
+    stopped_pairs(tmp_path)
     monkeypatch.setattr(best_model, "evaluate_module", lambda *_: {"loss": math.nan})
-    keys = {"record.batch_size": 30}
-    if has_batch_size:
-        with pytest.raises(UserError, match="must stay 60"):
-            decentral.resume(tmp_path, **keys)
-    summary = decentral.resume(tmp_path, **{} if has_batch_size else keys).summary
-    assert ("cannot be evaluated again" in str(summary.get("warnings"))) != has_batch_size
+    with pytest.raises(UserError, match="must stay 60"):
+        decentral.resume(tmp_path, **{"record.batch_size": 30})
+    assert "warnings" not in decentral.resume(tmp_path).summary
 
 
-def test_a_best_model_without_a_batch_size_is_evaluated_again(tmp_path, monkeypatch):
+def test_a_best_model_without_a_batch_size_keeps_its_value(tmp_path, monkeypatch):
     stopped_pairs(tmp_path, has_batch_size=False)
+    stored = json.loads((tmp_path / "best.json").read_text())
     monkeypatch.setattr(best_model, "evaluate_module", lambda *_: {"loss": 1.0})
-    best = decentral.resume(tmp_path).summary["best"]
-    assert (best["step"], best["value"], best["batch_size"]) == (1, 1, 60)
+    assert decentral.resume(tmp_path).summary["best"] == stored
 
 
 class Similarities(nn.Linear):
@@ -319,8 +312,6 @@ def test_a_validation_set_of_the_user_chooses_the_best_model():
     assert read_sweep(CONFIG | {"task": validated, "compare": compare}).points
     with pytest.raises(UserError, match="its own validation set"):
         run(task, **{"task.validation": 0.2})
-    with pytest.raises(UserError, match="augmented at random"):
-        run(classifier(train=Noisy(X)), **{"task.validation": 0.2})
 
 
 def test_a_model_that_is_recalibrated_on_augmented_data_is_the_evaluated_one():

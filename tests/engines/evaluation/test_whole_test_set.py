@@ -260,12 +260,12 @@ def test_a_mean_of_an_output_that_is_a_distribution_is_exact():
     assert result.summary["final"]["eval_mae"] == pytest.approx(error(result.model(X), Y).item())
 
 
-def test_f1_is_refused_where_it_would_be_a_mean_over_batches(monkeypatch):
+def test_a_metric_that_cannot_be_exact_points_to_evaluate(monkeypatch):
     of_batch = {"f1": lambda model, batch: f1(model(batch[0]), batch[1])}
-    with pytest.raises(decentral.UserError, match="f1 is not a mean over samples"):
-        prepare(load(config_of(task_of(metrics=of_batch))))
+    notes = prepare(load(config_of(task_of(metrics=of_batch)))).evaluation.notes
+    assert any("f1 is averaged over batches" in note and "`evaluate`" in note for note in notes)
     monkeypatch.setattr(outputs, "MAX_BYTES", 2000)
-    with pytest.raises(decentral.UserError, match="score is not a mean over samples"):
+    with pytest.raises(decentral.UserError, match=r"score is not a mean over samples.*`evaluate`"):
         prepare(load(config_of(task_of(metrics={"score": f1}))))
 
 
