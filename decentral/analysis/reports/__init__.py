@@ -12,6 +12,7 @@ from pathlib import Path
 from decentral.analysis.reports import answer, grids, looks, networks, page, run_warnings, tables
 from decentral.analysis.results import conditions, curves, phases, transient, worker_noise
 from decentral.analysis.results.choice import as_list
+from decentral.analysis.results.columns import at_record
 from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.judging import recorded_name
 from decentral.analysis.results.runs import read_all
@@ -28,7 +29,6 @@ PAGE = "report.html"
 MAX_CURVES = 8  # curves of each condition that are visible when the page opens
 MAX_DRAWN = 24  # curves in a panel of a PNG or SVG file; with 80, the layout takes minutes
 MAX_PANELS = 12
-MAX_FILE_CHARTS = 40  # each takes about a second for its PNG and SVG files
 
 
 def write(
@@ -61,8 +61,8 @@ def write(
             steps, bytes and simulated time needed to reach each target.
         columns: The results to put in `table.tex`, such as `eval_accuracy` and `bytes`. Defaults to
             the main result and its costs.
-        figures: Whether to also write PNG and SVG files, which takes most of the time. They are
-            written last, on all allowed cores, with their progress on stderr.
+        figures: Whether to also write PNG and SVG files of the main result, the consensus distance
+            and any transient stage, over steps, simulated time and `x`.
         say: Called with a message for everything that the report leaves out, and with each warning
             of the runs and their sweeps.
         runs_code: Whether to call the topology functions that the configs name, in order to draw
@@ -103,12 +103,10 @@ def write(
         note(f"there are {count} curves, of which only {looks.MAX_LOOKS} can look different")
     paired = conditions.on_common_seeds(ranked)
     charts = transient.charts(results.stages, ranked)
-    files_only = phases.superseded(ranked, shown)
     main = recorded_name(results.main)
-    for chart in curves.charts(paired, main, [*columns, *files_only]):
+    for chart in curves.charts(paired, main, columns):
         noise = worker_noise.explanation(ranked, [chart.column])
         charts.append(replace(chart, moment="; ".join(filter(None, [chart.moment, noise]))))
-    on_page = [chart for chart in charts if chart.column not in files_only]
     axes = curves.axes(ranked)
     if x not in [axis.name for axis in axes]:
         allowed = ", ".join(axis.name for axis in axes)
@@ -123,9 +121,6 @@ def write(
             f"PNG and SVG files need matplotlib, which is not installed; {install_command('plot')}"
         )
     panels = _drawn_panels(results.panels, note) if figures else []
-    if figures and len(charts) > MAX_FILE_CHARTS:
-        first = f"the first {MAX_FILE_CHARTS} of {len(charts)} charts"
-        note(f"the files in figures/ show {first}; decentral figure draws any other")
     grid_tables = grids.method_grid(results)
     stages = tables.transient_stages(results)
     verdicts = answer.for_files(results)
@@ -143,7 +138,7 @@ def write(
         "table.tex": tables.latex([*for_papers, *grid_tables, *stages, *verdicts]),
         "table.csv": tables.comma_separated(results),
         PAGE: page.html(
-            results, on_page, axes, visible, topologies, x, notes, filters, crossed, warnings
+            results, charts, axes, visible, topologies, x, notes, filters, crossed, warnings
         ),
     }
     out = expand_home(out)
@@ -157,8 +152,10 @@ def write(
         if figures:
             from decentral.analysis.reports import figure_files
 
-            drawn = charts[:MAX_FILE_CHARTS]
-            figure_files.write(out / PAGE, results, panels, drawn, axes, topologies)
+            others = "consensus_distance", transient.NAME
+            drawn = [c for c in charts if c.column == main or at_record(c.column) in others]
+            along = [axis for axis in axes if axis.name in ("step", "time", x)]
+            figure_files.write(out / "figures", results, panels, drawn, along)
     except OSError as error:
         reason = error.strerror or error
         raise UserError(f"cannot write {out}: {reason}; choose another folder", "--out") from None

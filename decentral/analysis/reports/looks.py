@@ -13,10 +13,10 @@ from typing import NamedTuple
 from decentral.analysis.results.final_results import Results
 
 # A colour-blind-safe palette: "vibrant" from Paul Tol's technical note SRON/EPS/TN/09-002, with his
-# indigo instead of its grey. page.css has the same colours.
+# wine instead of its red. page.css has the same colours.
 BUILT_IN = ("#0077bb", "#ee7733", "#009988", "#cc3377", "#33bbee", "#882255", "#777777")
-# Colours for user-defined method names.
-CUSTOM = ("#222222", "#332288", "#999933", "#cc3311", "#117733", "#ddaa33", "#7a4a1f")
+# Colours for user-defined method names. None is black, whose band would be the grey one's.
+CUSTOM = ("#aa44dd", "#332288", "#999933", "#cc3311", "#117733", "#ddaa33", "#7a4a1f")
 COLOURS = (*BUILT_IN, *CUSTOM)
 SIMILAR_DISTANCE = 85  # in RGB; red and orange are closer than this
 DASHES = (  # alternating lengths of line and gap, in points

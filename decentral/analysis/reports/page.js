@@ -90,13 +90,10 @@
       this.plot = figure.querySelector(".plot");
       this.logY = figure.querySelector(".log");
       this.logX = figure.querySelector(".logx");
-      this.zoom = figure.querySelector(".zoom");
-      this.cut = figure.querySelector(".cut");
-      this.zoom.hidden = content.curves.every((c) => (c.floor ?? c.ceiling) === null);
-      for (const button of [this.logY, this.logX, this.zoom]) {
+      for (const button of [this.logY, this.logX]) {
         button.addEventListener("click", () => {
           button.setAttribute("aria-pressed", String(button.ariaPressed !== "true"));
-          drawAll(); // other charts may share its range
+          this.draw();
         });
       }
       this.plot.addEventListener("pointermove", (event) => {
@@ -131,26 +128,16 @@
       const svg = (this.svg = make("svg", { viewBox: `0 0 ${width} ${height}` }, this.plot));
       const [logX, logY] = [this.logX.ariaPressed === "true", this.logY.ariaPressed === "true"];
       const curves = this.shownCurves();
-      // All charts share the x range, and charts of the same quantity share the y range.
-      const alike = charts.filter(
-        (chart) =>
-          chart.content.quantity === this.content.quantity &&
-          chart.logY.ariaPressed === this.logY.ariaPressed,
-      );
       const values = (some) => some.flatMap((c) => [c.mean, c.low, c.high]);
-      // The early values of a curve with a floor or a ceiling may be outside the chart.
-      const inRange = (c) =>
-        (c.floor ?? c.ceiling) === null || this.zoom.ariaPressed !== "true"
-          ? values([c])
-          : [[c.floor ?? Math.min(...c.low), c.ceiling ?? Math.max(...c.high)]];
+      // All charts share the x range.
       const all = charts.flatMap((chart) => chart.shownCurves());
       // Single results at the same position would hide each other, so they stand side by side.
       const places = new Set(curves.flatMap((c) => c.x[axis.name]));
       const isOnce = places.size === 1 && curves.every((c) => c.mean.length === 1);
       const [xLow, xHigh] = range(all.map((c) => c.x[axis.name]), logX);
-      let [yLow, yHigh] = range(alike.flatMap((chart) => chart.shownCurves()).flatMap(inRange), logY);
+      let [yLow, yHigh] = range(values(curves), logY);
       this.curves = [];
-      if (!(xHigh > -Infinity && range(values(curves), logY)[1] > -Infinity)) {
+      if (!(xHigh > -Infinity && yHigh > -Infinity)) {
         const hasAxis = this.content.curves.some((c) => c.x[axis.name]);
         const missing = hasAxis ? "no curve chosen" : `not available by ${axis.title}`;
         const why = curves.length ? "no value above zero" : missing;
@@ -164,8 +151,6 @@
         const room = (yHigh - yLow) * 0.06 || Math.abs(yHigh) * 0.5 || 1;
         [yLow, yHigh] = [yLow >= 0 && yLow < room * 4 ? 0 : yLow - room, yHigh + room];
       }
-      const [lowest, highest] = range(curves.map((c) => c.mean), logY);
-      this.cut.hidden = lowest >= yLow && highest <= yHigh;
       const start = logX ? xLow : 0;
       const x = scale(start, xHigh > start ? xHigh : start * 2 || 1, left, right, logX);
       const y = scale(yLow, yHigh, bottom, top, logY);
@@ -173,11 +158,8 @@
       if (isOnce) this.xTitle(`${axis.title}: ${withUnit([...places][0], axis.unit)}`);
       else this.xAxis(x, [start, xHigh], logX);
 
-      const clip = `clip${charts.indexOf(this)}`;
-      const area = make("clipPath", { id: clip }, make("defs", {}, svg));
-      make("rect", { x: left, y: top - 4, width: right - left + 4, height: bottom - top + 4 }, area);
-      const bands = make("g", { "clip-path": `url(#${clip})` }, svg);
-      const lines = make("g", { "clip-path": `url(#${clip})` }, svg);
+      const bands = make("g", {}, svg);
+      const lines = make("g", {}, svg);
       const hidden = [];
       for (const curve of curves) {
         const group = data.groups[curve.group];

@@ -189,15 +189,6 @@ def moment(column: str, groups: Sequence[Group] = ()) -> str:
     return "after the step's average" if is_local_model_metric(column, groups) else ""
 
 
-def quantity(column: str) -> str:
-    """Return the key under which charts share a y range: "loss" for the losses, else `column`."""
-    if "accuracy" in column:  # sharing a range with the worst worker would flatten the other curves
-        return column
-    if "loss" in column and (column in TITLES or is_local_model_metric(column)):
-        return "loss"
-    return column
-
-
 def measured(groups: Sequence[Group], asked: Collection[str] = ()) -> list[str]:
     """Return the names of the metrics that the runs recorded, in display order.
 

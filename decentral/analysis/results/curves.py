@@ -1,7 +1,7 @@
 """Compute curves: the mean and range of a column over the seeds of a group."""
 
 from collections.abc import Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 import numpy as np
 
@@ -13,7 +13,6 @@ from decentral.records.run_directory import DISTANCE, GAP
 MAX_POINTS = 300  # per curve; a screen cannot show more
 LOG_RATIO = 10.0  # a curve whose maximum / minimum exceeds this gets a logarithmic axis
 MIN_DENSITY = 0.5  # a seed with fewer records per step, relative to another, is not interpolated
-EARLY_SHARE = 0.5  # values in this first fraction of the steps may be outside the y range
 
 
 @dataclass(frozen=True)
@@ -26,8 +25,6 @@ class Curve:
         mean: The mean over seeds. See `over_seeds`.
         low: Lower edge of the band, by default the minimum over seeds.
         high: Upper edge of the band, by default the maximum over seeds.
-        floor: The lowest value that the vertical axis must show. None shows all values.
-        ceiling: The highest value that the vertical axis must show. None shows all values.
         mark: The index of a point to mark with a dot.
     """
 
@@ -36,8 +33,6 @@ class Curve:
     mean: np.ndarray
     low: np.ndarray
     high: np.ndarray
-    floor: float | None = None
-    ceiling: float | None = None
     mark: int | None = None
 
 
@@ -45,8 +40,8 @@ class Curve:
 class Chart:
     """The curves of all groups for one column.
 
-    If `steps` is true, each value holds until the next record. `moment` and `quantity` come from
-    the functions of these names in `columns.py`. The page hides a chart that `is_folded` at first.
+    If `steps` is true, each value holds until the next record. `moment` comes from the function of
+    that name in `columns.py`. The page hides a chart that `is_folded` at first.
     """
 
     column: str
@@ -55,37 +50,30 @@ class Chart:
     steps: bool
     curves: list[Curve]
     moment: str = ""
-    quantity: str = ""
     is_folded: bool = False
 
 
 def charts(groups: Sequence[Group], main: str = "", asked: Collection[str] = ()) -> list[Chart]:
     """Build a chart for each result column and for each setting that changes during a run.
 
-    The chart of the column `main` comes first. Like a chart of single evaluations, it shares its
-    range only with that of its moving average. `asked` names optional columns to include.
+    The chart of the column `main` comes first, followed by that of its moving average.
+    `asked` names optional columns to include.
     """
     result = []
     settings = names.changing(groups)
     columns = dict.fromkeys([*names.measured(groups, asked), *names.monitors(groups), *settings])
     metrics = {column: names.without_ema(column, groups) for column in (*columns, main)}
     for column in sorted(columns, key=lambda c: (c != main, metrics[c] != metrics[main])):
-        metric = metrics[column]
         candidates = [curve(number, group, column) for number, group in enumerate(groups)]
         curves = [line for line in candidates if line is not None]
         if curves:
             log = is_log(column, [line.mean for line in curves], groups)
-            if metric == metrics[main] and not log:
-                curves = [_zoomed(line, names.higher_is_better(column, groups)) for line in curves]
-            has_own_range = metric == metrics[main] or all(len(line.mean) == 1 for line in curves)
-            quantity = f"only {metric}" if has_own_range else names.quantity(metric)
             is_folded = names.is_local_model_metric(column, groups) and column != main
-            about = names.moment(column, groups), quantity, is_folded
+            moment = names.moment(column, groups)
             title = names.title(column, groups)
             is_staircase = column in settings and not _is_smooth_schedule(column, curves)
-            result.append(Chart(column, title, log, is_staircase, curves, *about))
-    logs = {chart.quantity for chart in result if chart.log}
-    return [replace(chart, log=chart.quantity in logs) for chart in result]
+            result.append(Chart(column, title, log, is_staircase, curves, moment, is_folded))
+    return result
 
 
 def _is_smooth_schedule(column: str, curves: Sequence[Curve]) -> bool:
@@ -116,16 +104,7 @@ def curve(number: int, group: Group, column: str) -> Curve | None:
         if np.isfinite(stacked[other]).any(axis=0).all() and not np.isinf(stacked[other]).any()
     }
     values = stacked[column]
-    line = Curve(number, x, np.nanmean(values, 0), np.nanmin(values, 0), np.nanmax(values, 0))
-    return _zoomed(line, True) if "accuracy" in column else line
-
-
-def _zoomed(line: Curve, higher_is_better: bool | None) -> Curve:
-    """Let the axis omit the poor values of early training, which would flatten the rest."""
-    late = line.x["step"] >= EARLY_SHARE * line.x["step"][-1]
-    if higher_is_better:
-        return replace(line, floor=float(line.low[late].min()))
-    return line if higher_is_better is None else replace(line, ceiling=float(line.high[late].max()))
+    return Curve(number, x, np.nanmean(values, 0), np.nanmin(values, 0), np.nanmax(values, 0))
 
 
 def over_seeds(

@@ -339,6 +339,11 @@ def test_every_built_in_method_has_a_look_of_its_own():
     assert len(set(map(looks.look_of, PRESETS))) == len(PRESETS)
 
 
+def test_only_one_colour_gives_a_grey_band():
+    channels = [bytes.fromhex(colour[1:]) for colour in COLOURS]
+    assert sum(max(rgb) - min(rgb) < 32 for rgb in channels) == 1
+
+
 def test_a_custom_name_gives_up_a_colour_that_is_similar_to_another_method_s():
     def colour_beside(other):
         _, own = looks.choose([(other, ""), ("Local-SGD-with-recipe", "")])

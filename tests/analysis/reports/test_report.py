@@ -23,7 +23,6 @@ from decentral.errors import UserError
 from decentral.utils.units import Precision, written, written_with_spread
 from tests.helpers.fake_runs import record, write_run
 
-COLUMNS = ("loss", "consensus_distance")
 HOSTILE = "</script><img src=x onerror=alert(1)>&'\"|_$\\"
 
 
@@ -42,16 +41,10 @@ def grouped(tmp_path):
 
 
 @pytest.mark.slow
-def test_metrics_that_differ_in_a_sign_get_their_own_figures_and_stay_text(fake, tmp_path):
+def test_metrics_with_a_sign_stay_text(fake, tmp_path):
     metrics = {"A+": 0.5, "A-": 0.25, "-log p": -2.0}
     fake("a", [record(step, 1.0, **metrics) for step in (1, 2)])
-    write(tmp_path / "runs", tmp_path / "out", say=lambda line: None)
-    figures = [path.read_text() for path in tmp_path.glob("out/figures/*-step.svg")]
-    assert [sum(f"<!-- {name} -->" in figure for figure in figures) for name in metrics] == [
-        1,
-        1,
-        1,
-    ]
+    write(tmp_path / "runs", tmp_path / "out", figures=False, say=lambda line: None)
     assert ",'-log p,1,1,-2.0," in (tmp_path / "out/table.csv").read_text()
 
 
@@ -509,7 +502,7 @@ def test_what_comes_from_a_run_is_text_and_nothing_else(fake, tmp_path):
 @pytest.mark.slow
 def test_the_command_writes_everything(fake, tmp_path, capsys):
     pytest.importorskip("matplotlib")
-    fake("a", [record(9, 1.0)])
+    fake("a", [record(9, 1.0, eval_loss=1.0)])
     with pytest.raises(SystemExit) as ended:
         main(["report", str(tmp_path / "runs"), "--target", "loss=15", "--x", "bytes"])
     assert ended.value.code == 0
@@ -519,8 +512,8 @@ def test_the_command_writes_everything(fake, tmp_path, capsys):
         *("report.html", "table.md", "table.tex", "table.csv", "figures")
     }
     drawn = {path.name for path in (out / "figures").iterdir()}
-    names = [f"{column}-{axis}" for column in COLUMNS for axis in ("step", "bytes", "time")]
-    names.append("topology-1")
+    columns = "eval_loss", "consensus_distance"
+    names = [f"{column}-{axis}" for column in columns for axis in ("step", "bytes", "time")]
     assert drawn == {f"{name}.{suffix}" for name in names for suffix in ("png", "svg")}
     assert '"x":"bytes"' in (out / "report.html").read_text()
 

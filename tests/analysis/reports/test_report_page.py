@@ -173,7 +173,7 @@ def test_the_page_in_a_browser(browser, sweep, tmp_path):
 
 
 @pytest.mark.slow
-def test_costs_are_in_sight_and_alike_charts_have_one_range(browser, quick, tmp_path):
+def test_costs_are_in_sight_and_each_chart_has_its_own_range(browser, quick, tmp_path):
     methods = [("local_sgd", 2, 0.9), ("gossip_pga", 2, 0.8), ("local_sgd", 4, 0.7)]
     for name, period, accuracy in methods:
         for seed in (0, 1):
@@ -201,7 +201,7 @@ def test_costs_are_in_sight_and_alike_charts_have_one_range(browser, quick, tmp_
     assert of_all(".key", "e.textContent") == ["local_sgd H=2", "local_sgd H=4", "gossip_pga"]
     labels = "[...e.querySelectorAll('[text-anchor=end]')].map(tick => tick.textContent)"
     ticks = dict(zip(of_all(".chart h2", "e.textContent"), of_all(".chart", labels), strict=True))
-    assert ticks["workers' loss on their own batches"] == ticks["test loss"]
+    assert float(ticks["workers' loss on their own batches"][0]) > float(ticks["test loss"][-1])
     # The worst worker does not squeeze the curves of the mean model.
     assert float(ticks["test accuracy"][0]) > float(ticks["test accuracy, worst worker"][-1])
     assert "before the step's average" in of_all(".chart small", "e.textContent")

@@ -12,7 +12,8 @@ import yaml
 
 import decentral
 from decentral import UserError
-from decentral.analysis.results import curves, groups, runs
+from decentral.analysis.results import curves, runs
+from decentral.analysis.results.columns import AXES
 from decentral.analysis.results.contents import contents_of
 from decentral.analysis.results.stored_sweep import read_stored_sweep
 from decentral.analysis.results.worth import length_for
@@ -405,17 +406,14 @@ class TestReport:
         figure = decentral.figure(race.directory, panels="network.latency_ms")
         assert [len(area.lines) for area in figure.axes] == [3]
 
-    def test_the_axis_of_an_accuracy_fits_the_second_half_of_the_curves(self, race, tmp_path):
+    def test_the_axis_of_an_accuracy_shows_the_whole_curves(self, race):
         from decentral.analysis.reports import figure_files
 
-        rows = race.best[race.best.method == "One-machine"]
-        made = groups.group(runs.read_all(list(rows.directory)))
-        charts = {chart.column: chart for chart in curves.charts(made)}
-        (curve,) = charts["eval_accuracy"].curves
-        assert curve.floor == curve.low[curve.x["step"] >= 20].min() > curve.mean[0]
-        low, high = figure_files._limits([curve])
-        assert curve.mean[0] < low < curve.floor < curve.high.max() < high
-        assert figure_files._limits(charts["eval_loss"].curves) is None
+        results = race.results
+        chart = curves.charts(results.groups, "eval_accuracy")[0]
+        layout = figure_files._layout(results, results.panels)
+        low, high = figure_files._chart(chart, AXES[0], layout).axes[0].get_ylim()
+        assert all(low <= curve.low.min() and curve.high.max() <= high for curve in chart.curves)
 
     def test_rounds_are_an_axis(self, race, capsys, tmp_path):
         options = "--x", "rounds", "--no-figures", "--out", str(tmp_path)

@@ -319,17 +319,12 @@ class TestPhaseOfThePeriod:
         assert (chart.column, [*chart.curves[0].x["step"]]) == (shown, [10, 20])
 
     @pytest.mark.parametrize("first", [{}, {"consensus_before_average": 0.2}])
-    def test_both_phases_have_figure_files_but_only_one_is_on_the_page(
-        self, base, monkeypatch, first
-    ):
+    def test_the_page_and_the_figure_files_have_one_phase(self, base, monkeypatch, first):
         monkeypatch.setattr(figure_files, "_chart", lambda *_: Mock())
-        monkeypatch.setattr("decentral.analysis.reports.figure_files.allowed_cores", lambda: 1)
-        monkeypatch.setattr(figure_files, "_topology", lambda *_: Mock())
         later = record(20, 1.0, period=4, consensus_before_average=0.2)
         write_run(Path("run"), base, [record(10, 1.0, period=4, **first), later])
         assert write(["run"], "report").read_text().count("<h2>consensus distance") == 1
-        for name in "consensus_distance", "consensus_before_average":
-            assert Path(f"report/figures/{name}-step.png").exists()
+        assert len([*Path("report/figures").glob("consensus*-step.png")]) == 1
 
 
 class TestCharts:
@@ -344,11 +339,10 @@ class TestCharts:
         return "runs"
 
     @pytest.mark.slow
-    def test_the_ranking_metric_comes_first_with_its_own_range(self, runs):
+    def test_the_ranking_metric_comes_first(self, runs):
         results = results_in(runs)
-        first, *others = curves.charts(results.groups, results.main.name)
+        first, *_ = curves.charts(results.groups, results.main.name)
         assert first.column == "eval_loss"
-        assert first.quantity not in [chart.quantity for chart in others]
 
     @pytest.mark.slow
     def test_a_single_evaluation_is_a_point_with_its_spread_below_a_small_legend(self, runs):
@@ -362,16 +356,14 @@ class TestCharts:
         assert legend.get_window_extent().height < figure.bbox.height / 3
 
     @pytest.mark.slow
-    def test_the_page_is_written_before_the_figures(self, runs, monkeypatch, capsys):
+    def test_the_page_is_written_before_the_figures(self, runs, monkeypatch):
         def interrupt(*_):
             raise KeyboardInterrupt
 
         monkeypatch.setattr(figure_files, "_chart", interrupt)
-        monkeypatch.setattr(figure_files, "allowed_cores", lambda: 1)
         with pytest.raises(KeyboardInterrupt):
             write([runs], "report")
         assert "test loss" in Path("report/report.html").read_text()
-        assert re.search(r"report.html is ready; drawing \d+ figures", capsys.readouterr().err)
 
 
 @pytest.mark.slow
