@@ -1,8 +1,8 @@
 # FedAvg against Gossip-PGA, on the four clients of federated.py.
 workers: 4
-epochs: 20
+epochs: 30
 task: {name: "federated:clients"}
-optimizer: {name: sgd, lr: 0.05}
+optimizer: {name: sgd, lr: 0.3}
 lr_schedule: {name: plateau, factor: 0.5, patience: 2}
 record: {every: 1, evaluate_every: epoch, metric_for_best_model: auc, greater_is_better: true}
 network: {compute_ms: 5, latency_ms: 20, bandwidth_gbps: 0.1}

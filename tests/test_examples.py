@@ -287,4 +287,4 @@ def test_clients_with_their_own_loaders_are_ranked_by_their_auc(tmp_path):
     assert len(summaries) == 2
     for summary in summaries:
         assert summary["best"]["value"] > 0.98
-        assert summary["final"]["lr"] < 0.05
+        assert summary["final"]["lr"] < 0.3
